@@ -7,7 +7,7 @@ use parking_lot::Mutex;
 use super::file_api::{LockRequest, Reply};
 use litefs_py_base::ports::LockFile;
 
-/// Running transactions are not affected by anything here.
+/// Decides whether new write transactions may begin on this node. Running transactions are not affected.
 #[derive(Default)]
 pub struct Admission {
     /// The node is stopping.
@@ -18,7 +18,7 @@ pub struct Admission {
     left_requests: Mutex<Vec<Reply<()>>>,
     /// The node is a learner: it replicates, and its applications only read.
     read_only: AtomicBool,
-    /// The cluster has been used with both engines, so nobody may write.
+    /// The cluster has been used with both replication engines, the built-in one and LiteFS, so nobody may write.
     suspended: AtomicBool,
 }
 
@@ -28,15 +28,17 @@ impl Admission {
         self.closing.store(true, Ordering::Release);
     }
 
+    /// Notes that the next daemon is about to take over. See [`Self::leaves`].
     pub fn begin_restart(&self) {
         self.restarting.store(true, Ordering::Release);
     }
 
-    /// Returns the previous value.
+    /// Sets whether this node is a learner, and returns the previous value.
     pub fn set_read_only(&self, read_only: bool) -> bool {
         self.read_only.swap(read_only, Ordering::AcqRel)
     }
 
+    /// Makes the node read-only until [`Self::resume`].
     pub fn suspend(&self) {
         self.suspended.store(true, Ordering::Release);
     }

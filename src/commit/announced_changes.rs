@@ -29,6 +29,7 @@ impl<'a> AnnouncedChanges<'a> {
         self.announcements.pending(key, |change| self.is_shown(change), Instant::now())
     }
 
+    /// Whether a new reader of the tree sees the change.
     pub(crate) fn is_shown(self, change: &Announced) -> bool {
         let shown = self.catalog.position_of(&DatabaseName::of_tree()).txid.0;
         txid_of(self.catalog.shared(), change).is_some_and(|txid| txid <= shown)
@@ -56,8 +57,8 @@ impl<'a> AnnouncedChanges<'a> {
             shared.runtime.spawn(async move { tokio::time::timeout(timeout, shown).await }).await;
     }
 
-    /// Rule 49: tells the other nodes that a batch will change these keys. The future ends when they know, but the call
-    /// is made without it.
+    /// Tells the other nodes that a batch of records will change these keys. The future ends when they know, but the
+    /// announcement is sent even if it is dropped.
     pub fn announce_batch(self, batch: &Batch, keys: Vec<u64>) -> impl Future<Output = ()> + use<> {
         let shared = self.catalog.shared();
         let change = Announced::Records {
@@ -71,7 +72,8 @@ impl<'a> AnnouncedChanges<'a> {
     }
 }
 
-/// The TXID that the tree needs for showing the change. `None`: its records have not arrived.
+/// The transaction number (TXID) that the tree has to reach before the change is shown. Returns `None` if the change
+/// consists of records that have not arrived yet.
 fn txid_of(shared: &Shared, change: &Announced) -> Option<u64> {
     match change {
         Announced::Transaction(txid) => Some(*txid),

@@ -1,7 +1,14 @@
-//! Rule 49: a node tells the others what it is about to change in the tree, while the log commits that change.
+//! Makes a change of a file visible on all nodes as soon as its writer has got the answer.
 //!
-//! A follower applies an entry a moment after the writer got its answer. If a program there asks for something that was
-//! announced, it waits for that moment. Nothing but the freshness of reads depends on this.
+//! Directories and ordinary files are stored in a replicated database, the *tree*. A follower applies a change of it a
+//! moment after the writer got its answer, so a program there could still find the old size of a file that was just
+//! closed. To close that gap, a node *announces* each change to the others while the Raft log commits it. The
+//! announcement lists *keys*, numbers that stand for the names and files that will change. A reader that asks for one of
+//! them waits until its node *shows* the change, that is, until a new reader sees it. Nothing but the freshness of reads
+//! depends on this.
+//!
+//! [`Announcements`] sends announcements and stores the received ones. [`AnnouncedChanges`] compares those with the tree,
+//! for the mount's readers.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, OnceLock};
@@ -19,7 +26,7 @@ use litefs_py_mesh::Call;
 /// How long a writer waits for another node's answer. That node may have to wait until its kernel forgets a name.
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(150);
 
-/// How long an announcement holds readers back (readers-go-on). Its change may never be committed.
+/// How long an announcement holds readers back. It needs a limit, because its change may never be committed.
 const LIFETIME: Duration = Duration::from_millis(500);
 
 /// A change of the files that is on its way through the log.
@@ -27,10 +34,12 @@ const LIFETIME: Duration = Duration::from_millis(500);
 pub enum Announced {
     /// The transaction of the tree with this TXID.
     Transaction(u64),
-    /// The records of a node in a directory, up to this number.
+    /// The *records* of a node in an application's directory, up to this number. A record describes one change of files,
+    /// and is logged without a transaction of the tree.
     Records { node: NodeId, directory: String, number: i64 },
 }
 
+/// An announcement that this node has received. Readers of its keys wait no longer than `until`.
 struct Announcement {
     change: Announced,
     keys: Vec<u64>,
@@ -40,8 +49,10 @@ struct Announcement {
 /// Receives the keys of an announcement, and returns until when this node may still show their old values.
 pub type AnnouncementListener = Box<dyn Fn(&[u64]) -> Option<Instant> + Send + Sync>;
 
+/// The announcements that this node sends and receives.
 #[derive(Default)]
 pub struct Announcements {
+    /// The mount's listener, which knows which of the announced names the kernel has cached.
     pub on_hearing: OnceLock<AnnouncementListener>,
     heard: Mutex<Vec<Announcement>>,
     /// The nodes that did not answer the last announcement in time. Nobody waits for them until they answer again.
@@ -49,7 +60,7 @@ pub struct Announcements {
 }
 
 impl Announcements {
-    /// Notes that these keys are about to change.
+    /// Stores a received announcement, and drops those that have expired or whose change is shown.
     pub(super) fn hear(
         &self,
         change: Announced,
@@ -74,7 +85,8 @@ impl Announcements {
         Some((last.change.clone(), last.until.checked_duration_since(now)?))
     }
 
-    /// Sends an announcement. The task ends when all nodes that usually answer have received it.
+    /// Sends an announcement to all reachable nodes. The returned task ends when those that usually answer have received
+    /// it. Returns `None` if nothing is sent.
     pub(super) fn send(
         self: &Arc<Self>,
         shared: &Shared,
@@ -108,8 +120,8 @@ impl Announcements {
         for node in nodes.extract_if(.., |node| silent.contains(node)) {
             shared.runtime.spawn(tell(node));
         }
-        let told = join_all(nodes.into_iter().map(tell));
-        Some(shared.runtime.spawn(async { drop(told.await) }))
+        let answered = join_all(nodes.into_iter().map(tell));
+        Some(shared.runtime.spawn(async { drop(answered.await) }))
     }
 }
 
@@ -117,7 +129,7 @@ impl Announcements {
 mod tests {
     use super::*;
 
-    /// Rule 49: a reader does not get an old value of what another node has just changed.
+    /// A reader waits for a key that another node has just changed, until the change is shown or the announcement expires.
     #[test]
     fn only_what_was_announced_is_waited_for() {
         let announcements = Announcements::default();

@@ -7,8 +7,8 @@ use parking_lot::{Mutex, MutexGuard};
 
 use litefs_py_logic::cluster::{Command, ReceivedBatches, State};
 
-/// A batch is added before any database gets that entry or a later one, so that no row appears before its file
-/// (Rule 73).
+/// The batches of records that this node has received, shared between the thread that applies the log and the readers of
+/// the tree. A batch is added before any database gets that entry or a later one, so that no row appears before its file.
 #[derive(Default)]
 pub struct SharedBatches {
     received: Mutex<ReceivedBatches>,
@@ -20,7 +20,7 @@ impl SharedBatches {
         self.received.lock()
     }
 
-    /// Takes a command that the log has accepted.
+    /// Adds the batch of a command that the log has accepted, if it has one.
     pub(crate) fn apply(&self, index: u64, command: &Command) {
         self.lock().apply(index, command);
         if command.batch().is_some() {
@@ -28,6 +28,7 @@ impl SharedBatches {
         }
     }
 
+    /// Takes the batches from a state of the cluster that replaces the log so far, as a snapshot does.
     pub(crate) fn take_state(&self, state: &State) {
         self.lock().take_state(state);
         self.note_change();
@@ -37,7 +38,7 @@ impl SharedBatches {
         self.generation.fetch_add(1, Ordering::SeqCst);
     }
 
-    /// It rises after each change of what this node shows on top of its tree.
+    /// A counter that rises after each change of the records that readers see on top of the tree.
     pub fn generation(&self) -> u64 {
         self.generation.load(Ordering::SeqCst)
     }

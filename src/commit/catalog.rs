@@ -1,4 +1,11 @@
-//! Finds the databases of this node by name, and adds and removes them.
+//! The [`Catalog`]: finds the databases of this node by name, and adds and removes them.
+//!
+//! A database appears when the node starts, when an application creates it, or when the Raft log or a snapshot brings it.
+//! A name can be deleted and created again, and each such life is an *incarnation*. The catalog also keeps two indexes
+//! into the log: the last entry that changed each database ([`LastEntries`]), and the recent [`Deletions`].
+//!
+//! For the leader's table of cluster-wide write locks, the catalog stands for this node as a holder ([`Holder`]). It asks
+//! each database's *gate*, the state machine with its locks.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -66,11 +73,12 @@ impl Catalog {
         &self.deletions
     }
 
-    /// The databases that may lag behind the log. Looking only at these matters on a node with thousands.
+    /// The databases whose readers may lag behind the log. Looking only at these matters on a node with thousands.
     pub fn unshown(&self) -> Vec<Arc<Database>> {
         self.unshown.all()
     }
 
+    /// Builds a database around the store's files, without adding it. `visible` is the index of their last log entry.
     pub fn new_database(
         &self,
         store: Arc<store::Database>,
@@ -85,6 +93,7 @@ impl Catalog {
         self.by_name.read().values().cloned().collect()
     }
 
+    /// The names that begin with `prefix`, in order.
     pub fn names_with(&self, prefix: &str) -> Vec<DatabaseName> {
         let all = self.by_name.read();
         let later =
@@ -96,7 +105,7 @@ impl Catalog {
         self.by_name.read().get(name).cloned()
     }
 
-    /// What a new reader on this node sees.
+    /// The position (transaction number and checksum) that a new reader on this node sees.
     pub fn position_of(&self, name: &DatabaseName) -> Position {
         self.find(name).map_or(Position::EMPTY, |found| found.store().position())
     }
@@ -124,7 +133,7 @@ impl Catalog {
         self.by_name.write().insert(name, database);
     }
 
-    /// Like [`Self::find_or_create`], but logs the error.
+    /// Like [`Self::find_or_create`], but logs the error and returns `EIO`.
     pub fn make(&self, name: &DatabaseName) -> Result<Arc<Database>, Errno> {
         self.find_or_create(name).map_err(|error| {
             tracing::error!(database = %name, %error, "cannot create the database's directory");
@@ -160,8 +169,7 @@ impl Catalog {
             return Ok(false);
         }
         let store = Arc::clone(store);
-        let life = Some(incarnation);
-        let database = self.new_database(store, name.clone(), life, entry.index);
+        let database = self.new_database(store, name.clone(), Some(incarnation), entry.index);
         if self.serving.load(Ordering::Acquire) {
             database.begin_to_serve()?;
         }
@@ -178,7 +186,7 @@ impl Catalog {
         database.let_go();
     }
 
-    /// Stops serving the name. Programs that have the database open get errors.
+    /// Stops serving the name and returns its database, but leaves the files. Programs that have it open get errors.
     pub fn withdraw(&self, name: &DatabaseName) -> Option<Arc<Database>> {
         let database = self.by_name.write().remove(name)?;
         self.last_entries.forget(name);
@@ -187,6 +195,7 @@ impl Catalog {
         Some(database)
     }
 
+    /// Whether the log's replay at the start is over.
     pub fn is_serving(&self) -> bool {
         self.serving.load(Ordering::Acquire)
     }
@@ -201,7 +210,7 @@ impl Holder for Catalog {
     fn recall(&self, term: u64, database: &DatabaseName, ticket: Ticket) {
         match self.find(database) {
             Some(database) => database.step(gate::Event::Recalled { ticket, term }),
-            // The database was deleted meanwhile. A node that creates it again must not wait for us.
+            // The database was deleted meanwhile. A node that creates it again must not wait for this one.
             None => tell_release(&self.shared, database, term, ticket),
         }
     }
@@ -220,7 +229,7 @@ impl Holder for Catalog {
     }
 }
 
-/// Waits until the current queue is applied, and gives applications access.
+/// Blocks until the log entries that are queued for the database are applied, and then gives applications access.
 pub fn serve_when_ready(database: &Arc<Database>) -> Result<(), StoreError> {
     while !database.begin_to_serve()? {
         database.state().wait_until_replayed();

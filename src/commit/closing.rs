@@ -1,5 +1,13 @@
-//! The writers' side of a clean stop or restart. Running transactions may finish, and no new ones begin. A
-//! COMMIT that the end of the mount interrupts is indeterminate, which a planned stop avoids.
+//! Keeps new write transactions from beginning, and winds the writing down for a clean stop or restart of the daemon.
+//!
+//! A COMMIT waits for its *verdict*, the Raft log's decision to accept or refuse it. If the mount ends meanwhile, the
+//! application cannot know the outcome. A planned stop avoids that: running transactions may finish, and no new ones
+//! begin. In a restart, the mount survives and the next daemon continues the open transactions, except those with a
+//! rollback journal, whose changes are in this daemon's memory.
+//!
+//! [`Closing`] has the steps, which the node calls in turn. [`Admission`] has the flags that lock requests check, which
+//! also keep writers off a read-only node. The *gate* of a database is the state machine with its locks, and its `hold`
+//! describes the holder of the write lock.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -44,6 +52,7 @@ impl<'a> Closing<'a> {
 
     /// Prepares a restart, and waits until nobody here writes with a rollback journal. Returns false if a writer did
     /// not finish within `limit`. Its transaction will then fail.
+    // RENAME make_way -> prepare_restart
     pub async fn make_way(self, limit: Duration) -> bool {
         self.catalog.shared().admission.begin_restart();
         let has_journal = |database: &Arc<Database>| {
@@ -52,8 +61,8 @@ impl<'a> Closing<'a> {
         until(limit, || !self.catalog.all().iter().any(has_journal)).await
     }
 
-    /// Releases the cluster locks that no application here uses, so that other nodes need not wait for the next daemon.
-    /// Blocks.
+    /// Releases the cluster-wide write locks that no application here uses, so that other nodes need not wait for the
+    /// next daemon. It blocks the thread.
     pub fn give_back_unused_locks(self) {
         for database in self.catalog.all() {
             let (cluster, is_used) = {
@@ -84,15 +93,17 @@ impl<'a> Closing<'a> {
 
     /// Makes the applied entries durable after the mount has ended, so that the next start replays little. Entries that
     /// do not reach the files within `limit` are replayed. Nothing is applied afterwards, because another process may
-    /// soon own the data directory. Blocks.
+    /// soon own the data directory. It blocks the thread.
     ///
     /// # Errors
     /// The error of the first database that failed. The others are made durable nevertheless.
+    // RENAME keep_what_is_applied -> make_applied_durable
     pub fn keep_what_is_applied(self, limit: Duration) -> Result<(), StoreError> {
         let shared = self.catalog.shared();
         shared.pending.keep();
         let up_to = *shared.applied.borrow();
         let deadline = Instant::now() + limit;
+        // The stop may have cancelled the applying of a large transaction, and such a database gets no further.
         let goes_on = |database: &Arc<Database>| !shared.work.was_ended(&database.name);
         for database in &self.catalog.all() {
             while !database.state().shows(up_to.index)
@@ -113,11 +124,12 @@ impl<'a> Closing<'a> {
                 std::thread::sleep(POLL_INTERVAL);
             }
         }
-        // The files of the others are as after a crash.
+        // The files of the cancelled ones stay as after a crash, and the next start recovers them.
         databases.retain(goes_on);
         all_durable(&databases, up_to)
     }
 
+    /// Whether a proposal lacks its verdict, write-behind has commits to send, or somebody holds a write lock.
     fn somebody_writes(self) -> bool {
         self.catalog.shared().proposer.in_flight() > 0
             || self.catalog.shared().pending.age().is_some()

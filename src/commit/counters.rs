@@ -1,10 +1,11 @@
-//! What the metrics count, over all databases of the node.
+//! The counters of the write path that the node's metrics report, summed over all databases.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use litefs_py_base::engine::Latency;
 
+/// The totals since the node's start.
 #[derive(Default)]
 pub struct Counters {
     /// Transactions of this node's applications, by outcome.
@@ -12,19 +13,25 @@ pub struct Counters {
     pub refused: AtomicU64,
     /// The size of the proposed transactions as LTX files.
     pub committed_bytes: AtomicU64,
-    /// Transactions of other nodes.
+    /// Transactions that were applied from the log, mostly those of other nodes.
     pub applied: AtomicU64,
+    /// Transactions that had to fail, because another node committed while they held the write lock.
     pub doomed: AtomicU64,
+    /// Requests for SQLite's write lock, by outcome.
     pub locks_granted: AtomicU64,
     pub locks_busy: AtomicU64,
     pub checkpoints: AtomicU64,
+    /// Databases and refused commits that were saved for the operator before they were replaced.
     pub set_aside: AtomicU64,
-    /// Corrupt pages that were found, and those that were repaired.
+    /// Corrupt pages that were found.
+    // RENAME rotten -> corrupt_pages
     pub rotten: AtomicU64,
+    /// Corrupt pages that were repaired.
+    // RENAME mended -> repaired_pages
     pub mended: AtomicU64,
     pub snapshots_sent: AtomicU64,
     pub snapshots_received: AtomicU64,
-    /// The time from the withheld commit point to its answer.
+    /// The time for which COMMITs have waited for the log.
     pub latency: LatencyCounter,
 }
 

@@ -1,4 +1,13 @@
-//! All databases of this node: the front of the write path, for the mount and the node's services.
+//! [`AllDatabases`], the entry point of the write path for the FUSE mount, for Raft and for the node's services.
+//!
+//! It is mostly a facade. It starts the databases, creates and deletes them for the mount, and hands out short-lived views
+//! for each other job. Its comments use these terms:
+//!
+//! - A *verdict* is the Raft log's decision to accept or refuse a proposal. A *pending* commit has returned to its
+//!   application before that, as it does with write-behind, and the frames of such commits are the WAL's *tail*.
+//! - A *lost* database has damaged or missing files, and is fetched from another node. Files that are *set aside* are moved
+//!   out of the way and kept for the operator.
+//! - The *arbiter* is the leader's table of the cluster-wide write locks.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -58,20 +67,20 @@ use litefs_py_store::{self as store, Store, StoreError};
 /// - Entries arrive in the order of the log. Each accepted transaction goes either to the application that waits for
 ///   it, or into its database's queue, before [`Self::applied`] passes it.
 /// - Committed files are removed only for a deletion that is durable in the log. Otherwise they are set aside,
-///   unless a snapshot replaces a lost or a converted database.
-/// - No part owns this type, and no database owns the catalog. The ways back, through the arbiter and the source of
-///   records, are weak.
+///   unless a snapshot replaces a lost database, or one that `litefs-py convert` has made.
+/// - No part owns this type, and no database owns the catalog. The references that lead back, through the arbiter and
+///   the code for ordinary files, are weak.
 pub struct AllDatabases {
     catalog: Arc<Catalog>,
     ordinary_files: OrdinaryFiles,
     catching_up: AtomicBool,
-    /// What the last comparison with the log has found.
+    /// The databases that the last [`Self::compare_with_log`] has found.
     of_other_history: Mutex<Vec<DatabaseName>>,
     pub(crate) announcements: Arc<Announcements>,
 }
 
 impl AllDatabases {
-    /// `found` has the databases that were in the store at the start.
+    /// `found` has the databases that were in the store at the start. `names` looks up node names for messages.
     pub fn new(
         shared: &Arc<Shared>,
         store: Store,
@@ -94,6 +103,7 @@ impl AllDatabases {
     /// # Errors
     /// The previous daemon's record of a database cannot be used.
     pub fn resume(&self) -> Result<(), StoreError> {
+        // The pending commits of an application's databases are resumed together, keyed by the epoch of its run.
         let mut tails = BTreeMap::<u64, Vec<_>>::new();
         for database in self.all() {
             if let Some(left) = database.store().restart_state().take_inherited() {
@@ -108,7 +118,8 @@ impl AllDatabases {
         Ok(())
     }
 
-    /// Like [`Self::resume`], when the previous daemon's mount has ended. Only databases with pending commits were resumed.
+    /// Like [`Self::resume`], when the previous daemon's mount has ended. The store has then kept the previous daemon's
+    /// state only for databases with pending commits, whose handles are closed here.
     ///
     /// # Errors
     /// As for [`Self::resume`].
@@ -142,7 +153,7 @@ impl AllDatabases {
     }
 
     /// Gives applications access once the log is replayed into the files. A database whose files do not match the log
-    /// is set aside, and stays closed until [`Self::fetch_lost`] has fetched it, so that damage is never served (Rule 13).
+    /// is set aside, and stays closed until [`Self::fetch_lost`] has fetched it, so that damage is never served.
     ///
     /// # Errors
     /// The files cannot be read or moved.
@@ -155,9 +166,11 @@ impl AllDatabases {
         self.lost_databases().list()
     }
 
-    /// Rule 112: the databases whose files are of another history than `log`, which is the state of this node's own log. A
-    /// snapshot brings files that are ahead of the log, and a restored quorum may then continue that log differently.
-    /// Programs cannot use them from now on. Blocks.
+    /// Returns the databases whose files are of another history than `log`, which is the state of this node's own log.
+    /// Programs cannot use them from now on. It blocks the thread.
+    ///
+    /// That can happen because a snapshot brings files that are ahead of the log, and a quorum that is restored from older
+    /// copies may then continue that log differently.
     pub fn compare_with_log(&self, log: &State) -> Vec<DatabaseName> {
         if self.shared().applied.borrow().index >= log.applied().index {
             let foreign = self.all().into_iter().filter(|one| one.compare_with_log(log));
@@ -182,8 +195,8 @@ impl AllDatabases {
         self.shared().applied.subscribe()
     }
 
-    /// While a node catches up, it does not yet show everything that was committed when it started. A program may then
-    /// see older data than it saw on this node before.
+    /// Marks the node as catching up: its readers do not yet see everything that was committed when it started. A program
+    /// may then see older data than it saw on this node before.
     pub fn begin_catching_up(&self) {
         self.catching_up.store(true, Ordering::Release);
     }
@@ -208,8 +221,9 @@ impl AllDatabases {
         self.catalog.find(name)
     }
 
-    /// Rule 54: no handle that is open now may write again, so that an old instance cannot overwrite a later one. Returns
-    /// an id that is above those of all transactions that were made through these handles. Blocks.
+    /// Forbids all database handles that are open in a directory to write again, so that an old instance of an application
+    /// cannot overwrite a later one. Returns an id that is above those of all transactions that were made through these
+    /// handles. It blocks the thread.
     pub fn fence_directory(&self, directory: &str) -> TransactionId {
         for database in self.catalog.databases_in(directory) {
             database.fence_open_handles();
@@ -217,12 +231,13 @@ impl AllDatabases {
         self.shared().proposer.next_id()
     }
 
-    /// Reads a whole database to check that its bytes match its position. Blocks.
+    /// Reads a whole database to check that its pages match its checksum. It blocks the thread.
     pub fn check(&self, name: &DatabaseName, timeout: Duration) -> Copy {
         check(&self.catalog, name, timeout)
     }
 
-    /// Begins to read a database as of one position. `directory` takes a temporary copy if one is needed. Blocks.
+    /// Begins to read a consistent image of a database. `directory` takes a temporary copy if one is needed. It blocks the
+    /// thread.
     ///
     /// # Errors
     /// The database does not exist, it stays busy for longer than `timeout`, or the disk is full.
@@ -235,11 +250,12 @@ impl AllDatabases {
         export(&self.catalog, name, directory, timeout)
     }
 
+    /// The names of the databases that begin with `prefix`.
     pub fn names_with(&self, prefix: &str) -> Vec<DatabaseName> {
         self.catalog.names_with(prefix)
     }
 
-    /// What a new reader on this node sees.
+    /// The position (transaction number and checksum) that a new reader on this node sees.
     pub fn position_of(&self, name: &DatabaseName) -> Position {
         self.catalog.position_of(name)
     }
@@ -258,51 +274,63 @@ impl AllDatabases {
         &self.catalog
     }
 
+    /// Turns ordinary files into databases, and back.
     pub fn ordinary_files(&self) -> &OrdinaryFiles {
         &self.ordinary_files
     }
 
+    /// What the code for directories and ordinary files needs of the cluster.
     pub fn cluster(&self) -> ClusterView<'_> {
         ClusterView::new(self.shared())
     }
 
+    /// Takes the entries that Raft applies.
     pub fn log_entries(&self) -> LogEntries<'_> {
         LogEntries::new(&self.catalog)
     }
 
+    /// Waits until readers see what is committed.
     pub fn visibility(&self) -> Visibility<'_> {
         Visibility::new(&self.catalog)
     }
 
+    /// Holds readers of files back while another node's change of them is on its way.
     pub fn announced_changes(&self) -> AnnouncedChanges<'_> {
         AnnouncedChanges::new(&self.catalog, &self.announcements)
     }
 
-    /// Passes the keys of each announced change to `listener`. Only the first call counts.
+    /// Passes the keys of each such announced change, which identify the files and names, to `listener`. Only the first
+    /// call counts.
     pub fn listen_to_announcements(&self, listener: AnnouncementListener) {
         let _ = self.announcements.on_hearing.set(listener);
     }
 
+    /// Reads and commits through the daemon's own SQLite connections.
     pub fn own_databases(&self) -> OwnDatabases<'_> {
         OwnDatabases::new(&self.catalog, &self.announcements)
     }
 
+    /// Proposes the daemon's own commands.
     pub fn own_proposals(&self) -> OwnProposals<'_> {
         OwnProposals::new(self.shared())
     }
 
+    /// Asks the other members what their programs do.
     pub fn member_survey(&self) -> MemberSurvey<'_> {
         MemberSurvey::new(self.shared())
     }
 
+    /// Finds and repairs corrupt pages.
     pub fn page_repair(&self) -> PageRepair<'_> {
         PageRepair::new(&self.catalog)
     }
 
+    /// The data that was set aside.
     pub fn diverged_data(&self) -> DivergedData<'_> {
         DivergedData::new(self.catalog.store())
     }
 
+    /// The steps of a stop or a restart.
     pub fn closing(&self) -> Closing<'_> {
         Closing::new(&self.catalog)
     }
@@ -337,6 +365,7 @@ impl file_api::Databases for AllDatabases {
         if self.shared().is_read_only_for(name) {
             return reply(Err(Errno(libc::EROFS)));
         }
+        // A database without a commit is unknown to the log, and needs no entry.
         if database.state().delete_if_only_here() {
             self.catalog.remove(name);
             return reply(Ok(()));
@@ -348,7 +377,7 @@ impl file_api::Databases for AllDatabases {
         let gone = name.clone();
         let make = move |id| Command::Delete { id, database: gone, incarnation };
         let mut reply = Some(reply);
-        // A pending commit behind the deletion would be refused, and take all others with it.
+        // A pending commit behind the deletion would be refused, and with it all commits that are sent together with it.
         let no_tail = database.suspend_pending();
         let on_event = Box::new(move |_, event| {
             let _until_the_verdict = &no_tail;
@@ -360,8 +389,10 @@ impl file_api::Databases for AllDatabases {
                 }
             });
         });
+        // The kernel keeps the directory locked during this call. So without a timeout, the deletion is proposed only
+        // after a quorum has just answered.
         let timeout = self.shared().settings.now().directory_timeout();
-        let confirmation = self.shared().confirmation().filter(|_| timeout.is_none());
+        let confirmation = if timeout.is_none() { self.shared().confirmation() } else { None };
         let preparation =
             self.shared().after_pending(name, timeout.or(Some(STALL_TIMEOUT)), confirmation);
         let shared = Arc::clone(self.shared());
@@ -378,7 +409,7 @@ impl file_api::Databases for AllDatabases {
 
     fn primary(&self) -> Option<String> {
         let leader = self.shared().group.leadership().borrow().leader?;
-        (leader != self.shared().group.me()).then(|| self.shared().name_of(leader))?
+        if leader == self.shared().group.me() { None } else { self.shared().name_of(leader) }
     }
 
     fn lag_ms(&self) -> i64 {

@@ -9,6 +9,11 @@ use parking_lot::Mutex;
 
 use litefs_py_base::DatabaseName;
 
+/// Remembers the deletions of databases that the *tree*, the internal database of directories and files, may not have
+/// caught up with.
+///
+/// A deletion takes effect when the log is applied, while the tree's earlier transactions may still be queued. Until the
+/// tree's readers see them, it has an empty file where the database was. So a lookup of that name waits for the tree.
 #[derive(Default)]
 pub struct Deletions(Mutex<Known>);
 
@@ -16,13 +21,13 @@ pub struct Deletions(Mutex<Known>);
 struct Known {
     /// The index of the last entry that deleted a database.
     last_index: u64,
-    /// The index of each recent deletion. The tree shows all entries before those that are not listed.
+    /// The index of each recent deletion. For those that are not listed, the tree has all earlier entries.
     recent: BTreeMap<DatabaseName, u64>,
 }
 
 impl Deletions {
-    /// Call it before the database is removed. `tree_shows` says whether the tree shows all entries up to an index, and
-    /// is called without the lock.
+    /// Records a deletion by the entry `index`. Call it before the database is removed. `tree_shows` says whether the
+    /// tree's readers see all entries up to an index, and is called without the lock.
     pub fn note(&self, name: &DatabaseName, index: u64, tree_shows: impl FnOnce(u64) -> bool) {
         let is_caught_up = tree_shows(self.last_index());
         let mut known = self.0.lock();

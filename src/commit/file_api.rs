@@ -1,7 +1,15 @@
-//! What the mount asks of the write path: the files of the databases, as operations.
+//! The interface between the FUSE mount and the write path: the operations on the files of SQLite databases.
 //!
-//! Every call either returns at once or answers later through its [`Reply`]. A reply comes within a known time
-//! (bounded-answer), unless it waits for a quorum. Then it also comes when its caller is killed.
+//! [`Databases`] finds, creates and deletes databases, and [`DatabaseFiles`] has the operations on one of them. The mount
+//! calls these traits for the requests of programs, and this crate implements them.
+//!
+//! Every call either returns at once or answers later through its [`Reply`]. A reply comes within a known time, unless it
+//! waits for a quorum of the Raft cluster. Then it also comes when its caller is killed. The most important such wait is
+//! at the *commit point*, the operation that completes a transaction. It is answered only after the *verdict*, the log's
+//! decision to accept or refuse the transaction.
+//!
+//! The *native library* is an optional part of this project that programs load into SQLite to save requests. *shm* is the
+//! `-shm` file, SQLite's wal-index.
 
 use std::any::Any;
 use std::fs::File;
@@ -42,6 +50,7 @@ pub enum Access {
 }
 
 impl Access {
+    /// Returns `Write` if `writes` is true, and otherwise `Read`.
     pub fn writing_if(writes: bool) -> Self {
         if writes { Self::Write } else { Self::Read }
     }
@@ -56,9 +65,10 @@ pub struct Writer<'a> {
     pub pid: &'a dyn Fn() -> u32,
 }
 
-/// The file behind a shm. It is not replaced while this value exists.
+/// The file on disk behind a shm, to which the kernel passes accesses through.
 pub struct ShmBacking {
     pub file: File,
+    /// The file is not replaced while this reference exists.
     pub keeps: Arc<dyn Any + Send + Sync>,
 }
 
@@ -80,14 +90,15 @@ pub trait Databases: Send + Sync {
     /// Deletes a database on all nodes. The reply comes when a quorum has the deletion. `thread` is the caller.
     fn unlink(&self, name: &DatabaseName, thread: u32, reply: Reply<()>);
 
-    /// The primary's name, when it is known and another node: what `.primary` holds.
+    /// The Raft leader's name, if it is known and is another node. It is the content of the mount's file `.primary`.
     fn primary(&self) -> Option<String>;
 
-    /// How far this node is behind, in milliseconds: what `.lag` holds. 0 on the primary.
+    /// How far this node is behind the leader, in milliseconds. It is the content of the mount's file `.lag`.
     fn lag_ms(&self) -> i64;
 }
 
-/// A read of the WAL. The native library puts its requests into the bits of the offset that no WAL reaches
+/// A read of the WAL. In a group commit, frames are in the WAL before their verdict, and reads of them wait for it. The
+/// native library encodes its special requests in the high bits of the offset, which no WAL reaches
 /// (`src/native/connections.c`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum WalRead {
@@ -100,8 +111,10 @@ pub enum WalRead {
 }
 
 impl WalRead {
+    /// The bits of the offset from this one upwards select the kind of the read.
     const KIND_SHIFT: u32 = 52;
 
+    /// Interprets the offset and the length of a FUSE read.
     pub fn decode(offset: u64, len: u32) -> Self {
         let rest = offset & ((1 << Self::KIND_SHIFT) - 1);
         let verdict = |request| Self::Verdict { request, frame: rest as u32 };
@@ -119,11 +132,11 @@ impl WalRead {
 pub trait DatabaseFiles: Send + Sync {
     fn name(&self) -> DatabaseName;
 
-    /// A number that identifies this incarnation while the daemon runs (Rule 17). The mount derives inode numbers from
-    /// it.
+    /// A number that identifies this database while the daemon runs. A later database of the same name gets another one.
+    /// The mount derives inode numbers from it, so that the kernel never takes old cached pages for those of a new file.
     fn slot(&self) -> u64;
 
-    /// The position that a new reader sees, which is the content of `<db>-pos`.
+    /// The position (transaction number and checksum) that a new reader sees, which is the content of `<db>-pos`.
     fn position(&self) -> Position;
 
     fn exists(&self, kind: FileKind) -> bool;
@@ -131,18 +144,19 @@ pub trait DatabaseFiles: Send + Sync {
     /// The size in bytes.
     fn size(&self, kind: FileKind) -> Result<u64, Errno>;
 
-    /// An application creates the journal, the WAL or the shm. The daemon has already made the last two.
+    /// Handles an application's creation of the journal, the WAL or the shm. The daemon has already made the last two.
     fn create_file(&self, kind: FileKind, pid: u32) -> Result<(), Errno>;
 
-    /// An application has opened a file.
+    /// Registers a handle with which an application opens a file, or refuses the open.
     fn open(&self, kind: FileKind, handle: Handle, access: Access) -> Result<(), Errno>;
 
-    /// Rule 138: the processes that have locked the database in WAL mode, and have not looked into its directory since.
+    /// The *unproven* processes: those that have locked the database in WAL mode, and have not looked into its directory
+    /// since. Such a process may see the file alone, as in a container, and would then commit into a WAL of its own.
     fn unproven_processes(&self) -> Vec<u32> {
         Vec::new()
     }
 
-    /// This process has looked for a file beside the database.
+    /// Records that this process has looked for a file beside the database, and so is no longer unproven.
     fn prove_reach(&self, _pid: u32) {}
 
     /// Answers when this process is no longer unproven, or with `EIO` after `timeout`.
@@ -168,7 +182,7 @@ pub trait DatabaseFiles: Send + Sync {
     /// Reads from the database file once its corrupt pages are repaired, or fails with `EIO`.
     fn read_repaired(&self, offset: u64, len: u32, reply: Reply<Vec<u8>>);
 
-    /// Writes all of `data` and answers with its length. A write that is the commit point is withheld.
+    /// Writes all of `data` and answers with its length. A write that is the commit point waits for the verdict.
     fn write(
         &self,
         kind: FileKind,
@@ -179,22 +193,25 @@ pub trait DatabaseFiles: Send + Sync {
         reply: Reply<u32>,
     );
 
-    /// An `fsync`. It may wait for a quorum, or fail the COMMIT that it belongs to.
+    /// Handles an `fsync`. It may wait for a quorum, or fail the COMMIT that it belongs to.
     fn sync(&self, _kind: FileKind, _handle: Handle, reply: Reply<()>) {
         reply(Ok(()));
     }
 
-    /// `handle` is `None` for truncate(2) by name.
+    /// Truncates a file. `handle` is `None` for truncate(2) by name.
     fn truncate(&self, kind: FileKind, handle: Option<Handle>, len: u64, reply: Reply<()>);
 
     /// Removes the journal (a commit point in DELETE mode) or the WAL.
     fn unlink_file(&self, kind: FileKind, pid: u32, reply: Reply<()>);
 
+    /// Handles `F_GETLK`: returns a lock that conflicts with the request, if there is one.
     fn get_lock(&self, request: LockRequest) -> Option<Conflict>;
 
+    /// Handles `F_SETLK` and `F_SETLKW`.
     fn set_lock(&self, request: LockRequest, reply: Reply<()>);
 
-    /// The native library asks for memory in which its read locks stay. Returns the file, for FUSE passthrough.
+    /// Creates the shared memory in which the native library keeps its locks between transactions. Returns the file for
+    /// FUSE passthrough, or `None` if the program gets none.
     fn lock_cache(&self, _request: LockRequest) -> Option<File> {
         None
     }
@@ -215,17 +232,17 @@ pub trait DatabaseFiles: Send + Sync {
         false
     }
 
-    /// Whether SQLite uses it: a program has locked it, or has one of the files beside it open.
+    /// Whether SQLite uses the database: a program has locked it, or has one of the files beside it open.
     fn is_used(&self) -> bool {
         false
     }
 
-    /// Whether no other node can know of it, because nothing is committed yet.
+    /// Whether no other node can know of the database, because nothing is committed yet.
     fn is_only_here(&self) -> bool {
         false
     }
 
-    /// What the programs of this node do with it.
+    /// Whether programs on this node have the database locked, merely open in SQLite, or not in use.
     fn database_use(&self) -> DatabaseUse {
         DatabaseUse::Unused
     }
@@ -235,16 +252,17 @@ pub trait DatabaseFiles: Send + Sync {
         Vec::new()
     }
 
+    /// The open handles of one of the files.
     fn handles_of(&self, _kind: FileKind) -> Vec<Handle> {
         Vec::new()
     }
 
-    /// Rule 54: whether one of its handles stems from an earlier epoch of an application, and so must not write.
+    /// Whether one of its handles is *fenced*: it stems from an earlier run of an application, and so must not write.
     fn has_fenced_handle(&self) -> bool {
         false
     }
 
-    /// The size that the main file has once the WAL is copied into it.
+    /// The size that the main file has once the WAL is copied into it, or `None` if the WAL has nothing to copy.
     fn complete_size(&self) -> Option<u64> {
         None
     }
@@ -259,7 +277,7 @@ pub trait DatabaseFiles: Send + Sync {
         reply(Ok(()));
     }
 
-    /// Whether this process has exclusive use of the database.
+    /// Whether this process has the database to itself, as with `locking_mode=EXCLUSIVE`.
     fn is_used_exclusively_by(&self, _pid: u32) -> bool {
         false
     }
@@ -278,6 +296,6 @@ pub trait DatabaseFiles: Send + Sync {
     /// before the first application opens the shm.
     fn use_shm(&self, through_mount: File) -> Result<(), Errno>;
 
-    /// From now on the kernel may cache this database's file.
+    /// Sets the means to invalidate the kernel's page cache. From now on the kernel may cache this database's file.
     fn use_cache(&self, cache: Arc<dyn KernelCache>);
 }

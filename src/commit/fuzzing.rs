@@ -12,6 +12,7 @@ use litefs_py_base::{Boot, DatabaseName, NodeId, TransactionId};
 use litefs_py_logic::cluster::{Command, Ticket};
 use litefs_py_mesh::Call;
 
+/// Checks that whatever decodes from these bytes, as any call's request or answer, survives another round trip.
 pub fn rpc(bytes: &[u8]) {
     round_trip::<ProposeCall>(bytes);
     round_trip::<LockCall>(bytes);
@@ -38,6 +39,7 @@ fn round_trip<C: Call<Request: PartialEq + Debug, Answer: PartialEq + Debug>>(by
     }
 }
 
+/// Returns valid messages, as seeds for the fuzzer.
 pub fn rpcs() -> Vec<Vec<u8>> {
     let id = TransactionId { node: NodeId(1), boot: Boot(2), sequence: 3 };
     let ticket = Ticket { boot: Boot(2), number: 9 };

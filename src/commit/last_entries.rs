@@ -8,6 +8,8 @@ use tokio::sync::watch;
 use litefs_py_base::{DatabaseName, EntryId};
 use litefs_py_logic::cluster::State;
 
+/// The index of the last log entry that changed each database. A node that gets a database's write lock has to catch up
+/// to that entry before it writes.
 #[derive(Default)]
 pub struct LastEntries(Mutex<HashMap<DatabaseName, u64>>);
 

@@ -1,31 +1,42 @@
-//! The write path: lock, propose, wait, answer.
+//! The write path: it turns what SQLite does with its files on the FUSE mount into entries of the Raft log, and applies
+//! the entries of other nodes to those files.
 //!
-//! The mount passes each operation on a database's files to [`database`]. The [`gate`] decides who may write. `capture`
-//! finds the write that completes a transaction, and that write is withheld. The transaction's pages go through
-//! [`consensus`] into the Raft log. The withheld write is performed and answered only when this node's own applied log
-//! has the verdict. The other nodes apply the same entry beneath their open readers. [`transfer`] imports and exports
-//! whole databases.
+//! One COMMIT takes these steps:
 //!
-//! [`AllDatabases`] is the front, and hands its work to these modules:
+//! 1. The mount passes each operation on a database's files to [`database`]. The *gate* ([`litefs_py_logic::gate`]), a
+//!    state machine with SQLite's lock tables, grants the write lock once this node has the cluster's lock.
+//! 2. [`litefs_py_logic::capture`] finds the write that completes the transaction, and that write is withheld.
+//! 3. The transaction's pages go through [`consensus`] into the Raft log.
+//! 4. This node's own applied log accepts or refuses the transaction, which is its *verdict*. Only then is the withheld
+//!    write performed and answered. The other nodes apply the same entry beneath their open readers.
+//!
+//! The mount's directories and ordinary files are stored in an internal database, the *tree*, which takes the same path.
+//!
+//! [`AllDatabases`] is the entry point, and hands its work to these modules:
 //!
 //! | Module | Job |
 //! |---|---|
-//! | [`catalog`] | Finds, adds and removes databases, with their [`last_entries`] and recent [`deletions`] |
-//! | [`replica`], [`log_entries`] | Take Raft's calls, and hand each entry to its proposer or its database |
+//! | [`catalog`] | Finds, adds and removes databases |
+//! | [`replica`] | Takes Raft's calls, and hands each entry to its proposer or its database |
 //! | [`visibility`] | Waits until readers see what is committed |
-//! | [`cluster_view`] | Tells the files what this node knows of the cluster |
-//! | [`own_database`], [`own_proposals`] | Commit the daemon's own transactions and records |
+//! | [`cluster_view`] | Tells the code for ordinary files what this node knows of the cluster |
+//! | [`own_database`] | Commits the daemon's own transactions and commands |
 //! | [`pending`] | Sends the commits that write-behind has answered early |
-//! | [`announcements`], [`announced_changes`] | Tell other nodes of changes of the tree, and hold their readers back |
+//! | [`announcements`] | Tells other nodes of changes of the tree, and holds their readers back |
 //! | [`ordinary_files`] | Turns a file into a database, and back |
+//! | [`transfer`] | Moves whole databases: snapshots, imports, exports and repairs |
 //! | [`long_work`] | Shows the progress of conversions and large transactions, and ends them for a stop |
 //! | [`member_survey`], [`service`] | Ask other nodes, and answer them |
-//! | [`closing`], [`admission`] | End the writing for a stop or a restart |
+//! | [`closing`] | Ends the writing for a stop or a restart |
 //!
-//! Promises kept here: no-lost-ack and invisible-until-committed (the commit point is withheld until
-//! the verdict), one-history (each transaction carries the position it was made on), bounded-answer
-//! (only the wait for a verdict has no deadline, and it ends with its caller), readers-go-on (nothing
-//! here waits on a reader in WAL mode).
+//! This crate keeps these promises:
+//!
+//! - `no-lost-ack` and `invisible-until-committed`: a COMMIT that has returned is never lost, and nobody reads a
+//!   transaction before it is committed, because its last write is withheld until the verdict.
+//! - `one-history`: all nodes apply the same transactions in the same order. Each transaction carries the *position*
+//!   (transaction number and checksum) on which it was made, and the log refuses a stale one.
+//! - `bounded-answer`: no request hangs for ever. Only the wait for a verdict has no deadline, and it ends with its caller.
+//! - `readers-go-on`: in WAL mode, replication does not block readers, and nothing here waits for a reader.
 #![forbid(unsafe_code)]
 
 mod admission;

@@ -10,7 +10,8 @@ use litefs_py_logic::cluster::{Command, Commit, Effect, Verdict};
 use litefs_py_logic::gate::Queued;
 use litefs_py_store::off_worker;
 
-/// Used by the one thread that applies the log.
+/// Hands each applied entry to the proposer that waits for it, or to the queue of its database. Only the one thread that
+/// applies the log uses it.
 #[derive(Clone, Copy)]
 pub struct LogEntries<'a> {
     catalog: &'a Catalog,
@@ -21,18 +22,20 @@ impl<'a> LogEntries<'a> {
         Self { catalog }
     }
 
-    /// Handles the next entry of the log. Slow work is queued, not done here.
+    /// Handles the next entry of the log. `effect` is what the state machine has made of its command. Slow work is queued,
+    /// not done here.
     pub fn apply(self, entry: EntryId, command: Option<&Command>, effect: Option<Effect>) {
         if let (Some(command), Some(effect)) = (command, effect) {
-            self.command(entry, command, effect);
+            self.apply_command(entry, command, effect);
         }
         self.catalog.shared().applied.send_replace(entry);
     }
 
-    fn command(self, entry: EntryId, command: &Command, effect: Effect) {
+    fn apply_command(self, entry: EntryId, command: &Command, effect: Effect) {
         let shared = self.catalog.shared();
         let verdict = effect.verdict();
-        let fresh = !matches!(effect, Effect::Duplicate(_));
+        // A proposal may be in the log several times, and only its first entry changes anything.
+        let is_first = !matches!(effect, Effect::Duplicate(_));
         if matches!(effect, Effect::Accepted { .. }) {
             shared.batches.apply(entry.index, command);
         }
@@ -40,8 +43,10 @@ impl<'a> LogEntries<'a> {
             let shown = self.catalog.position_of(&DatabaseName::of_tree());
             shared.batches.lock().drop_folded(shown.txid.0);
         }
-        if let (commits @ [_, ..], Verdict::Accepted { incarnation, .. }, true) =
-            (command.commits(), verdict, fresh)
+        let commits = command.commits();
+        if is_first
+            && !commits.is_empty()
+            && let Verdict::Accepted { incarnation, .. } = verdict
         {
             for commit in commits {
                 self.catalog.last_entries().note(&commit.database, entry.index);
@@ -49,40 +54,41 @@ impl<'a> LogEntries<'a> {
                     database.storage().last_commit().note_commit(shared, entry.index, commit);
                 }
             }
-            // After a restart, only some databases of a bundle may still have had its frames. Those have the entry now.
-            // A first transaction is accepted even if a deletion has taken its writer's database from this node meanwhile.
+            // Even if a local writer waited, the files may lack the pages in two cases, and `enqueue` skips those that have
+            // them. After a restart, only some databases of an entry with several commits may still have had their frames.
+            // And a first transaction is accepted even if a deletion has taken its writer's database away meanwhile.
             let may_be_missing = commits.len() > 1 || commits[0].incarnation.is_none();
             if !shared.proposer.decide(command.id(), verdict, entry) || may_be_missing {
                 for commit in commits {
                     self.enqueue(entry, commit, commit.incarnation.unwrap_or(incarnation));
                 }
             }
-        } else if let (
-            Command::Delete { id, database, .. } | Command::DeleteAt { id, database, .. },
-            Verdict::Accepted { .. },
-            true,
-        ) = (command, verdict, fresh)
+        } else if is_first
+            && matches!(verdict, Verdict::Accepted { .. })
+            && let Command::Delete { id, database, .. } | Command::DeleteAt { id, database, .. } = command
         {
             off_worker(|| self.apply_deletion(database, entry));
             shared.proposer.decide(*id, verdict, entry);
         } else {
             shared.proposer.decide(command.id(), verdict, entry);
         }
+        // The leader grants no write lock of a database while a proposal for it is in flight.
         shared.arbiter().proposal_finished(command.id());
     }
 
+    /// Removes the database that this entry has deleted. It blocks the thread.
     fn apply_deletion(self, database: &DatabaseName, entry: EntryId) {
         let tree_shows = |index| {
             self.catalog.find(&DatabaseName::of_tree()).is_none_or(|tree| tree.state().shows(index))
         };
         self.catalog.deletions().note(database, entry.index, tree_shows);
-        // Recovery: files that hold a later entry belong to a newer database of this name, which programs may have open.
+        // During the replay, files that hold a later entry belong to a newer database of this name, which may be open.
         let is_newer = |found: Arc<Database>| found.store().applied().index > entry.index;
         if self.catalog.find(database).is_some_and(is_newer) {
             return;
         }
         self.catalog.last_entries().forget(database);
-        // Rule 10: a database's files are removed only once the log's deletion would survive a power loss.
+        // The files are removed only once the deletion would be replayed after a power loss.
         if let Err(error) = self.catalog.shared().group.sync_committed_mark() {
             tracing::error!(%database, %error, "the log's mark cannot be synced; stopping");
             stop_to_recover();
@@ -90,6 +96,7 @@ impl<'a> LogEntries<'a> {
         self.catalog.remove(database);
     }
 
+    /// Queues an accepted transaction for its database, which is created if this node does not have it yet.
     fn enqueue(self, entry: EntryId, commit: &Commit, incarnation: Incarnation) {
         let shared = self.catalog.shared();
         let known = self.catalog.find(&commit.database).is_some();
@@ -106,7 +113,7 @@ impl<'a> LogEntries<'a> {
             if !known {
                 database.storage().last_commit().note_commit(shared, entry.index, commit);
             }
-            // Recovery: files that already hold this entry are not changed by it again.
+            // Files that already hold this entry, as they may during the replay, are not changed by it again.
             if database.store().applied().index >= entry.index {
                 return;
             }

@@ -1,7 +1,10 @@
-//! Work on one database that can take minutes: `status` shows its progress, and a stop ends it.
+//! Tracks work on one database that can take minutes, such as importing a large file or applying a large transaction.
 //!
-//! Ending it loses nothing. A file stays as it is until its database is committed. A committed transaction stays in the
-//! log, and the next start applies it as it would after a crash.
+//! The worker begins a [`Job`] and reports its progress to it, which `litefs-py status` shows. When the node stops, a
+//! report fails and so cancels the work.
+//!
+//! Cancelling loses nothing. A file that is being imported stays as it is until its database is committed. A committed
+//! transaction stays in the Raft log, and the next start applies it as it would after a crash.
 
 use std::collections::BTreeSet;
 use std::io::{self, Read};
@@ -20,15 +23,16 @@ pub struct LongWork {
     ending: Arc<Ending>,
 }
 
+/// What the jobs share about a stop of the node.
 #[derive(Default)]
 struct Ending {
-    /// Once the node stops: how long a job may take in all.
+    /// How long a job may take in all. It is set when the node stops.
     timeout: OnceLock<Duration>,
-    /// The databases whose jobs have failed for that.
+    /// The databases whose jobs have been cancelled by that timeout.
     databases: Mutex<BTreeSet<DatabaseName>>,
 }
 
-/// It is over when it is dropped.
+/// One piece of long work on a database. The job is over when this value is dropped.
 pub struct Job {
     database: DatabaseName,
     began: Instant,
@@ -36,6 +40,7 @@ pub struct Job {
     ending: Arc<Ending>,
 }
 
+/// The last report of a job: `done` of `bytes` are finished in the stage that started at `began`.
 #[derive(Clone, Copy)]
 struct Progress {
     stage: WorkStage,
@@ -45,7 +50,7 @@ struct Progress {
 }
 
 impl LongWork {
-    /// The job is listed from its first report on.
+    /// Begins a job, which is listed from its first report on.
     pub fn begin(&self, database: &DatabaseName) -> Arc<Job> {
         let job = Arc::new(Job {
             database: database.clone(),
@@ -59,6 +64,7 @@ impl LongWork {
         job
     }
 
+    /// The progress of all running jobs.
     pub fn progress(&self) -> Vec<WorkProgress> {
         let progress_of = |job: Arc<Job>| {
             let Progress { stage, began, done, bytes } = (*job.progress.lock())?;
@@ -68,24 +74,29 @@ impl LongWork {
         self.jobs.lock().iter().filter_map(Weak::upgrade).filter_map(progress_of).collect()
     }
 
-    /// From now on, a job fails when it has taken `timeout`. The tree's go on, because the stop has to write files.
+    /// Makes each job fail from now on, once it has taken `timeout`. Those of the *tree*, the internal database of
+    /// directories and files, go on, because the stop has to write files.
     pub fn end(&self, timeout: Duration) {
         let _ = self.ending.timeout.set(timeout);
     }
 
-    /// Whether [`Self::end`] has made a job of this database fail. Nothing more is applied to it then.
+    /// Whether [`Self::end`] has made a job of this database fail. Nothing more is applied to that database then.
     pub(crate) fn was_ended(&self, database: &DatabaseName) -> bool {
         self.ending.databases.lock().contains(database)
     }
 }
 
 impl Job {
+    /// Records that `done` of `bytes` are finished in this stage.
+    ///
     /// # Errors
     /// The node is stopping, so the job has to end.
     pub fn report(&self, stage: WorkStage, done: u64, bytes: u64) -> io::Result<()> {
         let mut progress = self.progress.lock();
-        let began =
-            progress.filter(|last| last.stage == stage).map_or_else(Instant::now, |it| it.began);
+        let began = match *progress {
+            Some(last) if last.stage == stage => last.began,
+            _ => Instant::now(),
+        };
         *progress = Some(Progress { stage, began, done: done.min(bytes), bytes });
         let is_over = self.ending.timeout.get().is_some_and(|it| self.began.elapsed() >= *it);
         if !is_over || self.database.is_tree() {
@@ -97,7 +108,7 @@ impl Job {
         Err(io::Error::other("the node is stopping"))
     }
 
-    /// Reports how many of the `bytes` of `reader` have been read.
+    /// Wraps a reader of `bytes` bytes, so that each read reports the progress, and fails if the job is cancelled.
     pub(crate) fn reading(
         self: Arc<Self>,
         stage: WorkStage,

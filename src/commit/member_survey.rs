@@ -1,4 +1,4 @@
-//! Asks the other members what their programs do. All calls block.
+//! Asks the other members whether their programs use a path, and when a database was last committed to. All calls block.
 
 use std::sync::Arc;
 
@@ -11,9 +11,10 @@ use litefs_py_base::transfer::TransferError;
 use litefs_py_base::{DatabaseName, NodeId};
 use litefs_py_mesh::Call;
 
+/// The answer of each node that has given one.
 type Answers<T> = Vec<(NodeId, T)>;
 
-/// Each question goes to all members that this node reaches, at the same time.
+/// Sends each question to all members that this node reaches, at the same time.
 #[derive(Clone, Copy)]
 pub struct MemberSurvey<'a> {
     shared: &'a Shared,
@@ -51,8 +52,10 @@ impl<'a> MemberSurvey<'a> {
         Ok(answers.find(|(_, usage)| counts(*usage)).map(|(node, _)| self.shared.name_or_id(node)))
     }
 
-    /// Asks the other nodes when a database was last committed to. Returns whether all of them answered.
+    /// Asks the other nodes when a database was last committed to, and stores the newest time. Returns whether all of them
+    /// answered.
     pub fn ask_commit_time(self, database: &Database) -> Result<bool, TransferError> {
+        // An incarnation is the index of the entry that created the database. Earlier times belong to a deleted one.
         let first_index =
             database.state().incarnation().map_or(u64::MAX, |incarnation| incarnation.0);
         let answers = self.ask_others::<CommitTimeCall>(database.name.clone())?;

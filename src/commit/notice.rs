@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 /// The same reason for the same database is logged again after this long.
 const REPEAT_INTERVAL: Duration = Duration::from_secs(10);
 
-/// When each kind of message was last logged.
+/// Limits the rate of warnings, by remembering when each kind was last logged.
 #[derive(Default)]
 pub struct Notices(Mutex<HashMap<&'static str, Instant>>);
 

@@ -1,11 +1,11 @@
-//! What the daemon of release 0.4.0 records for a restart. No other module knows that.
+//! Reads what the daemon of release 0.4.0 records for a restart. No other module knows that format.
 
-/// Turns version 1 of the users of a database, which has all of today's fields but no number, into a whole record.
+/// Turns version 1 of the record of a database's users, which has all fields but the version number, into a whole record.
 pub fn users(bytes: &[u8]) -> Vec<u8> {
     [bytes, &[1]].concat()
 }
 
-/// For serde: a field that follows a byte without any meaning, which is part of the stored format.
+/// Serde functions for a field that follows a byte without any meaning, which is part of the stored format.
 pub mod after_unused_byte {
     use serde::{Deserialize, Deserializer, Serialize, Serializer};
 

@@ -1,4 +1,9 @@
-//! Supports turning an ordinary file into a database, and a database into an ordinary file. All calls block.
+//! The database side of turning an ordinary file of the mount into a replicated database, and back.
+//!
+//! The mount stores SQLite databases and ordinary files differently, but a path may change its kind. A file that was copied
+//! in becomes a database when SQLite first locks it, and a database becomes a file to be renamed or overwritten. The crate
+//! `files` drives such a conversion. It calls [`OrdinaryFiles`] to check that nobody in the cluster uses the old form, and
+//! to create or delete the database. All calls block.
 
 use std::sync::{Arc, OnceLock};
 
@@ -15,11 +20,12 @@ use litefs_py_base::{DatabaseName, Incarnation, Position};
 use litefs_py_logic::cluster::{Command, Verdict};
 use litefs_py_store::SqliteFile;
 
-/// Who may have a database open on this node while it becomes an ordinary file.
+/// The programs on this node that may have a database open while it becomes an ordinary file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+// RENAME Except -> IgnoredUsers
 pub enum Except {
     Nobody,
-    /// This process, if it is idle.
+    /// This process, if it is the only one with connections and does not write.
     Process(u32),
     /// Programs that have the main file open without using SQLite on it.
     PlainHandles,
@@ -27,7 +33,7 @@ pub enum Except {
     Anybody,
 }
 
-/// Whether a program on this node writes an ordinary file of this path.
+/// Says whether a program on this node writes an ordinary file of this path.
 pub(crate) type IsWritten = Box<dyn Fn(&DatabaseName) -> bool + Send + Sync>;
 
 /// Knows which paths are in use as ordinary files, and moves a path between the two kinds.
@@ -41,11 +47,13 @@ impl OrdinaryFiles {
         Self { catalog, is_written_as_file: OnceLock::new() }
     }
 
-    /// Says how to find out whether a path is written as an ordinary file. Only the first call counts.
+    /// Sets the function that says whether a path is written as an ordinary file. Only the first call counts.
+    // RENAME share_names -> set_written_file_check
     pub fn share_names(&self, is_written: IsWritten) {
         let _ = self.is_written_as_file.set(is_written);
     }
 
+    /// How the programs on this node use the path.
     pub(super) fn usage_here(&self, name: &DatabaseName) -> Usage {
         Usage {
             is_open: self.catalog.find(name).is_some_and(|database| database.is_open()),
@@ -56,8 +64,8 @@ impl OrdinaryFiles {
         }
     }
 
-    /// The name of a node whose use of this path satisfies `counts`, apart from `except`. An unreachable node is
-    /// ignored, because the log refuses its commits to a deleted database.
+    /// Returns the name of a node whose use of this path satisfies `counts`, or `None` if there is none. The local programs
+    /// in `except` do not count. An unreachable node is ignored, because the log refuses its commits to a deleted database.
     pub fn user_of(
         &self,
         name: &DatabaseName,
@@ -94,7 +102,8 @@ impl OrdinaryFiles {
         )?
     }
 
-    /// Deletes a database on all nodes, unless it has moved on from `base`. Returns whether it did.
+    /// Deletes a database on all nodes, and returns whether it did. The log refuses that if the database is no longer at
+    /// the position `base` (transaction number and checksum), or if the name has another `incarnation` (life) by then.
     pub fn delete_at(
         &self,
         name: &DatabaseName,
@@ -108,13 +117,15 @@ impl OrdinaryFiles {
             .find(name)
             .filter(|database| database.is_open())
             .and_then(|database| database.store().files().ok());
-        // Rule 36: the log has to know of every COMMIT that has returned.
+        // With write-behind, a COMMIT returns before the log has it. The log has to know of all those before it compares
+        // the position, and no further one may return early.
         let _no_tail = self.catalog.find(name).map(|database| database.suspend_pending());
         let timeout = shared.settings.now().unlink_timeout;
         block_on(shared.commit_pending(name.as_str().as_bytes(), timeout))?;
         let verdict = OwnProposals::new(shared).verdict_on(make, timeout)?;
         let is_deleted = matches!(verdict, Verdict::Accepted { .. });
         // SQLite takes every refused lock for "busy", so the program that moves its database would try for minutes.
+        // With a closed wal-index, it gets an error at once.
         if is_deleted && let Some(Err(error)) = used.map(|files| files.close_index()) {
             tracing::debug!(database = %name, %error, "cannot close the wal-index of a deleted database");
         }

@@ -1,7 +1,16 @@
-//! A database that only daemons write, each with its own SQLite. Calls that are not `async` block.
+//! Commits the daemon's own transactions and commands, which no program has written through the mount.
 //!
-//! The log refuses a transaction whose base is not the last position, and that alone ensures one history. The cluster's
-//! write lock only makes the nodes take turns. Without it, the leader would win every race.
+//! The main user is the *tree*, the internal database that stores the mount's directories and ordinary files. The daemon on
+//! any node changes it with its bundled SQLite, in three steps of [`OwnDatabases`]:
+//!
+//! 1. `reserve` gets the cluster-wide write lock, and waits until this node has caught up.
+//! 2. `begin` and `end` enclose the SQL, whose changed pages stay in memory.
+//! 3. `commit` proposes them to the Raft log through [`OwnProposals`], and waits for the *verdict*, the log's decision to
+//!    accept or refuse them. It returns when this node *shows* the transaction, that is, when a new reader sees it.
+//!
+//! The log refuses a transaction that is not based on the database's last state, and that alone keeps all nodes on one
+//! history. The cluster's write lock only makes the nodes take turns. Without it, the leader would win every race. The
+//! *gate* of the database is the state machine that holds that lock for this node. Calls that are not `async` block.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -27,16 +36,16 @@ const READ_RETRY_DELAY: Duration = Duration::from_micros(100);
 /// The interval for polling conditions that no step of the gate announces, such as a lost quorum.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Rule 15: how long a recall waits for a node's transaction. A disk that hangs during a turn holds up the other nodes'
-/// changes for this long, so it is far shorter than the lease of their file locks.
+/// How long this node may keep the write lock for its transaction after the leader has asked for it back. A disk that hangs
+/// holds up the other nodes' changes for this long, so it is far shorter than the lease of their file locks.
 const TURN_MAX: Duration = Duration::from_secs(2);
 
-/// This node has the cluster's write lock, and shows all that was committed before. A recall of the lock waits until this
-/// value is dropped, but no longer than [`TURN_MAX`].
+/// Proof that this node has the cluster's write lock, and shows all that was committed before. The lock is not given to
+/// another node until this value is dropped, or [`TURN_MAX`] has passed.
 pub struct WriteReservation(Option<Arc<Database>>);
 
 impl WriteReservation {
-    /// For a transaction that must not wait for the lock. It is refused if another one comes first.
+    /// The reservation of a transaction that does not wait for the lock. It is refused if another one comes first.
     pub const NONE: Self = Self(None);
 }
 
@@ -51,11 +60,11 @@ impl Drop for WriteReservation {
 /// What became of a transaction of the daemon.
 #[derive(Debug)]
 pub enum OwnOutcome {
-    /// It is committed, and this node shows it.
+    /// The transaction is committed, and this node shows it.
     Shown,
     /// Another transaction came first.
     Refused,
-    /// It may be committed, but this node does not show it yet.
+    /// The transaction may be committed, but this node does not show it yet.
     Open(Undecided),
 }
 
@@ -71,7 +80,7 @@ impl<'a> OwnDatabases<'a> {
         Self { catalog, announcements }
     }
 
-    /// Lets the connection see what this node shows. Returns whether the database exists.
+    /// Begins a transaction in which the connection sees what this node shows. Returns whether the database exists.
     pub fn begin(
         self,
         name: &DatabaseName,
@@ -106,7 +115,7 @@ impl<'a> OwnDatabases<'a> {
         }
     }
 
-    /// Returns whether the connection found a corrupt page that is now being repaired.
+    /// Ends the connection's transaction. Returns whether it has found a corrupt page that is now being repaired.
     pub fn end(self, name: &DatabaseName, connection: &mut OwnConnection) -> bool {
         connection.end().is_some_and(|pgno| {
             self.catalog
@@ -121,6 +130,7 @@ impl<'a> OwnDatabases<'a> {
         name: &DatabaseName,
         deadline: Instant,
     ) -> Result<WriteReservation, TransferError> {
+        // This is the database's last entry at the first grant of the lock for which this node was not caught up.
         let mut missed_index = None;
         let shared = self.catalog.shared();
         loop {
@@ -133,6 +143,7 @@ impl<'a> OwnDatabases<'a> {
                 )));
             }
             let Some(database) = self.catalog.find(name) else { return Ok(WriteReservation::NONE) };
+            // The gate asks the leader for the lock. The inner loop looks at the result after each of its steps.
             database.step(gate::Event::AskAhead);
             let mut state = database.state().lock();
             let until = Instant::now() + POLL_INTERVAL;
@@ -146,7 +157,8 @@ impl<'a> OwnDatabases<'a> {
                         state.gate.reserve(shared.now() + TURN_MAX);
                         return Ok(WriteReservation(Some(Arc::clone(&database))));
                     }
-                    // A node that has caught up with a turn that it missed is slow, but not stuck. The others wait for it.
+                    // The lock was granted again, and this node has caught up with the earlier grant at least. So it is slow,
+                    // but not stuck, and keeps the lock to catch up. Otherwise it would never commit while others do.
                     let missed = *missed_index.get_or_insert(held.index);
                     if missed < held.index && applied >= missed && state.gate.shows(missed) {
                         state.gate.reserve(shared.now() + TURN_MAX);
@@ -162,8 +174,10 @@ impl<'a> OwnDatabases<'a> {
         }
     }
 
-    /// Commits a transaction, and returns when this node shows it. After an error, nothing was proposed. `keys` names
-    /// what it changes, for the other nodes' [`super::announcements`].
+    /// Commits a transaction, and returns when this node shows it. After an error, nothing was proposed.
+    ///
+    /// `keys` identifies the files and names that it changes. They are announced to the other nodes, whose readers then
+    /// wait for the transaction ([`super::announcements`]).
     pub fn commit(
         self,
         name: &DatabaseName,
@@ -178,6 +192,7 @@ impl<'a> OwnDatabases<'a> {
             .encode(target, shared.group.me().0, signed_unix_ms())
             .map_err(unavailable)?;
         let payload = target.finish(shared).map_err(unavailable)?;
+        // A large transaction is sent to the other nodes as a file, ahead of its log entry.
         if let Some(staged) = StagedPayload::of(&payload) {
             let group = Arc::clone(&shared.group);
             if !shared.wait_for(async move { staged.distribute(&group, timeout).await })? {
@@ -207,7 +222,7 @@ impl<'a> OwnDatabases<'a> {
         };
         // The next node need not wait until this one has applied the transaction.
         drop(reservation);
-        // It only fails if the node is stopping.
+        // This waits until the other nodes have the announcement, and fails only if the node is stopping.
         let _ = announced.map(futures::executor::block_on);
         let deadline = Instant::now() + shared.settings.now().stall_timeout();
         while Instant::now() < deadline {

@@ -15,16 +15,17 @@ use litefs_py_base::TransactionId;
 use litefs_py_base::transfer::TransferError;
 use litefs_py_logic::cluster::{Command, Verdict};
 
-/// A proposal that had no verdict when the wait for it ended. It is being abandoned, and may be committed nevertheless.
+/// A proposal that had no verdict when the wait for it ended. It is being given up, and may be committed nevertheless.
 #[derive(Debug, Clone, Default)]
 pub struct Undecided(Arc<OnceLock<bool>>);
 
 impl Undecided {
+    /// A proposal that the log has accepted, but that this node does not show yet.
     pub(crate) fn accepted() -> Self {
         Self(Arc::new(OnceLock::from(true)))
     }
 
-    /// Whether the log has accepted it. `None`: that is still open.
+    /// Whether the log has accepted the proposal, or `None` while that is still open.
     pub fn is_accepted(&self) -> Option<bool> {
         self.0.get().copied()
     }
@@ -36,7 +37,7 @@ impl From<Undecided> for TransferError {
     }
 }
 
-/// Waits for each verdict, but gives up as soon as no quorum answers.
+/// Proposes the daemon's own commands. It waits for each verdict, but gives up as soon as no quorum answers.
 #[derive(Clone, Copy)]
 pub struct OwnProposals<'a> {
     shared: &'a Arc<Shared>,
@@ -47,7 +48,8 @@ impl<'a> OwnProposals<'a> {
         Self { shared }
     }
 
-    /// Tells the cluster that the tree has all records up to the entry `index`.
+    /// Tells the cluster that the tree contains all changes of files that the log has as separate records up to the entry
+    /// `index`, so that the state machine can drop those.
     pub async fn commit_folded(self, index: u64, timeout: Duration) -> Result<(), TransferError> {
         if !self.shared.hears_majority() {
             return Err(unavailable("no quorum answers in time"));
@@ -73,7 +75,7 @@ impl<'a> OwnProposals<'a> {
         }
     }
 
-    /// Proposes a command whose pages are not in this node's files.
+    /// Proposes a command whose pages are not in this node's files, and blocks until its verdict.
     pub(crate) fn verdict_on(
         self,
         make: impl FnOnce(TransactionId) -> Command,

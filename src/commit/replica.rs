@@ -1,4 +1,13 @@
-//! What Raft asks of the databases: to apply entries, to make them durable, and to send and install snapshots.
+//! Connects Raft to the databases: implements [`Replica`], through which Raft applies entries, makes them durable before it
+//! purges its log, and sends and installs snapshots.
+//!
+//! By the time an entry arrives here, the cluster's state machine has accepted or refused its command, which is the
+//! *verdict*. [`LogEntries`] passes that to the local writer that waits for it, whose pages are in the files already. Any
+//! other accepted transaction goes into the queue of its database, and is written to the files later.
+//!
+//! Directories and ordinary files are stored in an internal database, the *tree*. Some of their changes are logged as
+//! batches of *records* instead, which a later transaction *folds* into the tree. An *incarnation* is one life of a
+//! database's name, from its creation to its deletion.
 
 use std::io;
 use std::time::Duration;
@@ -16,11 +25,12 @@ use litefs_py_store::StoreError;
 /// How long a purge waits for a database that an application keeps busy.
 const BUSY_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// How long the tree waits for its records before it is sent. The fold may need the very node that is to get the snapshot,
-/// which then has the records from the state or the log.
+/// How long the tree waits for its records to be folded before it is sent. The fold may need the vote of the very node
+/// that is to get the snapshot, which then has the records from the state or the log.
 const FOLD_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl Replica for AllDatabases {
+    /// Takes the state on top of which the log is replayed at the start.
     fn begins(&self, state: &State) -> io::Result<()> {
         self.shared().proposer.note_state(state);
         self.shared().batches.take_state(state);
@@ -39,7 +49,7 @@ impl Replica for AllDatabases {
         self.log_entries().apply(applied.entry, applied.command.as_ref(), applied.effect);
     }
 
-    /// Rule 11: the log may be purged up to there afterwards, without dropping an entry that a file lacks.
+    /// Syncs all databases up to this entry, so that the log may be purged without dropping an entry that a file lacks.
     fn make_durable(&self, up_to: EntryId) -> io::Result<()> {
         let databases = self.all();
         for database in &databases {
@@ -88,7 +98,7 @@ impl Replica for AllDatabases {
     }
 }
 
-/// Distinguishes temporary errors from those that stop the node.
+/// Converts an error of the store, with an `ErrorKind` that distinguishes temporary errors from those that stop the node.
 fn not_yet(error: StoreError) -> io::Error {
     match error {
         StoreError::Busy { .. } | StoreError::Unpublished { .. } => {

@@ -1,4 +1,4 @@
-//! Retries a read of a database while writers block it.
+//! Blocking helpers that retry a read of a database while writers block it, or poll a condition.
 
 use std::io;
 use std::time::{Duration, Instant};
@@ -9,7 +9,7 @@ use litefs_py_store::StoreError;
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Retries `work` until no writer blocks it, or until the timeout. Blocks.
+/// Retries `work` until no writer blocks it, or until the timeout.
 ///
 /// # Errors
 /// The last busy error after the timeout, or any other error at once.
@@ -30,7 +30,7 @@ pub(super) fn retry_while_busy<T>(
     }
 }
 
-/// Polls a condition of a database. `what` completes the error's "waited 10s". Blocks.
+/// Polls a condition of a database until the timeout. `what` completes the error's message, which begins with "waited 10s".
 pub(super) fn wait_until(
     name: &DatabaseName,
     timeout: Duration,

@@ -1,4 +1,11 @@
-//! Answers other nodes' calls to the write path.
+//! Answers the calls that other nodes make to this node's write path. [`super::consensus::rpc`] defines them.
+//!
+//! The node's network layer passes each request to [`Service::call`], which decodes it and hands it on:
+//!
+//! - Proposals and requests for a cluster-wide write lock go to the *arbiter*, the Raft leader's table of those locks.
+//! - The leader's recalls of locks, and questions about local programs, go to the databases.
+//! - A *staged* file, a transaction that is too large for a log entry, is fetched from the node that will propose it.
+//! - An *announcement* names files that another node is about to change, so that readers here can wait for the change.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -24,8 +31,10 @@ use litefs_py_logic::cluster::{Command, Payload};
 use litefs_py_mesh::{Call, HandlerError, Versioned};
 
 /// The running fetches of staged files, by hash. Each channel gets the result of its fetch.
+// RENAME Fetching -> StagedFetches
 pub type Fetching = Arc<Mutex<HashMap<[u8; 32], watch::Receiver<Option<Result<(), GroupError>>>>>>;
 
+/// The handler for the write path's calls.
 pub struct Service {
     pub group: SharedGroup,
     pub arbiter: Arc<Arbiter>,
@@ -107,7 +116,8 @@ impl Service {
         local_holder(self.databases.shared(), &database.state().lock().gate)
     }
 
-    /// Answers when the kernel no longer has the names that are about to change.
+    /// Stores an announcement, whose `keys` identify what will change. It returns when the kernel's cache of those names has
+    /// expired, so that the other node's writer is not answered before that.
     async fn hear(&self, change: Announced, keys: Vec<u64>) {
         let databases = &self.databases;
         let is_shown = |change: &Announced| databases.announced_changes().is_shown(change);
@@ -116,6 +126,7 @@ impl Service {
         if let Some(until) = announcements.on_hearing.get().and_then(|tell| tell(&keys)) {
             tokio::time::sleep_until(until.into()).await;
         }
+        // The kernel may also have names from a time in which only this node wrote in their directory.
         if let Some(left) = databases.shared().cache_time_left() {
             tokio::time::sleep(left).await;
         }
@@ -154,6 +165,7 @@ impl Service {
         }
     }
 
+    /// Appends another node's command to the log, after fetching its staged file if this node lacks it.
     async fn propose(&self, from: NodeId, term: u64, command: Command) -> Result<(), GroupError> {
         if let Some(commit) = command.commit()
             && let Payload::Staged { sha256, len } = &commit.payload
@@ -163,6 +175,7 @@ impl Service {
         self.arbiter.propose(term, command).await
     }
 
+    /// Runs `work` on a thread that may block.
     async fn on_blocking<T: Send + 'static>(
         &self,
         work: impl FnOnce(&AllDatabases) -> T + Send + 'static,

@@ -1,4 +1,4 @@
-//! The times and sizes of the write path, from the configuration.
+//! The timeouts and size thresholds of the write path: those from the configuration, and the fixed ones.
 
 use parking_lot::RwLock;
 use std::sync::Arc;
@@ -7,18 +7,19 @@ use std::time::Duration;
 /// The timeouts and size thresholds of the write path.
 #[derive(Debug, Clone, Copy)]
 pub struct Settings {
-    /// The longest that the kernel's lock request is held before it is answered EAGAIN: a held
-    /// lock also stops the process's other threads. SQLite's busy timeout does the waiting.
+    /// How long a lock request may wait before it is answered with `EAGAIN`. It is short, because a waiting request also
+    /// stops the process's other threads. SQLite's busy timeout does the longer waiting.
     pub lock_wait: Duration,
-    /// The longest that a COMMIT waits for its verdict. `None`: it waits until the verdict comes (Rule 144).
+    /// How long a COMMIT waits for the log's decision. With `None` it waits until that comes, so that it never reports a
+    /// failure for a transaction that is committed afterwards.
     pub commit_timeout: Option<Duration>,
-    /// Takes the place of a `commit_timeout` for a withheld unlink, which blocks every open in the directory.
+    /// This takes the place of a `commit_timeout` for an unlink, whose wait blocks every open in the directory.
     pub unlink_timeout: Duration,
-    /// Bytes of pages above which a transaction travels as a staged file.
+    /// A transaction with more bytes of pages than this travels as a separate (staged) file, and not in its log entry.
     pub staged_above: u64,
     /// Whether new databases are switched to WAL mode automatically.
     pub turn_to_wal: bool,
-    /// Frames in a WAL after which the daemon checkpoints.
+    /// The daemon checkpoints when a WAL has this many frames to copy.
     pub checkpoint_frames: u32,
     /// The size of a WAL, in bytes, above which a warning names the reader that prevents its reuse.
     pub wal_warn_bytes: u64,
@@ -44,9 +45,10 @@ impl Settings {
         self.commit_timeout.unwrap_or(STALL_TIMEOUT)
     }
 
-    /// The longest that a call which keeps a directory locked waits for its verdict.
+    /// How long a call that keeps a directory locked waits for the log's decision. It is `None`, for no limit, unless the
+    /// operator has set a `commit_timeout`.
     pub fn directory_timeout(&self) -> Option<Duration> {
-        self.commit_timeout.and(Some(self.unlink_timeout))
+        self.commit_timeout.is_some().then_some(self.unlink_timeout)
     }
 }
 
@@ -60,12 +62,14 @@ impl LiveSettings {
         Self(Arc::new(RwLock::new(settings)))
     }
 
+    /// The settings as they are at present.
     #[must_use]
+    // RENAME now -> current
     pub fn now(&self) -> Settings {
         *self.0.read()
     }
 
-    /// Affects operations that begin from now on. Those that are waiting keep their deadlines.
+    /// Replaces the settings for operations that begin from now on. Those that are waiting keep their deadlines.
     pub fn set(&self, settings: Settings) {
         *self.0.write() = settings;
     }
@@ -80,8 +84,7 @@ pub const LOCK_CALL_TIME: Duration = Duration::from_millis(500);
 /// How long a call to another node may take in all.
 pub const CALL_TIMEOUT: Duration = Duration::from_millis(1500);
 
-/// How long a new leader waits for the other nodes to say which locks they hold, so that it grants none twice
-/// (Rule 14).
+/// How long a new leader waits for the other nodes to say which locks they hold, so that it grants none twice.
 pub const RECLAIM_TIME: Duration = Duration::from_millis(150);
 
 /// A node that is silent for this long loses its locks.

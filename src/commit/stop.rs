@@ -1,7 +1,7 @@
-//! Stops the process after a failure that only recovery can repair (Rule 7).
+//! Stops the process after a failure that only recovery can repair, such as a failed write of a committed transaction.
 //!
-//! If the shm is mapped through the mount, the kernel waits for an answer from this process while it tears the process
-//! down, and never gets one. So the mount is ended first (bounded-answer).
+//! If the wal-index is mapped through the mount, the kernel waits for an answer from this process while it tears the process
+//! down, and never gets one. So the mount is ended first.
 
 use parking_lot::Mutex;
 
@@ -10,6 +10,7 @@ const EXIT_RECOVER: i32 = 70;
 
 type Action = Box<dyn FnOnce() + Send>;
 
+/// The action that [`before_stopping`] has set.
 static LAST: Mutex<Option<Action>> = Mutex::new(None);
 
 /// Sets the action that ends the mount right before this process stops to recover.

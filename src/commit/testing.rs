@@ -1,5 +1,8 @@
-//! For the tests of this crate and of those above it: nodes in one process over a log in memory. They have the real write
-//! path, locks, state machine and store, but no Raft and no network.
+//! A test harness for this crate and those above it: nodes in one process, over a log in memory.
+//!
+//! A [`TestNode`] has the real write path, locks, state machine and store, but no Raft, no network and no FUSE mount. Its
+//! [`TestGroup`] stands in for Raft, and appends each proposal to a [`TestLog`] that all nodes share and apply at once. A test
+//! injects [`Faults`] there. [`JournalWriter`] plays an application, by making the file operations that SQLite would.
 #![allow(clippy::unwrap_used, clippy::missing_panics_doc, clippy::missing_errors_doc)]
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -42,6 +45,7 @@ pub const ME: NodeId = NodeId(1);
 /// Only a test that fails waits this long.
 pub const TIMEOUT: Duration = Duration::from_secs(40);
 
+/// The name of the database at this path.
 pub fn name(name: &str) -> DatabaseName {
     DatabaseName::of_path(name).unwrap()
 }
@@ -64,7 +68,7 @@ pub struct Faults {
     pub withheld: BTreeSet<NodeId>,
     /// The log accepts no proposal.
     pub lacks_quorum: bool,
-    /// Staged files are on their way, and do not arrive.
+    /// Staged files, which have the transactions that are too large for a log entry, do not arrive.
     pub holds_staging: bool,
 }
 
@@ -78,7 +82,7 @@ pub struct TestLog {
     pub refused: AtomicUsize,
     /// The number of fetches of staged files that have begun.
     pub stagings: AtomicUsize,
-    /// A sync of the commit mark waits for this lock.
+    /// A sync of the commit mark, the log's commit index on disk, waits for this lock. A test holds it to delay the sync.
     pub mark: Mutex<()>,
     /// The number of syncs of the commit mark that have begun.
     pub mark_syncs: AtomicUsize,
@@ -121,8 +125,8 @@ impl TestLog {
     }
 }
 
-/// One node's access to a [`TestLog`]. It records the node's proposals and calls. A member that is no [`TestNode`] confirms
-/// each call.
+/// One node's access to a [`TestLog`]. It records the node's proposals and calls. A call to a member that is no [`TestNode`]
+/// gets an empty answer of success.
 pub struct TestGroup {
     me: NodeId,
     pub log: Arc<TestLog>,
@@ -131,7 +135,7 @@ pub struct TestGroup {
     pub in_touch: AtomicBool,
     pub proposed: Mutex<Vec<Command>>,
     pub calls: watch::Sender<Vec<Bytes>>,
-    /// What the entries that the node has got mean.
+    /// The cluster's state machine, after the entries that the node has got.
     pub state: Mutex<State>,
     service: OnceLock<Weak<Service>>,
 }
@@ -161,7 +165,7 @@ impl TestGroup {
         self.log.deliver(&entries);
     }
 
-    /// Gives a withheld node the entries up to this one. Returns before its databases show them.
+    /// Gives a withheld node the entries up to this one. It returns before readers of its databases see them.
     pub fn apply_up_to(&self, index: u64) {
         self.apply(&self.log.entries.lock()[..index as usize]);
     }
@@ -232,7 +236,7 @@ impl Group for TestGroup {
 
     fn keep_staged(&self, _: [u8; 32], _: u64) {}
 
-    /// It brings the file to all nodes, as Raft would before they apply its entry.
+    /// Copies the file to all nodes, as Raft would before they apply its entry.
     fn fetch_staged(
         &self,
         from: NodeId,
@@ -292,7 +296,7 @@ impl Group for TestGroup {
 
 /// A node with a store in a temporary directory.
 pub struct TestNode {
-    /// It is dropped first, so that no task outlives the files.
+    /// The runtime is dropped first, so that no task outlives the files.
     pub runtime: Runtime,
     pub databases: Arc<AllDatabases>,
     pub group: Arc<TestGroup>,
@@ -336,6 +340,7 @@ impl TestNode {
         Self::join(&Arc::default(), ME, Vec::new(), settings)
     }
 
+    /// A node that is its own leader, and is open to applications.
     pub fn serving() -> Self {
         let node = Self::replaying();
         node.databases.begin_to_serve().unwrap();
@@ -368,7 +373,7 @@ impl TestNode {
         transaction
     }
 
-    /// Commits a transaction, and returns its database when that shows it.
+    /// Commits a transaction, and returns its database when a new reader sees the change.
     pub fn commit(&self, name: &DatabaseName, sql: &str) -> Arc<Database> {
         let own = self.databases.own_databases();
         let reservation = own.reserve(name, Instant::now() + TIMEOUT).unwrap();
@@ -422,6 +427,7 @@ impl<'a> JournalWriter<'a> {
     pub const OWNER: Owner = Owner(7);
     pub const PID: u32 = 7;
 
+    /// A request of this writer for the bytes from `start` to `end` of the database file.
     pub fn request(kind: LockKind, start: u64, end: u64) -> LockRequest {
         let range = ByteRange { start, end };
         LockRequest {
@@ -452,11 +458,12 @@ impl<'a> JournalWriter<'a> {
         answer(|reply| self.0.write(kind, Self::HANDLE, writer, 0, data.to_vec(), reply))
     }
 
+    /// Takes RESERVED, which begins a write transaction.
     pub fn reserve(&self) -> Result<(), Errno> {
         self.lock(LockKind::Exclusive, RESERVED, RESERVED)
     }
 
-    /// Does everything between RESERVED and the commit point.
+    /// Does everything between RESERVED and the unlink of the journal.
     pub fn write_page(&self, page: &[u8]) {
         self.0.create_file(FileKind::Journal, Self::PID).unwrap();
         let header = JournalHeader {
@@ -474,6 +481,7 @@ impl<'a> JournalWriter<'a> {
         self.write(FileKind::Database, page).unwrap();
     }
 
+    /// Unlinks the journal, which commits the transaction.
     pub fn commit(&self) -> Result<(), Errno> {
         answer(|reply| self.0.unlink_file(FileKind::Journal, Self::PID, reply))
     }

@@ -1,4 +1,16 @@
-//! Waits until readers on this node see what the log has committed.
+//! Waits until readers on this node see what the Raft log has committed.
+//!
+//! Reads are local, so a node can be behind in two ways: its log may not have applied an entry yet, and an applied entry may
+//! still wait in its database's queue, for example behind a local writer. A database *shows* an entry when a new reader sees
+//! it. A *barrier* waits until all databases show everything that was committed before it began, which makes the following
+//! reads linearizable. [`Visibility`] has the barrier and several narrower waits.
+//!
+//! The *tree* is the internal database of directories and ordinary files. A *pending* commit is one that write-behind has
+//! answered before the log has it.
+//!
+//! # Rules
+//! - **Applied means visible.** A transaction counts as applied only when a new reader sees it. Without this, a barrier
+//!   returns, and the read after it is stale.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -17,6 +29,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(50);
 /// How often a database that does not exist yet is looked for.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
+/// How often [`Visibility::wait_for_fold_of`] looks at the tree.
 const FOLD_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Why a barrier was not reached in time.
@@ -48,8 +61,8 @@ impl<'a> Visibility<'a> {
         Self { catalog }
     }
 
-    /// Waits until a new reader on this node sees all that was committed before the call
-    /// (Rule 18). The answer is the index it waited for.
+    /// Waits until a new reader on this node sees all that was committed before the call. Returns the index of the log entry
+    /// that it waited for.
     ///
     /// # Errors
     /// The error names the step that did not finish within `timeout`.
@@ -65,7 +78,7 @@ impl<'a> Visibility<'a> {
         Err(BarrierError::NotShown { name, index })
     }
 
-    /// A barrier for one database, which a program that holds another one back does not delay.
+    /// Like [`Self::barrier`], for one database. A program that holds another database back does not delay it.
     ///
     /// # Errors
     /// The error names the step that did not finish within `timeout`.
@@ -81,12 +94,12 @@ impl<'a> Visibility<'a> {
         shown.map_err(|_| BarrierError::NotShown { name: name.to_string(), index })
     }
 
-    /// The first half of a barrier. It waits for this node's log but not for the databases, which a program may hold
-    /// back.
+    /// The first half of a barrier: asks the leader for its commit index, waits until this node's log has applied that, and
+    /// returns it. It does not wait for the databases, which a program may hold back.
     pub async fn until_applied(self, timeout: Duration) -> Result<u64, BarrierError> {
         let shared = self.catalog.shared();
         let deadline = Instant::now() + timeout;
-        // Rule 207: a commit that has returned on this node counts as committed before the call.
+        // A pending commit has returned on this node, so it counts as committed before the call.
         let pending = OptionFuture::from(shared.pending.commit_before(b""));
         if tokio::time::timeout_at(deadline, pending).await.is_err() {
             return Err(BarrierError::Pending);
@@ -111,8 +124,7 @@ impl<'a> Visibility<'a> {
         }
     }
 
-    /// Waits until a new reader sees all up to the entry of this index, which the log has applied. No read after that
-    /// is stale (Rule 18).
+    /// The second half of a barrier: waits until all databases show the entry of this index, which the log has applied.
     pub async fn until_all_show(self, index: u64) {
         for database in self.catalog.unshown() {
             database.state().until_shown(index).await;
@@ -159,20 +171,21 @@ impl<'a> Visibility<'a> {
             shared.runtime.spawn(async move { tokio::time::timeout(timeout, shown).await }).await;
     }
 
-    /// Rule 56: waits until the databases in a directory show everything up to this entry of the log, so that a new
-    /// instance reads no old data.
+    /// Waits until the databases in an application's directory show everything up to this entry of the log, so that a new
+    /// instance of the application reads no old data.
     pub async fn until_directory_shows(self, directory: &str, index: u64) {
         // It fails only when the node stops.
         let _ =
             self.catalog.shared().applied.subscribe().wait_for(|entry| entry.index >= index).await;
-        // Those of an earlier instance are about to be refused.
+        // The pending commits of an earlier instance are about to be refused, and have to be gone first.
         OptionFuture::from(self.catalog.shared().pending.commit_before(directory.as_bytes())).await;
         for database in self.catalog.databases_in(directory) {
             database.state().until_shown(index).await;
         }
     }
 
-    /// If a database at this path was deleted, waits until the tree shows all entries before that deletion.
+    /// If a database at this path was deleted recently, waits until the tree shows all entries before that deletion. Until
+    /// then, a lookup would find an empty file in its place.
     ///
     /// # Errors
     /// The tree has not caught up in time.
@@ -194,8 +207,11 @@ impl<'a> Visibility<'a> {
         }
     }
 
-    /// Rule 135: if this is the tree, waits until it has the records that are committed now, because a copy of it has only
-    /// its pages. Without a quorum nobody can fold them. Returns whether it has them. Blocks.
+    /// Blocks until the tree's pages contain all committed changes of files, and returns whether they do. For any other
+    /// database, it returns true at once.
+    ///
+    /// Some changes of files are logged as separate records, which a later transaction *folds* into the tree. A copy of the
+    /// tree has only its pages, so it has to wait for that. Without a quorum, nobody can fold.
     pub(crate) fn wait_for_fold_of(self, name: &DatabaseName, timeout: Duration) -> bool {
         let shared = self.catalog.shared();
         let index = shared.applied.borrow().index;

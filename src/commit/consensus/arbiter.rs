@@ -1,12 +1,18 @@
-//! The leader's side of the cluster-wide write locks: who may write which database next.
+//! The Raft leader's side of the cluster-wide write locks: decides which node may write which database next.
 //!
-//! The lock table itself is pure (`cluster::write_locks`). The arbiter connects it to a clock and the network, and
-//! creates a new one for each term. The table is only in the leader's memory. Safety does not depend on it: each
-//! transaction carries the position that it is based on, and the log refuses a stale one (one-history). The lock only
+//! Before SQLite gets its write lock on any node, that node asks the leader's [`Arbiter`] for the database's lock. It keeps
+//! the lock until the arbiter *recalls* it, because another node is waiting. Each request has a *ticket*, which
+//! identifies it so that a repeated call keeps its place in the queue. All proposals of transactions also pass through
+//! the arbiter, which counts them as *in flight* until they are applied.
+//!
+//! The lock table itself is a pure state machine ([`WriteLocks`]). The arbiter connects it to a clock and the network, and
+//! creates a new one for each term. The table is only in the leader's memory, and safety does not depend on it: each
+//! transaction names the state of the database on which it is based, and the log refuses a stale one. The lock only
 //! spares writers that refusal.
 //!
-//! Rule 14: a leader grants a lock only after it has applied the first entry of its term, after the other nodes have
-//! had time to report the locks that they hold, and while no proposal for that database is in flight.
+//! A leader grants a lock only after it has applied the first entry of its term, after the other nodes have had time to
+//! report the locks that they hold, and while no proposal for that database is in flight. Otherwise two nodes could hold
+//! one lock, or a holder could begin on a stale state.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::{Arc, Weak};
@@ -28,7 +34,7 @@ use litefs_py_logic::cluster::{
 };
 use litefs_py_mesh::Call;
 
-/// The delay before a recall is retried.
+/// The delay before a failed recall is retried, and before a request that cannot be served now is answered.
 const RETRY_DELAY: Duration = Duration::from_millis(25);
 
 /// A recall that has arrived is repeated this often, until the lock is released.
@@ -43,29 +49,44 @@ const ORPHANED_AFTER: Duration = Duration::from_secs(5);
 
 /// The leader's own node as a holder of locks. Other nodes get the same calls over the network.
 pub trait Holder: Send + Sync {
-    /// Somebody waits for a lock that this node holds in `term`.
+    /// Asks this node to release a lock that it holds in `term`, because somebody waits for it.
     fn recall(&self, term: u64, database: &DatabaseName, ticket: Ticket);
 
     /// Returns the locks that this node holds. From now on it holds them from the leader of `term`.
     fn held(&self, term: u64) -> Vec<(DatabaseName, Ticket)>;
 
-    /// Whether the grants of applications let this node change the database.
+    /// Whether `node` may change the database. In the directory of an application that runs on one machine at a time,
+    /// only the node that has the right to run it may.
     fn is_granted(&self, _node: NodeId, _database: &DatabaseName) -> bool {
         true
     }
 }
 
-/// The raft index of the last entry that changed a database, as this node has applied it.
+/// Looks up the index of the last log entry that changed a database, as this node has applied it.
 pub type LastIndex = Arc<dyn Fn(&DatabaseName) -> u64 + Send + Sync>;
 
+/// A method of the table that takes the locks which a node reports to hold.
 type TakeClaims = fn(&mut WriteLocks, Duration, NodeId, &[(DatabaseName, Ticket)]) -> Reclaimed;
 
 /// Identifies a node's request in the queue of a database's write lock.
-type QueuedRequest = (DatabaseName, NodeId, Ticket);
+#[derive(PartialEq, Eq, Hash)]
+struct QueuedRequest {
+    database: DatabaseName,
+    node: NodeId,
+    ticket: Ticket,
+}
 
+/// A proposal that arrived before this leader had applied the first entry of `term`.
+struct EarlyProposal {
+    term: u64,
+    database: DatabaseName,
+}
+
+/// The arbiter's state during one term in which this node leads.
 struct LedTerm {
     term: u64,
     table: WriteLocks,
+    /// The calls that wait for a lock. Each is sent the index of the database's last entry when it is granted.
     asked: HashMap<QueuedRequest, oneshot::Sender<u64>>,
     proposals: HashMap<TransactionId, InFlight>,
 }
@@ -73,8 +94,8 @@ struct LedTerm {
 /// A transaction that is in the log, or on its way there, and not applied yet.
 struct InFlight {
     database: DatabaseName,
-    /// When it was last proposed. `None` if its node is gone.
-    heard: Option<Duration>,
+    /// When it was last proposed. It is `None` if its node is gone, which makes it orphaned at once.
+    last_proposed: Option<Duration>,
 }
 
 /// Grants the cluster's write lock of each database while this node leads, and recalls it when another node waits.
@@ -83,12 +104,14 @@ struct InFlight {
 /// Each node has one for as long as it runs, and [`Self::run`] follows the leadership. When this node has applied the
 /// first entry of its own term, the arbiter makes an empty table, and asks all nodes which locks they hold. It grants
 /// locks once they have answered, or their time is up. When the term ends, the table is dropped, and the requests that
-/// wait get [`LockAnswer::NotLeader`]. Only the early proposals, and what it knows about the nodes' restarts, outlive a term.
+/// wait get [`LockAnswer::NotLeader`]. Only the early proposals, and what it knows about the nodes' restarts, outlive a
+/// term.
 ///
 /// # Invariants
 /// - In the table, a database's lock has at most one holder. A request of another term changes nothing.
 /// - A lock gets no new holder while a proposal for its database is in flight, or the holder would begin on a stale base.
-/// - A proposal does not stay in flight for ever: if its node no longer repeats it, the arbiter abandons it.
+/// - A proposal does not stay in flight for ever. If its node stops repeating it, the arbiter proposes an *abandon*
+///   entry, after which the log refuses the transaction unless it has it already.
 /// - A grant names the last entry that changed the database, which the holder has to apply first.
 /// - The table's actions are performed after its mutex is released.
 pub struct Arbiter {
@@ -97,13 +120,14 @@ pub struct Arbiter {
     clock: Arc<dyn Clock>,
     last_index: LastIndex,
     holder: Weak<dyn Holder>,
+    /// The state of the term that this node leads. It is `None` on a follower.
     leading: Mutex<Option<LedTerm>>,
-    /// Proposals, with their terms, that arrived before this leader had applied the first entry of its term. Lock
-    /// `leading` first if both are needed.
-    early: Mutex<HashMap<TransactionId, (u64, DatabaseName)>>,
+    /// The proposals that arrived before `leading` was set. Lock `leading` first if both are needed.
+    early: Mutex<HashMap<TransactionId, EarlyProposal>>,
     /// When each node's process ended, for the nodes that have not come back.
     left: Mutex<HashMap<NodeId, Duration>>,
-    /// How long each node's locks are kept for its next daemon, if the node has reported that.
+    /// How long each node's locks are kept for its next daemon, if the node has reported that. A restarted daemon can
+    /// continue the open transactions of its applications.
     return_times: Mutex<HashMap<NodeId, Duration>>,
     /// Notified when the table's next deadline changes.
     deadline_changed: Notify,
@@ -177,22 +201,22 @@ impl Arbiter {
     /// Begins a term that this node leads. All nodes may report the locks that they hold before any is granted.
     fn begin(self: &Arc<Self>, term: u64) {
         let others = self.group.others();
-        let mut hear: BTreeSet<NodeId> = others.iter().copied().collect();
-        hear.insert(self.group.me());
+        let mut members: BTreeSet<NodeId> = others.iter().copied().collect();
+        members.insert(self.group.me());
         let now = self.clock.now();
-        let mut table = WriteLocks::new(term, hear, now + RECLAIM_TIME);
+        let mut table = WriteLocks::new(term, members, now + RECLAIM_TIME);
         for (node, ended) in &*self.left.lock() {
             table.node_left(*ended, *node, self.return_time(*node));
         }
         let held = self.holder.upgrade().map_or_default(|holder| holder.held(term));
         let actions = {
             let mut leading = self.leading.lock();
-            // Rule 14: proposals that reached this leader earlier are in flight too.
+            // Proposals that reached this leader earlier are in flight too.
             let early = std::mem::take(&mut *self.early.lock());
-            let early = early.into_iter().filter(|(_, (of, _))| *of == term);
-            let in_flight = |database| InFlight { database, heard: Some(now) };
+            let early = early.into_iter().filter(|(_, proposal)| proposal.term == term);
+            let in_flight = |database| InFlight { database, last_proposed: Some(now) };
             let proposals: HashMap<_, _> =
-                early.map(|(id, (_, name))| (id, in_flight(name))).collect();
+                early.map(|(id, proposal)| (id, in_flight(proposal.database))).collect();
             for proposal in proposals.values() {
                 table.proposal_started(&proposal.database);
             }
@@ -206,11 +230,12 @@ impl Arbiter {
         self.runtime.spawn(async move { arbiter.settle_orphaned(term).await });
         for node in others {
             let arbiter = Arc::clone(self);
-            self.runtime.spawn(async move { arbiter.hear(term, node).await });
+            self.runtime.spawn(async move { arbiter.collect_held_locks(term, node).await });
         }
     }
 
-    async fn hear(&self, term: u64, node: NodeId) {
+    /// Asks a node which locks it holds from earlier leaders, and tells the table.
+    async fn collect_held_locks(&self, term: u64, node: NodeId) {
         let answer = HeldCall::call(&*self.group, node, &term, RECLAIM_TIME * 2).await;
         match answer {
             Ok(databases) => {
@@ -226,7 +251,7 @@ impl Arbiter {
         }
     }
 
-    /// Gives the table the locks that a node claims to hold, by calling `take`.
+    /// Gives the table the locks that a node reports to hold, by calling `take`, and recalls those that it cannot keep.
     async fn take_claims(
         &self,
         term: u64,
@@ -251,6 +276,7 @@ impl Arbiter {
         }
     }
 
+    /// Tells the table that its deadline has come.
     fn tick(&self) {
         let term = self.leading.lock().as_ref().map(|leading| leading.term);
         if let Some(term) = term {
@@ -258,7 +284,7 @@ impl Arbiter {
         }
     }
 
-    /// Runs one step of the table and performs its actions, if this node still leads `term`.
+    /// Runs one step of the table and performs its actions. Returns false, and does nothing, unless this node leads `term`.
     fn with(&self, term: u64, step: impl FnOnce(&mut WriteLocks, Duration) -> Vec<Action>) -> bool {
         let now = self.clock.now();
         let actions = match self.leading.lock().as_mut() {
@@ -271,7 +297,8 @@ impl Arbiter {
         true
     }
 
-    /// Every step that may set a deadline goes through here, and wakes the task that waits for it.
+    /// Runs one step of a locked table, and wakes [`Self::until_deadline`] if the deadline has changed. Every step that
+    /// may set a deadline goes through here.
     fn step(
         &self,
         table: &mut WriteLocks,
@@ -298,6 +325,7 @@ impl Arbiter {
         }
     }
 
+    /// Answers the call that waits for the lock which the table has granted.
     fn grant(&self, term: u64, database: &DatabaseName, node: NodeId, ticket: Ticket) {
         let index = (self.last_index)(database);
         self.group.hurry(node);
@@ -306,7 +334,7 @@ impl Arbiter {
             .lock()
             .as_mut()
             .filter(|leading| leading.term == term)
-            .and_then(|leading| leading.asked.remove(&(database.clone(), node, ticket)));
+            .and_then(|leading| leading.asked.remove(&QueuedRequest { database: database.clone(), node, ticket }));
         // The node's call may just have ended. Then it asks again with the same ticket and learns that it is the
         // holder, or the leader notices that it is silent.
         if let Some(asked) = asked {
@@ -314,6 +342,7 @@ impl Arbiter {
         }
     }
 
+    /// Asks the holder in the background to release its lock. Another node is asked again until it has done so.
     fn recall(&self, term: u64, database: DatabaseName, node: NodeId, ticket: Ticket) {
         if node == self.group.me() {
             let holder = Weak::clone(&self.holder);
@@ -329,7 +358,7 @@ impl Arbiter {
             let request = Hold { term, database: database.clone(), ticket };
             // The table recalls each hold only once, and the node sends its release only once. That release can be lost,
             // and a daemon that has just started does not know the leader yet.
-            while arbiter.holds(term, &database, (node, ticket)) {
+            while arbiter.holds(term, &database, node, ticket) {
                 match RecallCall::call(&*arbiter.group, node, &request, CALL_TIMEOUT).await {
                     Ok(()) => tokio::time::sleep(RECALL_INTERVAL).await,
                     Err(error) => {
@@ -341,9 +370,10 @@ impl Arbiter {
         });
     }
 
-    fn holds(&self, term: u64, database: &DatabaseName, hold: (NodeId, Ticket)) -> bool {
+    /// Whether this node leads `term`, and `node` still holds the lock with this ticket.
+    fn holds(&self, term: u64, database: &DatabaseName, node: NodeId, ticket: Ticket) -> bool {
         self.leading.lock().as_ref().is_some_and(|leading| {
-            leading.term == term && leading.table.hold(database) == Some(hold)
+            leading.term == term && leading.table.hold(database) == Some((node, ticket))
         })
     }
 
@@ -368,7 +398,7 @@ impl Arbiter {
             let Some(leading) = leading.as_mut().filter(|leading| leading.term == term) else {
                 return LockAnswer::NotLeader;
             };
-            leading.asked.insert((database.clone(), node, ticket), sender);
+            leading.asked.insert(QueuedRequest { database: database.clone(), node, ticket }, sender);
         }
         if !self.with(term, |table, now| table.request(now, &database, node, ticket)) {
             return LockAnswer::NotLeader;
@@ -378,13 +408,14 @@ impl Arbiter {
             Ok(Ok(index)) => LockAnswer::Granted { index },
             Ok(Err(_term_ended)) => LockAnswer::NotLeader,
             Err(_waiting) => {
-                self.forget_asked(term, &(database, node, ticket));
+                self.forget_asked(term, &QueuedRequest { database, node, ticket });
                 LockAnswer::Waiting
             }
         }
     }
 
-    /// Rule 55: a write lock ends with its node's grant, even if a program there is in the middle of a transaction.
+    /// Takes the lock away from its holder if that node may no longer change the database, because the application has
+    /// moved. That happens even if a program there is in the middle of a transaction, or the new instance could not write.
     fn revoke_if_fenced(&self, term: u64, database: &DatabaseName, asking: NodeId) {
         let held = self.leading.lock().as_ref().and_then(|leading| leading.table.hold(database));
         let Some((node, ticket)) = held else { return };
@@ -420,18 +451,18 @@ impl Arbiter {
         self.leading.lock().as_ref().is_none_or(|leading| leading.table.is_open())
     }
 
-    /// The node that has a database's write lock, on the leader.
+    /// The node that has a database's write lock. Only the leader knows it.
     pub fn holder(&self, database: &DatabaseName) -> Option<NodeId> {
         self.leading.lock().as_ref().and_then(|leading| leading.table.holder(database))
     }
 
-    /// The locks as the leader knows them.
+    /// The locks as the leader knows them, or `None` if this node does not lead.
     pub fn status(&self) -> Option<WriteLocksStatus> {
         self.leading.lock().as_ref().map(|leading| leading.table.status())
     }
 
-    /// Records that a node was waiting for a lock when the previous leader died. Returns false if this node does not
-    /// lead `term`, or not yet.
+    /// Records that a node was waiting for a lock when the previous `leader` died. A program on that leader may have held
+    /// it, so the lock is reserved for its next daemon. Returns false if this node does not lead `term`, or not yet.
     pub fn was_waited_for(&self, term: u64, database: &DatabaseName, leader: NodeId) -> bool {
         self.with(term, |table, now| {
             table.was_waited_for(now, database, leader);
@@ -491,6 +522,7 @@ impl Arbiter {
         });
     }
 
+    /// Tells the table by `step` that a node is gone, and marks the node's proposals as orphaned.
     fn node_gone(
         &self,
         node: NodeId,
@@ -502,16 +534,18 @@ impl Arbiter {
             if let Some(leading) = self.leading.lock().as_mut() {
                 for (_, proposal) in leading.proposals.iter_mut().filter(|(id, _)| id.node == node)
                 {
-                    proposal.heard = None;
+                    proposal.last_proposed = None;
                 }
             }
             self.orphaned.notify_one();
         }
     }
 
-    /// No lock of a database is granted while one of its transactions is in flight (Rule 14). A proposer repeats its
-    /// proposal until there is a verdict. If it stops, the leader abandons the transaction for it (Rule 6). A
-    /// transaction that is already in the log comes before the abandon entry, and so still counts.
+    /// Abandons orphaned proposals for as long as this node leads `term`.
+    ///
+    /// No lock of a database is granted while one of its transactions is in flight. A proposer repeats its proposal until
+    /// the log has decided it. If it stops, the leader abandons the transaction for it. A transaction that is already in
+    /// the log comes before the abandon entry, and so still counts.
     async fn settle_orphaned(&self, term: u64) {
         loop {
             let _either = timeout(SETTLE_INTERVAL, self.orphaned.notified()).await;
@@ -519,7 +553,7 @@ impl Arbiter {
             for id in ids {
                 tracing::info!(%id, "abandoning an orphaned proposal");
                 match self.group.propose_here(term, Command::Abandon { id }).await {
-                    Ok(()) => self.heard(id),
+                    Ok(()) => self.restart_orphan_timeout(id),
                     Err(error) => tracing::debug!(%id, %error, "cannot abandon the proposal yet"),
                 }
             }
@@ -527,16 +561,16 @@ impl Arbiter {
     }
 
     /// Restarts the timeout of a proposal, after its abandon entry was proposed.
-    fn heard(&self, id: TransactionId) {
+    fn restart_orphan_timeout(&self, id: TransactionId) {
         let now = self.clock.now();
         let mut leading = self.leading.lock();
         let proposal = leading.as_mut().and_then(|leading| leading.proposals.get_mut(&id));
         if let Some(proposal) = proposal {
-            proposal.heard = Some(now);
+            proposal.last_proposed = Some(now);
         }
     }
 
-    /// Returns `None` if this node no longer leads `term`.
+    /// Lists the proposals that are orphaned now. Returns `None` if this node no longer leads `term`.
     fn orphaned_proposals(&self, term: u64) -> Option<Vec<TransactionId>> {
         let now = self.clock.now();
         let has_quorum = self.group.silence() < SILENCE_MAX;
@@ -544,13 +578,15 @@ impl Arbiter {
         let leading = leading.as_mut().filter(|leading| leading.term == term)?;
         if !has_quorum {
             // Proposers stop repeating meanwhile, and no abandon entry could be committed.
-            for heard in leading.proposals.values_mut().filter_map(|it| it.heard.as_mut()) {
-                *heard = now;
+            for proposal in leading.proposals.values_mut() {
+                if let Some(last_proposed) = &mut proposal.last_proposed {
+                    *last_proposed = now;
+                }
             }
             return Some(Vec::new());
         }
         let orphaned = |proposal: &InFlight| {
-            proposal.heard.is_none_or(|heard| now.saturating_sub(heard) >= ORPHANED_AFTER)
+            proposal.last_proposed.is_none_or(|last| now.saturating_sub(last) >= ORPHANED_AFTER)
         };
         let orphaned = leading.proposals.iter().filter(|(_, proposal)| orphaned(proposal));
         let mut ids: Vec<_> = orphaned.map(|(id, _)| *id).collect();
@@ -576,13 +612,13 @@ impl Arbiter {
 
     /// Counts a transaction as in flight.
     fn proposal_started(&self, term: u64, id: TransactionId, database: &DatabaseName) {
-        let heard = Some(self.clock.now());
+        let last_proposed = Some(self.clock.now());
         let mut leading = self.leading.lock();
         let Some(leading) = leading.as_mut().filter(|leading| leading.term == term) else {
-            self.early.lock().insert(id, (term, database.clone()));
+            self.early.lock().insert(id, EarlyProposal { term, database: database.clone() });
             return;
         };
-        let proposal = InFlight { database: database.clone(), heard };
+        let proposal = InFlight { database: database.clone(), last_proposed };
         if leading.proposals.insert(id, proposal).is_none() {
             leading.table.proposal_started(database);
         }

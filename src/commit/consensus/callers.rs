@@ -15,17 +15,18 @@ use tokio::sync::oneshot;
 use litefs_py_base::panics;
 use litefs_py_base::procfs::{self, Interruption};
 
-/// How long a call waits before its caller is watched, and the shortest rest between two rounds.
+/// How long a call waits before its caller is watched, and the shortest pause between two rounds of the watching thread.
 pub const CALLER_POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// The longest pause between two rounds.
 const REST_MAX: Duration = Duration::from_secs(5);
 
-/// After a quick round, the thread rests for this many times as long as the round took.
+/// After a quick round, the thread sleeps for this many times as long as the round took.
 const REST_FACTOR: u32 = 50;
 
 /// A thorough round is repeated after this many times its duration.
 const THOROUGH_FACTOR: u32 = 200;
 
-/// Who waits for a call.
+/// The thread that waits for a call, by its id. The id is 0 for a thread outside the daemon's PID namespace.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Caller {
     Thread(u32),
@@ -41,6 +42,7 @@ impl Caller {
         }
     }
 
+    /// What the pending signals are about to do to the caller, if anything.
     fn interruption(self) -> Option<Interruption> {
         match self {
             Self::Thread(id) => procfs::interruption_of(id),
@@ -49,6 +51,7 @@ impl Caller {
     }
 }
 
+/// A call whose caller is being watched.
 struct Waiter {
     caller: Caller,
     /// The caller's process, once it has been looked up.
@@ -58,14 +61,16 @@ struct Waiter {
     answer: oneshot::Sender<Interruption>,
 }
 
+/// How closely one pass over all waiters looks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Round {
-    /// It skips the processes whose first thread shows no sign of a signal.
+    /// The round skips the processes whose first thread shows no sign of a signal.
     Quick,
-    /// It also finds a signal that only the waiting thread has got.
+    /// The round also finds a signal that only the waiting thread has got.
     Thorough,
 }
 
+/// The new waiters that the watching thread has not taken over yet, and whether that thread is running.
 #[derive(Default)]
 struct Arrivals {
     waiters: Vec<Waiter>,
@@ -77,7 +82,7 @@ struct Arrivals {
 pub struct Callers(Arc<Mutex<Arrivals>>);
 
 impl Callers {
-    /// Waits for an interruption that is at least as severe as `mildest`. Works with any executor.
+    /// Waits for an interruption that is at least as severe as `mildest`. It can be awaited on any executor.
     pub async fn until_interrupted(&self, caller: Caller, mildest: Interruption) -> Interruption {
         // The daemon cannot see this caller.
         if matches!(caller, Caller::Thread(0) | Caller::Process(0)) {
@@ -107,6 +112,7 @@ impl Callers {
         }
     }
 
+    /// The body of the watching thread, which runs rounds until nobody waits.
     fn watch(&self) {
         let mut waiters = Vec::new();
         let mut thorough_at = Instant::now();
@@ -135,7 +141,7 @@ impl Callers {
     }
 }
 
-/// Asks `/proc` about each process and each caller at most once.
+/// Answers and removes the waiters that are interrupted. It asks `/proc` about each process and each caller at most once.
 fn answer_interrupted(waiters: &mut Vec<Waiter>, round: Round) {
     let mut may_have_signal = BTreeMap::new();
     let mut interruptions = BTreeMap::new();
@@ -144,11 +150,15 @@ fn answer_interrupted(waiters: &mut Vec<Waiter>, round: Round) {
         let process = *waiter.process.get_or_insert_with(|| caller.process());
         let is_read = round == Round::Thorough
             || *may_have_signal.entry(process).or_insert_with(|| procfs::may_have_signal(process));
-        let read = || *interruptions.entry(caller).or_insert_with(|| caller.interruption());
-        match is_read.then(read).flatten().filter(|found| *found >= waiter.mildest) {
+        let found = if is_read {
+            *interruptions.entry(caller).or_insert_with(|| caller.interruption())
+        } else {
+            None
+        };
+        match found {
             // The call may have ended meanwhile.
-            Some(found) => _ = waiter.answer.send(found),
-            None => waiters.push(waiter),
+            Some(found) if found >= waiter.mildest => _ = waiter.answer.send(found),
+            _ => waiters.push(waiter),
         }
     }
 }

@@ -1,8 +1,13 @@
 //! Finds out whether a quorum answers now, before a change is proposed whose wait keeps a directory locked.
 //!
-//! A change that is proposed has to wait for its verdict, however long that takes. Meanwhile the kernel lets nobody look
-//! up a new name in the directory (`lookup_slow`, fs/namei.c), as SQLite does for each new connection. A change that is not
-//! proposed can fail at once (Rule 145).
+//! A change that is proposed to the Raft log has to wait for the log's decision, however long that takes. Meanwhile the
+//! kernel lets nobody look up a new name in the directory (`lookup_slow`, fs/namei.c), as SQLite does for each new
+//! connection. A change that is not proposed can fail at once.
+//!
+//! # Rules
+//! - **Ask before locking a directory.** A call that keeps a directory locked proposes its change only after a quorum has
+//!   just answered. Without this, a `rename` that begins during an outage keeps all new connections out of its directory
+//!   until the quorum returns.
 
 use std::time::Duration;
 
@@ -12,24 +17,25 @@ use tokio::time::{Instant, sleep};
 use super::group::SharedGroup;
 use crate::settings::STALL_TIMEOUT;
 
-/// readers-go-on: the kernel keeps a directory locked while a name in it is changed, and SQLite looks into the
-/// directory for each new connection. So no change is tried when no quorum has answered for this long.
+/// When no quorum has answered for this long, no change of a name is tried, because it would keep readers out of its
+/// directory.
 pub const SILENCE_MAX: Duration = Duration::from_millis(2500);
 
-/// How often the daemon's own waits for a verdict check that a quorum still answers.
+/// How often the daemon's own waits for the log check that a quorum still answers.
 pub const SILENCE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// An answer counts for this long, so a program that makes one change after another pays nothing.
 const FRESH_TIME: Duration = Duration::from_millis(2);
 
+/// How long one attempt to reach a quorum may take.
 const QUESTION_TIMEOUT: Duration = Duration::from_secs(1);
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 
-/// When a quorum has last answered this node.
+/// Tracks when a quorum has last answered this node, and asks it on demand.
 pub struct Contact {
     group: SharedGroup,
     answered: Mutex<Option<Instant>>,
-    /// Those who wait for the end of a silence form a line here, and only the first one looks for it.
+    /// Those who wait for a quorum to return queue on this mutex, so that only the first one polls.
     line: tokio::sync::Mutex<()>,
 }
 
@@ -38,10 +44,12 @@ impl Contact {
         Self { group, answered: Mutex::default(), line: tokio::sync::Mutex::default() }
     }
 
+    /// Records that a quorum has just answered.
     pub fn note_answer(&self) {
         *self.answered.lock() = Some(Instant::now());
     }
 
+    /// Whether a quorum has answered within [`FRESH_TIME`].
     pub fn is_fresh(&self) -> bool {
         self.answered.lock().is_some_and(|at| at.elapsed() < FRESH_TIME)
     }
@@ -77,6 +85,7 @@ impl Contact {
         }
     }
 
+    /// Asks once, with Raft's read index. After a failure, it pauses before it returns false.
     async fn ask(&self) -> bool {
         if self.is_fresh() {
             return true;

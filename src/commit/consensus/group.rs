@@ -1,7 +1,9 @@
-//! The write path's interface to the cluster: who leads, how to propose, and how to call other nodes.
+//! [`Group`], the write path's interface to the Raft cluster: who leads, how to propose a command, and how to call other
+//! nodes.
 //!
-//! [`litefs_py_members::NodeGroup`] implements it with `raft` and `mesh`. Tests and the simulation have their own
-//! implementations.
+//! The crate `members` implements it on top of Raft and the TLS connections between the nodes. Tests and the simulation
+//! have their own implementations. A *staged* file is a transaction that is too large for a log entry, and is sent
+//! separately under its hash.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -51,12 +53,15 @@ impl From<RaftError> for GroupError {
 pub struct Leadership {
     pub term: u64,
     pub leader: Option<NodeId>,
-    /// This node leads and has applied the first entry of its own term. Before that, it could grant a lock on a stale
-    /// base (Rule 14).
+    /// This node leads and has applied the first entry of its own term. Before that, it may lack committed transactions,
+    /// and so must not grant a write lock.
     pub ready: bool,
 }
 
+/// This node's membership in the Raft group.
 pub trait Group: Send + Sync + 'static {
+    /// This node's id.
+    // RENAME me -> own_id
     fn me(&self) -> NodeId;
 
     /// The other members.
@@ -67,7 +72,8 @@ pub trait Group: Send + Sync + 'static {
         QuorumSet::of(self.others().into_iter().chain([self.me()]))
     }
 
-    /// Whether this node casts a witness's vote, and so needs no other node.
+    /// Whether this node is one of two, and has borrowed the vote of their witness (a tie-breaker without data), so that
+    /// it needs no other node.
     fn works_alone(&self) -> bool {
         false
     }
@@ -81,7 +87,7 @@ pub trait Group: Send + Sync + 'static {
     fn reaches(&self, node: NodeId) -> bool;
 
     /// Whether this node had contact within the last few seconds: with a quorum if it leads, and otherwise with the
-    /// leader. Without contact, a commit on this node would not get its verdict soon.
+    /// leader. Without contact, a commit on this node would not be decided soon.
     fn in_touch(&self) -> bool;
 
     /// For how long this node has not been in touch, if it can tell that more exactly than [`Self::in_touch`].
@@ -94,13 +100,15 @@ pub trait Group: Send + Sync + 'static {
         Duration::ZERO
     }
 
+    /// Subscribes to the changes of the leader and the term.
     fn leadership(&self) -> watch::Receiver<Leadership>;
 
     /// Proposes a command to this node's log, if it leads `term`. Returns when the command is queued. The applied log
     /// shows its outcome.
     fn propose_here(&self, term: u64, command: Command) -> BoxFuture<'_, Result<(), GroupError>>;
 
-    /// Tells the leader that a program on `node` waits for the log, so that nothing is held back for a batch.
+    /// Tells the leader that a program on `node` waits for the log, so that no message to it is delayed for batching.
+    // RENAME hurry -> expedite
     fn hurry(&self, _node: NodeId) {}
 
     /// Calls another node's [`crate::Service`].
@@ -122,8 +130,8 @@ pub trait Group: Send + Sync + 'static {
         len: u64,
     ) -> BoxFuture<'_, Result<(), GroupError>>;
 
-    /// Fetches this incarnation of a database from another node, as of the entry `at_least` or later, to replace a
-    /// damaged copy (Rule 13).
+    /// Fetches a database from another node, as of the entry `at_least` or later, to replace a damaged copy. `incarnation`
+    /// says which life of the name is meant.
     fn fetch_database(
         &self,
         from: NodeId,
@@ -138,12 +146,14 @@ pub trait Group: Send + Sync + 'static {
     /// How far this node is behind the leader, in milliseconds; 0 on the leader.
     fn lag_ms(&self) -> i64;
 
-    /// Makes the committed mark of the log durable, so that no file gets ahead of what the log replays (Rule 10). Blocks.
+    /// Makes the log's commit index durable, so that no file gets ahead of what the log replays. It blocks the thread.
     fn sync_committed_mark(&self) -> std::io::Result<()>;
 }
 
+/// A reference-counted [`Group`].
 pub type SharedGroup = Arc<dyn Group>;
 
+/// This lets the typed calls of [`super::rpc`] be sent through a group.
 impl Transport for dyn Group + '_ {
     type Error = GroupError;
 

@@ -1,9 +1,11 @@
-//! A node's side of the consensus: it proposes transactions, and takes the verdict from its own log.
+//! A node's side of the consensus: it gets the right to write, proposes transactions to the Raft leader, and learns from
+//! its own applied log whether they were accepted or refused, which is their *verdict*.
 //!
-//! [`propose`] sends a command to the current leader until the applied log has a verdict on it. [`stage`] sends large
-//! transactions ahead as files. [`arbiter`] runs on the leader, and grants the cluster's write lock of each database.
-//! [`wait_limit`] says when a caller stops waiting, [`callers`] whether one was killed, and [`contact`] whether a quorum answers now.
-//! [`rpc`] has the messages between nodes, and [`group`] is the interface to the cluster.
+//! - [`arbiter`] runs on the leader, and grants the cluster's write lock of each database.
+//! - [`propose`] sends a command to the current leader until the applied log has a verdict on it. [`transaction_ids`]
+//!   identifies the commands, and [`stage`] sends large transactions ahead as files.
+//! - [`wait_limit`] says when a caller stops waiting, and [`contact`] whether a quorum answers now.
+//! - [`rpc`] has the messages between nodes, and [`group`] is the interface to Raft and the network.
 
 pub mod arbiter;
 pub mod callers;

@@ -1,11 +1,21 @@
-//! Puts a command into the Raft log and waits for its verdict.
+//! Puts a command into the Raft log, and waits for its *verdict*: the state machine's decision to accept or refuse it.
 //!
-//! Rule 6: the verdict comes only from this node's own applied log. The leader's answer only confirms that the proposal
-//! arrived. If no answer comes, or the leader changes, the same id is proposed again to the current leader, fenced to
-//! its term. That is always safe, because the state machine never judges an id twice (Rule 5). A proposer that gives
-//! up proposes [`Command::Abandon`] instead, until the log shows which of the two came first. So an outcome can be
-//! unknown for a while, but not for ever. It gives up at its [`WaitLimit`], and when a leader that it can reach does not
-//! commit the proposal. Only in the first case does the caller get an answer before the verdict.
+//! Each COMMIT of this node goes through the [`Proposer`], which gives it an id and sends it to the leader. If no answer
+//! comes, or the leader changes, the same id is proposed again to the current leader. That is always safe, because the
+//! state machine never judges an id twice. The thread that applies the log delivers the verdict ([`Proposer::decide`]).
+//!
+//! A proposer that gives up proposes [`Command::Abandon`] for the same id instead, and whichever of the two comes first in
+//! the log counts. So an outcome can be unknown for a while, but not for ever. It gives up in two cases:
+//!
+//! - A leader that it can reach does not commit the proposal. The caller goes on waiting for the verdict.
+//! - Its [`WaitLimit`] is reached, because the caller is killed or a timeout has passed. The caller then gets an answer
+//!   before the verdict, and the transaction is *indeterminate*.
+//!
+//! # Rules
+//! - **Only the applied log gives a verdict.** It comes from this node's own applied log, and the leader's answer only
+//!   confirms that the proposal arrived. Each proposal is also fenced to a term: a leader appends it only in the term
+//!   for which it was sent. Without this, a leader pauses, another one is elected, and the writer is told that it failed.
+//!   Then the first leader is elected again and appends the transaction.
 
 use std::collections::{HashMap, VecDeque};
 use std::pin::pin;
@@ -36,9 +46,10 @@ use litefs_py_mesh::Call;
 /// Where the pages of a proposal come from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Origin {
-    /// A program or the daemon has written them into the database.
-    Own,
-    Outside,
+    /// A program or the daemon has written them into this node's files.
+    LocalFiles,
+    /// They are not in the files, as with an import, and have to be applied from the log.
+    External,
 }
 
 /// What has brought a verdict.
@@ -54,14 +65,15 @@ const RETRY_DELAY: Duration = Duration::from_millis(20);
 /// A proposal that the leader accepted is repeated if it has no verdict after this long.
 const REPEAT_DELAY: Duration = Duration::from_secs(1);
 
-/// While no quorum answers, a proposal waits for one, but is repeated after this long. That keeps its staged file.
+/// While no quorum answers, a proposal waits for one, but is repeated after this long. If the transaction is *staged*,
+/// that is, sent as a separate file because it is large, that keeps the file from expiring.
 const SILENT_REPEAT_DELAY: Duration = Duration::from_mins(1);
 
 /// How far the newest proposal may be ahead of the oldest one without a verdict. It is half of the verdicts that the
 /// state machine keeps.
 const SEQUENCE_WINDOW: u64 = KEPT_VERDICTS as u64 / 2;
 
-/// How many transactions with an open outcome are listed.
+/// How many indeterminate transactions are remembered for the status.
 const OPEN_OUTCOMES_MAX: usize = 100;
 
 /// What happened to a proposal.
@@ -79,16 +91,19 @@ pub enum Event {
 /// Called for each event of a proposal, with the id of its transaction.
 pub type OnEvent = Box<dyn FnMut(TransactionId, Event) + Send>;
 
+/// A proposal that has no verdict yet.
 struct Waiting {
     /// This mutex orders the events of one proposal, so that the map of all proposals need not stay locked.
     on_event: Arc<Mutex<OnEvent>>,
+    /// Notified at the verdict, which ends the task that repeats the proposal.
     decided: Arc<Notify>,
+    /// The caller has got [`Event::TimedOut`].
     timed_out: bool,
+    /// The database that the command changes, or the first of several.
     database: Option<DatabaseName>,
-    /// The transaction creates a database.
-    begins: bool,
+    creates_database: bool,
     /// Its pages are not in this node's files: they come from the log, as another node's do.
-    from_outside: bool,
+    is_external: bool,
 }
 
 /// Tracks the proposals that this daemon has made since it started.
@@ -96,9 +111,11 @@ pub struct Proposer {
     group: SharedGroup,
     pub(crate) contact: Contact,
     runtime: Handle,
+    /// The number of this start of the daemon.
     boot: Boot,
     ids: TransactionIds,
     waiting: Mutex<HashMap<TransactionId, Waiting>>,
+    /// How many transactions have become indeterminate.
     indeterminate: AtomicU64,
     /// The most recent indeterminate transactions.
     open_outcomes: Mutex<VecDeque<Indeterminate>>,
@@ -123,7 +140,8 @@ impl Proposer {
         }
     }
 
-    /// While this node leads, its own proposals go through its arbiter, like those of other nodes.
+    /// Sets the arbiter, the leader's table of write locks. While this node leads, its own proposals go through that,
+    /// like those of other nodes.
     pub(crate) fn set_arbiter(&self, arbiter: &Arc<Arbiter>) {
         let _already = self.arbiter.set(Arc::downgrade(arbiter));
     }
@@ -132,21 +150,23 @@ impl Proposer {
         self.boot
     }
 
-    /// An id that was never used.
+    /// Returns an id that was never used.
     pub(crate) fn next_id(&self) -> TransactionId {
         self.ids.take()
     }
 
-    /// This node takes this state in place of the entries before it, which may have used ids of this node.
+    /// Moves the next id beyond this node's last one in `state`. Call it when that state takes the place of log entries,
+    /// as a snapshot does.
     pub(crate) fn note_state(&self, state: &State) {
         if let Some(id) = state.last_transaction_of(self.group.me()) {
             self.ids.note_used(id);
         }
     }
 
-    /// Builds a command for a new id with `make`, and proposes it until there is a verdict. `on_event` is called from
-    /// the thread that applies the log, or from a timer for the other events. It is proposed only after `preparation` has
-    /// returned true.
+    /// Builds a command for a new id with `make`, and proposes it until there is a verdict.
+    ///
+    /// If there is a `preparation`, the command is proposed only after that has returned true. `on_event` is called from
+    /// the thread that applies the log, or from a timer for the other events.
     pub fn submit(
         self: &Arc<Self>,
         preparation: Option<BoxFuture<'static, bool>>,
@@ -155,7 +175,7 @@ impl Proposer {
         mut on_event: OnEvent,
     ) {
         let Some(preparation) = preparation else {
-            return self.propose(make, limit, on_event, Origin::Own);
+            return self.propose(make, limit, on_event, Origin::LocalFiles);
         };
         let proposer = Arc::clone(self);
         self.runtime.spawn(async move {
@@ -167,26 +187,27 @@ impl Proposer {
                 () = limit.until_killed() => false,
             };
             if is_prepared {
-                proposer.propose(make, limit, on_event, Origin::Own);
+                proposer.propose(make, limit, on_event, Origin::LocalFiles);
             } else {
                 on_event(proposer.next_id(), Event::NotProposed);
             }
         });
     }
 
-    /// Like [`Self::submit`], for an imported database whose file is already staged, or for a group of commits. When it is
-    /// accepted, this node applies it like another node's transaction, unless `on_event` has put it into the files.
+    /// Like [`Self::submit`], for a command whose pages may not be in this node's files, such as an import or a group of
+    /// commits. When it is accepted, this node applies it like another node's transaction, unless `on_event` has put it
+    /// into the files.
     pub(crate) fn submit_from_outside(
         self: &Arc<Self>,
         make: impl FnOnce(TransactionId) -> Command,
         limit: WaitLimit,
         on_event: OnEvent,
     ) {
-        self.propose(make, limit, on_event, Origin::Outside);
+        self.propose(make, limit, on_event, Origin::External);
     }
 
-    /// Asks the log what became of a transaction that this node proposed before it was restarted. If it is not in the
-    /// log, it never will be (Rule 6).
+    /// Asks the log what became of a transaction that this node proposed before it was restarted, by proposing to abandon
+    /// it. So if it is not in the log, it never will be.
     pub(crate) fn settle(
         self: &Arc<Self>,
         id: TransactionId,
@@ -200,8 +221,8 @@ impl Proposer {
             decided: Arc::clone(&decided),
             timed_out: false,
             database,
-            begins: false,
-            from_outside: true,
+            creates_database: false,
+            is_external: true,
         };
         self.waiting.lock().insert(id, waiting);
         let proposer = Arc::clone(self);
@@ -211,6 +232,7 @@ impl Proposer {
         });
     }
 
+    /// Registers a proposal under a new id, and starts the task that sends it.
     fn propose(
         self: &Arc<Self>,
         make: impl FnOnce(TransactionId) -> Command,
@@ -225,9 +247,9 @@ impl Proposer {
             on_event: Arc::new(Mutex::new(on_event)),
             decided: Arc::clone(&decided),
             timed_out: false,
-            begins: command.commit().is_some_and(|commit| commit.incarnation.is_none()),
+            creates_database: command.commit().is_some_and(|commit| commit.incarnation.is_none()),
             database: command.databases().next().cloned(),
-            from_outside: origin == Origin::Outside,
+            is_external: origin == Origin::External,
         };
         self.waiting.lock().insert(id, waiting);
         let proposer = Arc::clone(self);
@@ -242,18 +264,18 @@ impl Proposer {
         });
     }
 
-    /// Delivers a verdict of the log. Returns whether a proposer was still waiting for it. In that case the
-    /// transaction's pages are already in this node's files.
+    /// Delivers a verdict of the log. Returns true if a local writer was still waiting for it, so that the transaction's
+    /// pages are already in this node's files. Otherwise the caller has to apply an accepted transaction.
     pub fn decide(&self, id: TransactionId, verdict: Verdict, entry: EntryId) -> bool {
-        self.tell(id, verdict, entry, Source::Log)
+        self.deliver_verdict(id, verdict, entry, Source::Log)
     }
 
     /// Delivers a verdict that came with a snapshot.
     pub fn decide_by_snapshot(&self, id: TransactionId, verdict: Verdict, entry: EntryId) {
-        self.tell(id, verdict, entry, Source::Snapshot);
+        self.deliver_verdict(id, verdict, entry, Source::Snapshot);
     }
 
-    fn tell(&self, id: TransactionId, verdict: Verdict, entry: EntryId, source: Source) -> bool {
+    fn deliver_verdict(&self, id: TransactionId, verdict: Verdict, entry: EntryId, source: Source) -> bool {
         if id.node != self.group.me() {
             return false;
         }
@@ -270,7 +292,7 @@ impl Proposer {
             id,
             Event::Verdict { verdict, entry, late, in_snapshot: source == Source::Snapshot },
         );
-        !late && !waiting.from_outside
+        !late && !waiting.is_external
     }
 
     /// How many transactions have become indeterminate since the start.
@@ -283,6 +305,7 @@ impl Proposer {
         self.open_outcomes.lock().iter().cloned().collect()
     }
 
+    /// Adds a transaction to the list of indeterminate ones.
     fn keep_open(&self, id: TransactionId, database: DatabaseName) {
         let mut kept = self.open_outcomes.lock();
         if kept.len() == OPEN_OUTCOMES_MAX {
@@ -294,6 +317,7 @@ impl Proposer {
         kept.push_back(Indeterminate { transaction, database, answered_ms, outcome });
     }
 
+    /// Enters the late verdict of an indeterminate transaction into that list.
     fn note_outcome(&self, id: TransactionId, verdict: Verdict) {
         let transaction = id.to_string();
         let mut kept = self.open_outcomes.lock();
@@ -306,19 +330,20 @@ impl Proposer {
     }
 
     /// The proposals that wait for a verdict, each with its database.
-    pub fn open(&self) -> Vec<(TransactionId, Option<DatabaseName>)> {
+    pub fn open_proposals(&self) -> Vec<(TransactionId, Option<DatabaseName>)> {
         self.waiting.lock().iter().map(|(id, waiting)| (*id, waiting.database.clone())).collect()
     }
 
-    /// Called when a database is no longer served. A transaction that creates a database of this name may still be
-    /// accepted, as the first one of the next incarnation. So it becomes indeterminate for its application, and is
-    /// applied from the log. Transactions on the old incarnation can only be refused.
+    /// Makes the proposals indeterminate that would create this database. Call it when the database is no longer served.
+    ///
+    /// Such a transaction may still be accepted, as the first one of a new database of this name, and is then applied from
+    /// the log. Transactions on the old database can only be refused.
     pub(crate) fn leave_open(&self, database: &DatabaseName) {
         let ids: Vec<TransactionId> = self
             .waiting
             .lock()
             .iter()
-            .filter(|(_, waiting)| waiting.begins && waiting.database.as_ref() == Some(database))
+            .filter(|(_, waiting)| waiting.creates_database && waiting.database.as_ref() == Some(database))
             .map(|(id, _)| *id)
             .collect();
         for id in ids {
@@ -331,13 +356,13 @@ impl Proposer {
         self.waiting.lock().len()
     }
 
-    /// Waits until this proposal cannot push an older one's verdict out of the state machine ([`KEPT_VERDICTS`], Rule
-    /// 5).
+    /// Waits until this proposal cannot push an older one's verdict out of the state machine, which keeps only the last
+    /// [`KEPT_VERDICTS`] of each node.
     async fn until_turn(&self, id: TransactionId) {
         loop {
             let settled = self.settled.notified();
-            let of_now = |other: &&TransactionId| other.boot == id.boot;
-            let oldest = self.waiting.lock().keys().filter(of_now).map(|id| id.sequence).min();
+            let is_of_this_boot = |other: &&TransactionId| other.boot == id.boot;
+            let oldest = self.waiting.lock().keys().filter(is_of_this_boot).map(|id| id.sequence).min();
             if oldest.is_none_or(|oldest| id.sequence - oldest.min(id.sequence) < SEQUENCE_WINDOW) {
                 return;
             }
@@ -363,12 +388,14 @@ impl Proposer {
         limit_reached: impl Future<Output = ()>,
     ) {
         let mut reached = pin!(limit_reached.map(|()| self.time_out(id)).fuse());
+        // The command is sent until there is a verdict, or a reason to give it up.
         tokio::select! {
             biased;
             () = self.repeat(id, command, decided, || limit.may_propose()) => {}
             () = &mut reached => {}
             () = self.until_stalled() => {}
         }
+        // After a verdict, this ends at once. Otherwise the limit can still be reached while the abandon entry is sent.
         let abandon = Command::Abandon { id };
         let mut abandoned = pin!(self.repeat(id, &abandon, decided, || true));
         if !reached.is_terminated() {
@@ -437,7 +464,7 @@ impl Proposer {
         }
     }
 
-    /// Tells the proposer that the outcome stays open, unless it knows that or has the verdict.
+    /// Sends [`Event::TimedOut`] to the caller, unless it has got that or the verdict already.
     fn time_out(&self, id: TransactionId) {
         let mut waiting = self.waiting.lock();
         let Some(entry) = waiting.get_mut(&id).filter(|entry| !entry.timed_out) else { return };
@@ -457,6 +484,7 @@ impl Proposer {
         on_event(id, Event::TimedOut);
     }
 
+    /// Sends the command once to the leader, for the term of `now`.
     async fn send(
         &self,
         leader: NodeId,

@@ -1,4 +1,12 @@
-//! The calls of the write path. [`crate::Service`] has their handler.
+//! The remote procedure calls that the write path makes between nodes, with their wire format. [`crate::Service`] answers
+//! them.
+//!
+//! They propose transactions to the Raft leader, manage the cluster-wide write lock of each database, send large
+//! transactions ahead as *staged* files, and ask what programs on another node are doing.
+//!
+//! In the table below, `Name = 64: Versioned<Request> as N => Versioned<Answer> as M` declares a call. All share the method
+//! number 64. A message is a version byte, the tag `N` or `M` if it has one, and the value in postcard's encoding. So the
+//! tags, and the order of fields and variants, must never change.
 
 use serde::{Deserialize, Serialize};
 
@@ -11,36 +19,37 @@ use litefs_py_store::CommitTime;
 pub const WRITE_METHOD: u8 = ProposeCall::NUMBER;
 
 calls! {
-    /// To the leader of this term: put this into the log. The verdict is not in the answer: the proposer learns it from
-    /// its own applied log (Rule 6).
+    /// Asks the leader of this term to put a command into the log. The answer does not say whether the command is
+    /// accepted: the proposer learns that from its own applied log.
     pub ProposeCall = 64: Versioned<(u64, Command)> as 0 => Versioned<()> as 0;
-    /// To the leader: grant me the cluster-wide write lock of a database. A repeated request with the same ticket keeps
-    /// its place in the queue.
+    /// Asks the leader for the write lock of a database. A repeated request with the same ticket keeps its place in the
+    /// queue.
     pub LockCall = 64: Versioned<Hold> as 1 => Versioned<LockAnswer>;
-    /// To the leader: release my lock, or cancel my request for it.
+    /// Tells the leader that the caller releases its lock, or cancels its request for it.
     pub UnlockCall = 64: Versioned<Hold> as 2 => Versioned<()> as 0;
-    /// From the leader: somebody waits for the lock that you hold.
+    /// The leader asks a node to release a lock, because somebody waits for it.
     pub RecallCall = 64: Versioned<Hold> as 3 => Versioned<()> as 0;
-    /// From the leader of this new term: which locks do you hold? It must not grant them to a second node (Rule 14).
+    /// The leader of this new term asks a node which locks it holds, so as not to grant them to a second node.
     pub HeldCall = 64: Versioned<u64> as 4 => Versioned<Vec<(DatabaseName, Ticket)>> as 4;
-    /// Fetch the staged file with this hash and length from me; I am about to propose an entry that names it.
+    /// Asks a node to fetch the staged file with this hash and length from the caller, which is about to propose it.
     pub StageCall = 64: Versioned<([u8; 32], u64)> as 5 => Versioned<Progress>;
-    /// Which program writes this database? The leader knows the node, and that node knows the program.
+    /// Asks which program writes this database. The leader knows the node, and that node knows the program.
     pub WriterCall = 64: Versioned<DatabaseName> as 6 => Versioned<Writer> as 5;
-    /// To the leader of this new term: I was waiting for this database's lock when this previous leader died. A node
-    /// that does not lead yet answers `Waiting`.
+    /// Tells the leader of this new term that the caller was waiting for this database's lock when this previous leader
+    /// died. A node that does not lead yet answers `Waiting`.
     pub WaitedForCall = 64: Versioned<(u64, DatabaseName, NodeId)> as 7 => Versioned<Progress>;
-    /// What do programs on your node do with this path?
+    /// Asks a node whether its programs use this path, as a database or as an ordinary file.
     pub UsageCall = 64: Versioned<DatabaseName> as 9 => Versioned<Usage> as 6;
-    /// I am about to commit this transaction of the tree, which changes what these keys stand for (Rule 49).
+    /// Announces that the caller is about to commit the transaction with this number to the internal database of files
+    /// and directories. The keys identify what it changes, so that readers of those can wait for it.
     pub AnnounceCall = 64: Versioned<(u64, Vec<u64>)> as 10 => Versioned<()> as 0;
-    /// When was this database last committed to?
+    /// Asks when this database was last committed to.
     pub CommitTimeCall = 64: Versioned<DatabaseName> as 11 => Versioned<Option<CommitTime>> as 7;
-    /// Like [`AnnounceCall`], for my records in this directory up to this number.
+    /// Like [`AnnounceCall`], for the caller's logged changes of files in this directory, up to this sequence number.
     pub AnnounceRecordsCall = 64: Versioned<(String, i64, Vec<u64>)> as 14 => Versioned<()> as 0;
 }
 
-/// One node's claim to the write lock of a database, under the leader of `term`.
+/// Identifies one node's request for the write lock of a database, and later its hold of it, under the leader of `term`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Hold {
     pub term: u64,
@@ -48,31 +57,34 @@ pub struct Hold {
     pub ticket: Ticket,
 }
 
-/// Has no value. A variant with it keeps the numbers of the variants after it.
+/// A type without values. A variant that contains it is a placeholder, which keeps the numbers of the variants after it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Never {}
 
+/// The leader's answer to a [`LockCall`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum LockAnswer {
     Unused(Never),
-    /// `index` is the last log entry that changed the database.
+    /// The caller has the lock. `index` is the last log entry that changed the database, which it must apply first.
     Granted {
         index: u64,
     },
-    /// Ask again, with the same ticket.
+    /// The lock is not free yet. The caller asks again, with the same ticket.
     Waiting,
     /// The answering node does not lead that term.
     NotLeader,
 }
 
+/// The answer to a call whose work may take longer than one call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Progress {
     Done,
     Unused(Never),
-    /// Ask again.
+    /// The work is not done yet, and the caller asks again.
     Waiting,
 }
 
+/// The answer to a [`WriterCall`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Writer {
     /// The node that has the write lock. Only the leader knows it.
@@ -81,19 +93,22 @@ pub struct Writer {
     pub program: Option<Program>,
 }
 
+/// How the programs of one node use a path.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Usage {
     /// A program has the path open as a database.
     pub is_open: bool,
+    /// A program writes an ordinary file at the path.
     pub is_written_as_file: bool,
 }
 
 /// A program that holds a write lock.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Program {
-    /// `None` if the process is not visible to its node.
+    /// The process id. It is `None` if the process is not visible to its node.
     pub pid: Option<u32>,
     pub name: Option<String>,
+    /// For how long the program has held the lock, in milliseconds.
     pub held_ms: u64,
 }
 

@@ -1,5 +1,8 @@
-//! Sends a large transaction to the other nodes as a file, before it is proposed (Rule 19). A node that meets its entry
-//! without the file has to fetch it before it takes any later entry, and so holds up all databases.
+//! Sends a large transaction to the other nodes as a file, before it is proposed to the Raft log.
+//!
+//! Such a transaction is *staged*: its log entry has only the hash and the length of the file. A node that meets the entry
+//! without the file has to fetch it before it takes any later entry, and so holds up all databases. So the proposer first
+//! asks the other nodes to fetch the file from it. Each answers `Waiting` until it has the file, and is asked again.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -18,6 +21,7 @@ use litefs_py_mesh::Call;
 /// How long a new leader may take to fetch a file that is proposed to it.
 pub(crate) const STAGING_TIMEOUT: Duration = Duration::from_mins(1);
 
+/// The delay before the leader is asked again after an error.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 
 /// How often a transfer to a follower is tried, and the delay between tries. A node that does not take the file falls
@@ -33,19 +37,20 @@ pub struct StagedPayload {
 }
 
 impl StagedPayload {
-    pub fn of(payload: &Payload) -> Option<Self> {
+    /// Returns `None` if the transaction travels inside its log entry.
+    pub fn from_payload(payload: &Payload) -> Option<Self> {
         match *payload {
             Payload::Staged { sha256, len } => Some(Self { sha256, len }),
             Payload::Inline(_) => None,
         }
     }
 
-    /// Keeps this node's file from being removed.
+    /// Keeps this node's file from being removed, as staged files without a log entry are after a while.
     pub fn keep(self, group: &SharedGroup) {
         group.keep_staged(self.sha256, self.len);
     }
 
-    /// Has any node fetch the file, and tries again a few times if that fails.
+    /// Asks `node` to fetch the file, and tries again a few times if that fails.
     ///
     /// # Errors
     /// The node cannot be reached, or cannot store the file.
@@ -65,14 +70,15 @@ impl StagedPayload {
         Ok(())
     }
 
-    /// Has the other nodes fetch the file. Returns false if the leader does not get it.
+    /// Asks the other nodes to fetch the file. Returns false if the leader does not get it ([`Self::to_leader`]).
     pub async fn distribute(self, group: &SharedGroup, limit: Duration) -> bool {
         // The nodes that lack the file fetch it with its entry.
         self.to_quorum(group).await;
         self.to_leader(group, limit).await
     }
 
-    /// Returns when a quorum has the file and the other nodes have had as long again, or when all transfers have ended.
+    /// Sends the file to all reachable nodes. Once a quorum has it, this waits for the slower nodes for at most the same
+    /// time again. It also returns when all transfers have ended, with or without a quorum.
     async fn to_quorum(self, group: &SharedGroup) {
         let send = async |node: NodeId| self.transfer(group, node).await.ok().map(|()| node);
         let began = Instant::now();
@@ -87,13 +93,15 @@ impl StagedPayload {
         let _ = timeout(began.elapsed(), transfers.count()).await;
     }
 
+    /// Makes one call that starts the node's fetch, or waits a while for the running one.
     async fn ask(self, group: &SharedGroup, node: NodeId) -> Result<Progress, GroupError> {
         // A large file takes long to send, and must not be removed here meanwhile.
         self.keep(group);
         StageCall::call(&**group, node, &(self.sha256, self.len), CALL_TIMEOUT).await
     }
 
-    /// Has the current leader fetch the file. Returns false if no leader has reported progress for `limit`.
+    /// Asks the current leader to fetch the file, and returns true when it has it. Returns false if no leader has reported
+    /// progress for `limit`.
     pub async fn to_leader(self, group: &SharedGroup, limit: Duration) -> bool {
         let mut deadline = Instant::now() + limit;
         let mut leadership = group.leadership();
@@ -102,7 +110,7 @@ impl StagedPayload {
             if now.leader == Some(group.me()) {
                 return true;
             }
-            let mut round = deadline;
+            let mut retry_at = deadline;
             if let Some(leader) = now.leader {
                 let answer = self.ask(group, leader);
                 match timeout_at(deadline, unless_changed(&mut leadership, answer)).await {
@@ -113,12 +121,12 @@ impl StagedPayload {
                     }
                     Ok(Err(error)) => {
                         tracing::debug!(leader = leader.0, %error, "a file was not staged");
-                        round = deadline.min(Instant::now() + RETRY_DELAY);
+                        retry_at = deadline.min(Instant::now() + RETRY_DELAY);
                     }
                     Err(_over) => return false,
                 }
             }
-            let _changed_or_over = timeout_at(round, leadership.changed()).await;
+            let _changed_or_over = timeout_at(retry_at, leadership.changed()).await;
             if Instant::now() >= deadline {
                 return false;
             }

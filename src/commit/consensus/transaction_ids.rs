@@ -1,5 +1,5 @@
-//! Gives out the ids of this node's transactions (Rule 5). No id is used twice, or one transaction would get another's
-//! verdict.
+//! Gives out the ids of this node's transactions, which consist of the node, a boot number and a sequence number. No id is
+//! used twice, or the Raft log's decision on one transaction would be taken for that on another.
 //!
 //! The boot number comes from the data directory and the clock. Both go back when a machine is restored from an image, so
 //! the log may already have transactions with this boot number, or with a higher one.
@@ -8,6 +8,7 @@ use parking_lot::Mutex;
 
 use litefs_py_base::{Boot, NodeId, TransactionId};
 
+/// The source of this node's transaction ids.
 pub struct TransactionIds {
     next: Mutex<TransactionId>,
 }
@@ -23,6 +24,7 @@ impl TransactionIds {
         Self { next: Mutex::new(first_id(node, boot)) }
     }
 
+    /// Returns the next id.
     pub fn take(&self) -> TransactionId {
         let mut next = self.next.lock();
         let id = *next;
@@ -30,7 +32,8 @@ impl TransactionIds {
         id
     }
 
-    /// The log has this transaction of this node. Later ids are higher, because the log refuses those that it has forgotten.
+    /// Notes that the log has this transaction of this node, so that all later ids are higher. The log refuses old ids
+    /// whose outcome it has forgotten.
     pub fn note_used(&self, id: TransactionId) {
         let mut next = self.next.lock();
         if (id.boot, id.sequence) >= (next.boot, next.sequence) {

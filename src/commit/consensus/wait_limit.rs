@@ -1,4 +1,18 @@
-//! What ends the wait for a verdict before the verdict comes.
+//! Decides when a call stops waiting for its *verdict*, the Raft log's decision to accept or refuse its change.
+//!
+//! Without a quorum, that wait can be long. [`WaitLimit`] says what ends it early, and [`Callers`] finds out when the
+//! waiting program is being killed.
+//!
+//! The kernel cannot end a process before its FUSE requests are answered, so a pidfd would never become readable. It
+//! reports only the first signal of a request, fatal or not (`request_wait_answer`, fs/fuse/dev.c). So one thread reads
+//! the pending signals from `/proc` for all waiting calls, usually one file for each process. It sleeps in proportion to
+//! its work, and ends with the last call.
+//!
+//! # Rules
+//! - **No answer before the verdict.** A call whose change may still be committed gets no answer before its verdict. Only
+//!   the death of the caller, the end of the daemon or the operator's timeout ends that wait, and Ctrl-C that of a `close`
+//!   or an `fsync`. An exit counts as a `close`. Without this, a COMMIT fails during an outage and is committed
+//!   afterwards, and the program pays twice.
 
 use std::future::pending;
 use std::sync::Arc;
@@ -12,14 +26,15 @@ use super::callers::CALLER_POLL_INTERVAL;
 /// Makes a future that ends when the caller that waits has been killed.
 pub type UntilKilled = Arc<dyn Fn() -> BoxFuture<'static, ()> + Send + Sync>;
 
-/// When the limit is reached, the outcome of a proposal is open. So a program's call has a timeout only if the operator
-/// has set one (Rule 144).
+/// The conditions that end the wait for a verdict early. The outcome of the proposal is then open, so a program's call
+/// has a timeout only if the operator has set one.
 #[derive(Clone)]
 pub struct WaitLimit {
     pub timeout: Option<Duration>,
-    /// `None`: no program waits.
+    /// Watches the waiting program. It is `None` if no program waits.
     pub until_killed: Option<UntilKilled>,
-    /// Says whether the caller has lost a lock. Its proposal is then abandoned, and it still waits for the verdict.
+    /// Says whether the caller's lock on an ordinary file has expired. Its proposal is then given up, and it still waits
+    /// for the verdict.
     pub has_lost_lock: Option<Arc<dyn Fn() -> bool + Send + Sync>>,
 }
 
@@ -32,11 +47,13 @@ impl WaitLimit {
         Self { timeout: Some(timeout), until_killed: None, has_lost_lock: None }
     }
 
-    /// Rule 142: the next holder of a lock may have done the same work by the time a quorum is back.
+    /// Whether the proposal may be sent, or sent again. It may not after the caller has lost a lock, because the next
+    /// holder may have done the same work by the time a quorum is back.
     pub(crate) fn may_propose(&self) -> bool {
         self.has_lost_lock.as_ref().is_none_or(|has_lost_lock| !has_lost_lock())
     }
 
+    /// Ends when the caller is being killed, and never if no program waits.
     pub(crate) async fn until_killed(&self) {
         let Some(until_killed) = &self.until_killed else { return pending().await };
         // Nearly all calls end sooner, and their callers need not be watched.
@@ -44,6 +61,7 @@ impl WaitLimit {
         until_killed().await;
     }
 
+    /// Ends at the timeout, or when the caller is being killed.
     pub(crate) async fn until_reached(&self) {
         match self.timeout {
             Some(timeout) => _ = tokio::time::timeout(timeout, self.until_killed()).await,

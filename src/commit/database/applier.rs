@@ -1,4 +1,9 @@
-//! Writes other nodes' transactions into this node's files.
+//! Writes the transactions that the Raft log has committed into this node's database files.
+//!
+//! These are mostly other nodes' transactions. They wait in the queue of the database's *gate*, the state machine that
+//! decides who may use the files next. When no local program is in the way, [`super::background`] takes the next one
+//! and calls the [`Applier`]. In WAL mode the pages are appended to the WAL, so open readers keep their snapshots.
+//! Otherwise they are written in place, which has to wait until nobody reads.
 
 use std::io::Read;
 use std::sync::Arc;
@@ -13,7 +18,7 @@ use litefs_py_logic::cluster::Payload;
 use litefs_py_logic::gate::{Life, Queued};
 use litefs_py_store::{JournalMode, Progress, StoreError};
 
-/// The log warns if transactions of other nodes wait longer than this for a reader.
+/// A warning is logged if transactions of other nodes wait longer than this for a reader.
 const LONG_READ: Duration = Duration::from_secs(5);
 
 /// Applies the entries that the gate has taken from its queue.
@@ -30,6 +35,7 @@ impl<'a> Applier<'a> {
 
     /// Writes one transaction into the files. The gate has given the daemon the write lock for it.
     pub fn apply(self, queued: &Queued) -> Result<(), StoreError> {
+        // A large transaction is not inside its log entry, but staged in a file. Its progress is shown in the status.
         let reader = open_payload(self.storage.shared(), &queued.payload)?;
         let Payload::Staged { len, .. } = queued.payload else {
             return self.write(queued, reader, &|_, _| Ok(()));
@@ -39,6 +45,8 @@ impl<'a> Applier<'a> {
         self.write(queued, reader, &|done, bytes| job.report(WorkStage::Writing, done, bytes))
     }
 
+    /// Writes the pages of the LTX file `reader`, and checks that they lead to the position (transaction number and
+    /// checksum) that the log entry names.
     fn write(
         self,
         queued: &Queued,
@@ -73,11 +81,14 @@ impl<'a> Applier<'a> {
         Ok(())
     }
 
-    /// Rule 13: if an entry does not fit a database that is not served yet, the database is lost and fetched again.
-    /// Otherwise the process stops, because a committed entry can be neither skipped nor refused (Rule 7).
+    /// Handles an error of [`Self::apply`].
+    ///
+    /// If the files of a database that is not served yet are damaged, it is marked as *lost*, and is later fetched from
+    /// another node. Any other failure stops the process, because a committed entry can be neither skipped nor refused.
     pub fn handle_failure(self, queued: &Queued, error: &StoreError) {
         if self.storage.shared().work.was_ended(self.storage.name()) {
-            // The applier keeps its locks, so nobody sees a part of the transaction, and nothing follows it.
+            // A stop of the node has cancelled the work. The applier keeps its locks, so nobody sees a part of the
+            // transaction, and no later one is applied.
             return;
         }
         let mut state = self.state.lock();
@@ -99,13 +110,14 @@ impl<'a> Applier<'a> {
         self.state.notify_applied();
     }
 
-    /// With a rollback journal, this node lags for as long as programs read.
+    /// Logs which programs have kept the queue waiting for [`LONG_READ`]. Readers block it only if the database has a
+    /// rollback journal, or if the next transaction changes the page size.
     pub fn warn_of_blocking_readers(self, state: &State) {
-        let behind = state
-            .gate
-            .behind_since()
-            .map(|since| self.storage.shared().now().saturating_sub(since));
-        let Some(behind) = behind.filter(|behind| *behind >= LONG_READ) else { return };
+        let Some(since) = state.gate.behind_since() else { return };
+        let behind = self.storage.shared().now().saturating_sub(since);
+        if behind < LONG_READ {
+            return;
+        }
         let behind_ms = behind.as_millis();
         let resizes = state.gate.next_resizes(self.storage.store().page_size());
         if (self.storage.is_wal() && !resizes)

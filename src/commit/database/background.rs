@@ -1,5 +1,21 @@
-//! The daemon's background work on a database: applying other nodes' transactions, checkpoints, closing it when it is
-//! idle, and the switch to WAL mode. This file says when each runs, and tells the gate. The parts do the work.
+//! Schedules the daemon's background work on one database. The work itself is done in other modules.
+//!
+//! The database's *gate*, the state machine that decides who may use its files next, asks for most of this work and is
+//! told when it is done. There are four kinds:
+//!
+//! - **Applying** the committed transactions of other nodes, which wait in the gate's queue.
+//! - **Checkpoints**, when the WAL has grown or an application asks for one.
+//! - **Closing an idle database.** Its WAL is emptied into the database file, as SQLite does at the last close, so that
+//!   a copy of that file alone is complete on every node. Its files are closed too, because a node may have thousands
+//!   of databases and only a limited number of file descriptors.
+//! - **Switching a new database to WAL mode.**
+//!
+//! # Rules
+//! The *tree* is the internal database that stores the mount's directories and ordinary files.
+//!
+//! - **The tree goes first.** A node applies another node's transaction only when readers of its tree see all earlier
+//!   entries of the log. In a snapshot, the tree is sent last and installed first. Without this, a small database
+//!   catches up faster than the tree, and a reader finds the row of an upload but gets ENOENT for its file.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -30,6 +46,7 @@ impl Database {
         }
     }
 
+    /// Applies the queue, as the task for which `is_apply_scheduled` was set.
     pub(super) fn apply_as_scheduled(self: &Arc<Self>) {
         self.is_apply_scheduled.store(false, Ordering::SeqCst);
         self.apply_queued();
@@ -59,12 +76,13 @@ impl Database {
         }
     }
 
-    /// Rule 73 (file-before-row): returns true if the tree does not yet show what the log has before this entry.
-    /// Applying then continues when it does. No thread waits meanwhile, because a node may have thousands of databases.
+    /// Returns true if the log entry `index` has to wait, because readers of the tree do not see all earlier entries
+    /// yet. Applying continues when they do. No thread waits meanwhile, because a node may have thousands of databases.
     fn waits_for_tree(self: &Arc<Self>, index: u64) -> bool {
-        let tree =
-            self.unshown.tree().filter(|tree| !self.name.is_tree() && !tree.state.shows(index));
-        let Some(tree) = tree else { return false };
+        let Some(tree) = self.unshown.tree() else { return false };
+        if self.name.is_tree() || tree.state.shows(index) {
+            return false;
+        }
         if !self.is_apply_scheduled.swap(true, Ordering::SeqCst) {
             let database = Arc::clone(self);
             self.shared.runtime.spawn(async move {
@@ -75,8 +93,8 @@ impl Database {
         true
     }
 
-    /// Rule 87: returns true if this is the tree, and the kernel may still have names that it is about to change.
-    /// Applying then continues when those have run out.
+    /// Returns true if this is the tree, and the kernel may still have cached names that the next entry changes (see
+    /// [`crate::own_epochs`]). Applying continues when that cache has expired.
     fn waits_for_kernel(self: &Arc<Self>) -> bool {
         let left = if self.name.is_tree() { self.shared.cache_time_left() } else { None };
         let Some(left) = left else { return false };
@@ -84,6 +102,8 @@ impl Database {
         true
     }
 
+    /// Locks the files for the first transaction of the queue, and returns it. Returns `None` if the queue is empty,
+    /// something is in the way, or the node has stopped.
     fn next_to_apply(self: &Arc<Self>) -> Option<Queued> {
         let first_of = |state: &State| state.gate.queue.front().map(|next| next.entry.index);
         // The tree is asked without this database's mutex, which its readers need.
@@ -95,12 +115,14 @@ impl Database {
             if self.shared.stopped.load(Ordering::Acquire) {
                 return None;
             }
+            // The queue has changed since the checks above, so they have to be repeated for its new first entry.
             if first_of(state) != first {
                 deferred.apply = true;
                 return None;
             }
             let page_size = self.store.page_size();
             let resizes = state.gate.next_resizes(page_size);
+            // A change of the page size excludes all readers, so the read locks that programs have cached are taken back.
             self.recall(state, |_| resizes.then_some(READ_LOCKS), deferred);
             let next = state.gate.begin_to_apply(self.storage.gate_mode(), page_size);
             if next.is_none() {
@@ -118,10 +140,11 @@ impl Database {
         }
     }
 
-    /// Runs the checkpoint that an application has asked for, and then grants the application's lock.
+    /// Runs a checkpoint for the application that has asked for SQLite's checkpoint lock, and then grants that lock.
+    /// `id` is its lock request.
     pub(super) fn checkpoint_for(self: &Arc<Self>, id: RequestId) {
-        // Rule 10: the application may write the pages that this checkpoint has copied. So it gets its lock only
-        // after a successful checkpoint, and never while one is running.
+        // The application may write the same pages into the file, which must not get ahead of what the log replays after
+        // a power loss. So it gets its lock only after a successful checkpoint, and never while one is running.
         let lock = self.checkpointer.try_lock_for(self.shared.settings.now().lock_wait);
         let done = match lock {
             Some(lock) => self.file_upkeep().run_checkpoint(&lock),
@@ -158,6 +181,7 @@ impl Database {
         }
     }
 
+    /// Runs when the idle timer fires. It starts closing the database, or waits again if there was a use meanwhile.
     fn close_if_idle(self: &Arc<Self>) {
         let mut state = self.state.lock();
         // If the database is in use, the end of that use schedules the next check.
@@ -174,6 +198,7 @@ impl Database {
         self.shared.runtime.spawn_blocking(move || database.close_idle());
     }
 
+    /// Empties the WAL, closes the files and releases the cluster's write lock. It blocks the thread.
     fn close_idle(self: &Arc<Self>) {
         if let Err(error) = self.file_upkeep().bring_to_rest() {
             checkpoint::log_failure(&self.storage, &error);
@@ -194,7 +219,8 @@ impl Database {
         });
     }
 
-    /// Switches a new database to WAL mode while nobody uses it ([`super::wal_switch`]).
+    /// Switches a new database to WAL mode while nobody uses it ([`super::journal_mode`]). The daemon changes the header
+    /// in a transaction of its own, which is replicated like an application's.
     pub(super) fn switch_to_wal(self: &Arc<Self>) {
         if self.storage.find_sealed_pages() {
             return self.step(Event::ConversionEnds);
@@ -229,6 +255,7 @@ impl Database {
         });
     }
 
+    /// Finishes the switch when the log has decided its transaction, or the wait for that has timed out.
     fn end_wal_switch(self: &Arc<Self>, is_committed: bool) {
         self.wal_switch.end(&self.storage, is_committed);
         self.step(Event::ConversionEnds);

@@ -1,9 +1,23 @@
-//! Checkpoints, in which the daemon copies the WAL's pages into the database file.
+//! Checkpoints, in which the daemon copies the WAL's pages into the database file, and the upkeep that builds on them.
 //!
-//! Rule 10: the committed mark is durable before pages of the WAL are written into a database. That holds for the
-//! daemon's SQLite (`store`), and for an application's SQLite before its first write.
-//! Rule 11: the log may be purged only after the pages are copied, the database and its directory are synced, and the
-//! record is written and synced. Rule 12: no setting of an application weakens this.
+//! The daemon runs every checkpoint itself, with its bundled SQLite, so that no setting of an application weakens the
+//! order that recovery depends on:
+//!
+//! 1. The Raft log's commit index is durable before pages of the WAL are written into a database file, so the file is
+//!    never ahead of what the log replays. That also holds for an application's SQLite, before its first write.
+//! 2. The log may be purged only after the pages are copied, the database and its directory are synced, and the store's
+//!    metadata of the database is written and synced.
+//!
+//! [`Checkpointer`] decides when a checkpoint is due, and [`CheckpointLock`] lets one run at a time. [`FileUpkeep`] has
+//! the operations that [`super::background`] and the purge of the log call: checkpointing, making the files durable,
+//! and closing them when they are idle.
+//!
+//! # Rules
+//! A *pending* commit is in the WAL although the log has not accepted it yet. The frames of such commits are the *tail*.
+//!
+//! - **No checkpoint while there is a tail.** While a database has a tail, the daemon holds SQLite's checkpoint lock. So
+//!   nothing is copied into the database file, the WAL is not restarted, and no program gets the database to itself.
+//!   Without this, the file gets pages that the log lacks, or a pending frame is overwritten before it is sent.
 
 use std::fmt;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -15,7 +29,7 @@ use super::storage::Storage;
 use crate::counters::count;
 use litefs_py_store::{CheckpointMode, JournalMode, StoreError};
 
-/// So many read requests take ten times as long as a checkpoint.
+/// A checkpoint runs after this many reads from the WAL. Serving that many takes ten times as long as a checkpoint.
 const WAL_READS_MAX: u32 = 1000;
 
 /// Decides when a database needs a checkpoint, and lets only one run at a time.
@@ -54,8 +68,9 @@ impl Checkpointer {
             })
     }
 
-    /// Whether the WAL is long, although a checkpoint has just run. Readers or other writers keep it from being restarted
-    /// then, and SQLite asks for another checkpoint after each commit (`sqlite3WalDefaultHook`, main.c).
+    /// Whether another checkpoint would be useless, because the WAL is long although one has just run. Readers or other
+    /// writers keep the WAL from being restarted then, and SQLite asks for another checkpoint after each commit
+    /// (`sqlite3WalDefaultHook`, main.c).
     pub fn is_futile(&self, storage: &Storage) -> bool {
         let due_frames = storage.shared().settings.now().checkpoint_frames;
         let tried = self.tried_frames.load(Ordering::Acquire);
@@ -107,6 +122,7 @@ impl CheckpointLock<'_> {
     }
 }
 
+/// Logs a failed checkpoint. A busy database is normal, and gets no warning.
 pub fn log_failure(storage: &Storage, error: &StoreError) {
     if matches!(error, StoreError::Busy { .. }) {
         tracing::debug!(

@@ -10,29 +10,31 @@ use super::withheld::Withheld;
 use litefs_py_logic::cluster::Verdict;
 use litefs_py_store::Preview;
 
-/// What the daemon has of a transaction's COMMIT. [`litefs_py_logic::gate::Phase`] says what that means for the lock.
+/// How far the COMMIT of the open transaction has come. [`litefs_py_logic::gate::Phase`] says what that means for the
+/// write lock.
 #[derive(Default)]
 pub enum CommitStage {
     /// The commit point has not come yet.
     #[default]
     Writing,
-    /// It waits for the verdict on the pending commits before it.
+    /// The COMMIT waits for the verdict on earlier commits that have returned early, which are the *tail* of the WAL.
     BehindTail(Withheld),
-    /// A task makes the file of a large transaction, and has the withheld operation meanwhile.
+    /// A task encodes a large transaction into a file, and owns the withheld operation meanwhile.
     Building,
-    /// The log decides. `change` is what the transaction does to the database.
+    /// The transaction waits for its verdict. `change` is what it does to the database.
     Proposed { withheld: Withheld, change: Preview },
-    /// The previous daemon has proposed it. Neither its verdict nor the kernel's repeated request has come yet.
+    /// The previous daemon has proposed the transaction. Neither its verdict nor the kernel's repeated request has come.
     Inherited,
-    /// The kernel has sent the withheld operation of an inherited proposal again.
+    /// The kernel has sent the withheld operation of an inherited proposal again, and the verdict has not come yet.
     Resent(Withheld),
-    /// The log has decided an inherited proposal.
+    /// The log has decided an inherited proposal, and the kernel has not sent the operation again yet.
     Decided(Verdict),
     /// The application has its answer.
     Answered,
 }
 
 impl CommitStage {
+    /// Whether the previous daemon has proposed the transaction.
     pub fn is_inherited(&self) -> bool {
         matches!(self, Self::Inherited | Self::Resent(_) | Self::Decided(_))
     }
@@ -47,6 +49,7 @@ impl CommitStage {
         }
     }
 
+    /// Ends the stage `BehindTail`, and returns its operation. In any other stage, it changes nothing and returns `None`.
     pub fn take_behind_tail(&mut self) -> Option<Withheld> {
         match std::mem::replace(self, Self::Answered) {
             Self::BehindTail(withheld) => Some(withheld),

@@ -1,4 +1,6 @@
-//! The time of a database's last commit. All nodes take it from the header of the same LTX file.
+//! Tracks the time of a database's last commit, which is the modification time of its file.
+//!
+//! All nodes take it from the header of the same LTX file, the encoded transaction, so they agree on it.
 
 use std::fs::File;
 use std::io::Read;
@@ -20,7 +22,9 @@ pub struct LastCommit(Mutex<Known>);
 #[derive(Default)]
 struct Known {
     time: Option<CommitTime>,
+    /// The time that is saved on disk has been read.
     is_loaded: bool,
+    /// `time` has changed since it was last saved.
     is_unsaved: bool,
 }
 
@@ -69,7 +73,7 @@ impl LastCommit {
     pub fn save(&self, store: &store::Database) {
         let unsaved = {
             let mut known = self.0.lock();
-            known.time.filter(|_| std::mem::take(&mut known.is_unsaved))
+            if known.time.is_some() && std::mem::take(&mut known.is_unsaved) { known.time } else { None }
         };
         if let Some(Err(error)) = unsaved.map(|time| store.save_commit_time(time)) {
             tracing::debug!(

@@ -1,11 +1,22 @@
-//! What follows a commit point: the transaction is proposed to the cluster, and the verdict decides whether the
-//! withheld operation is performed or fails.
+//! Takes a COMMIT from its last file operation, through the Raft log, to its answer.
 //!
-//! Rule 7: everything that can fail, such as reserving space and reading the pages, happens before the proposal. If
-//! something fails after the quorum nevertheless, the process stops, and the next start recovers.
+//! That operation is the *commit point*: the write of the commit frame in WAL mode, or the end of the rollback journal.
+//! [`super::file_writes`] recognises it and calls [`Database::commit`]. The operation is then *withheld*, so the
+//! application's thread waits in the kernel while these steps run:
 //!
-//! Rule 144: the application waits for the verdict, so that it never repeats a transaction that is committed after all.
-//! [`CommitStage`] has the stages. A COMMIT that the previous daemon has proposed ([`super::restart`]) ends here too.
+//! 1. The COMMIT waits until the WAL has no *tail*, that is, no earlier commits that returned before the log had them.
+//! 2. The changed pages are encoded as an LTX file. A large one is *staged*: sent to the other nodes ahead of its entry.
+//! 3. The transaction is proposed to the leader.
+//! 4. This node's applied log accepts or refuses it, which is the *verdict*. If it is accepted, the withheld operation
+//!    is performed and answered. Otherwise the application gets `EIO`, and SQLite rolls back.
+//!
+//! Each outcome is also passed to the *gate*, the state machine that has the database's locks. Its `hold` describes the
+//! holder of the write lock. [`CommitStage`] says how far the COMMIT is. The last methods here finish an *inherited*
+//! COMMIT, which the previous daemon proposed before a restart ([`super::restart`]).
+//!
+//! Everything that can fail, such as reserving space and reading the pages, happens before the proposal, because a
+//! committed transaction cannot be taken back. If something fails afterwards nevertheless, the process stops, and the
+//! next start recovers from the log.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -38,7 +49,8 @@ use litefs_py_logic::gate::{self, Phase, Queued, Tail};
 use litefs_py_store::off_worker;
 
 impl Database {
-    /// Withholds the operation that completes a transaction, and proposes the transaction.
+    /// Withholds the operation that completes a transaction, and proposes the transaction. The caller holds the
+    /// database's mutex, so answers and further work go into `deferred`, which runs when that is released.
     pub(super) fn commit(
         self: &Arc<Self>,
         state: &mut State,
@@ -60,6 +72,7 @@ impl Database {
         self.build_and_propose(state, withheld, deferred);
     }
 
+    /// Encodes the transaction and proposes it, or first waits for the end of the WAL's tail.
     fn build_and_propose(
         self: &Arc<Self>,
         state: &mut State,
@@ -91,9 +104,10 @@ impl Database {
         });
     }
 
-    /// The position on which a transaction builds is known only when the pending commits before it are committed.
+    /// Continues the COMMIT of the process `pid` when the tail has its verdict, because only then is the position known
+    /// on which the transaction builds. The COMMIT fails if the tail is refused, or the wait is cut short.
     fn propose_after_tail(self: &Arc<Self>, pid: u32) {
-        // This makes write-behind send them now.
+        // The call alone makes write-behind send the tail now, so its future is not needed.
         drop(self.shared.pending.commit_before(self.name.as_str().as_bytes()));
         let limit = self.wait_limit(pid, self.shared.settings.now().commit_timeout);
         let me = Arc::clone(self);
@@ -119,12 +133,14 @@ impl Database {
         });
     }
 
+    /// Encodes the transaction on top of the position `base`. Returns `None` if it changes nothing.
     fn build(&self, base: Position, withheld: &Withheld) -> Result<Option<Built>, Errno> {
         let keeps_time = self.wal_switch.is_running();
         LtxBuilder { storage: &self.storage, source: Source::of(withheld), base, keeps_time }
             .build()
     }
 
+    /// Proposes the result of [`Self::build`], or answers at once if that has failed or found no change.
     fn propose(
         self: &Arc<Self>,
         state: &mut State,
@@ -134,6 +150,7 @@ impl Database {
     ) {
         let program = state.gate.hold.filter(|hold| hold.application().is_some());
         let me = Arc::clone(self);
+        // A program whose lock on an ordinary file has expired must not commit: another node may be doing its work.
         let has_lost_lock =
             move || program.is_some_and(|hold| locking::has_lost_lock(&me.storage, hold.pid));
         let built = match built {
@@ -142,7 +159,7 @@ impl Database {
         };
         let built = match built {
             Ok(Some(built)) => built,
-            // Nothing changed: it was a ROLLBACK, or it wrote the same pages again (Rule 8).
+            // Nothing changed: it was a ROLLBACK, or it wrote the same pages again.
             Ok(None) => {
                 self.finish_unchanged(withheld, deferred);
                 self.step_in(state, gate::Event::NothingChanged, deferred);
@@ -163,14 +180,16 @@ impl Database {
             Withheld::Journal { end: JournalEnd::None, .. } => Some(settings.unlink_timeout),
             Withheld::Journal { .. } => settings.directory_timeout(),
         };
+        // The kernel keeps the directory locked for as long as it waits for an unlink.
         let locks_directory = matches!(withheld, Withheld::Journal { end: JournalEnd::Unlink, .. });
         transaction.stage = CommitStage::Proposed { withheld, change: built.change };
         let limit = self.wait_limit(state.gate.hold.map_or(0, |hold| hold.pid), timeout);
         let limit = WaitLimit { has_lost_lock: Some(Arc::new(has_lost_lock)), ..limit };
         let bytes = payload_bytes(&built.payload);
-        let (preparation, batch) =
+        let Prerequisites { preparation, batch } =
             prepare_proposal(&self.shared, &self.name, &built.payload, timeout, locks_directory);
-        let pending_timeout = timeout.or(locks_directory.then_some(STALL_TIMEOUT));
+        // The transaction must not overtake the pending commits of other databases either.
+        let pending_timeout = if locks_directory { timeout.or(Some(STALL_TIMEOUT)) } else { timeout };
         let preparation = self.shared.after_pending(&self.name, pending_timeout, preparation);
         let database = self.name.clone();
         let incarnation = state.gate.incarnation;
@@ -178,8 +197,8 @@ impl Database {
         let make = move |id| {
             // This is recorded before it can be committed, so that the next daemon can ask for its verdict.
             restart_state::record_proposal(&me.store, id, built.new);
-            // Rule 54: an instance of an earlier epoch must not commit. This is checked after the id was taken. If the
-            // fence comes later, the log refuses that id.
+            // A writer is fenced when a newer instance of its application takes over, and must not commit then. This is
+            // checked after the id was taken. If the fence comes later, the log refuses that id.
             if me.is_writer_fenced.load(Ordering::SeqCst) {
                 return Command::Abandon { id };
             }
@@ -210,13 +229,16 @@ impl Database {
         self.shared.proposer.submit(preparation, make, limit, on_event);
     }
 
-    /// The limit for a COMMIT of this process. `pid` is 0 if the process is outside the daemon's PID namespace.
+    /// Returns what ends the wait of the process `pid` for a verdict: the timeout, or the death of the process. `pid` is
+    /// 0 if the process is outside the daemon's PID namespace.
     pub(super) fn wait_limit(self: &Arc<Self>, pid: u32, timeout: Option<Duration>) -> WaitLimit {
         let me = Arc::clone(self);
         let until_killed = move || Arc::clone(&me).until_killed(pid).boxed();
         WaitLimit { timeout, until_killed: Some(Arc::new(until_killed)), has_lost_lock: None }
     }
 
+    /// Ends when the process is being killed. For a process that the daemon cannot see, it never ends, but keeps
+    /// interrupting the writer while no quorum answers.
     async fn until_killed(self: Arc<Self>, pid: u32) {
         if pid != 0 {
             return self.shared.until_killed(Caller::Process(pid)).await;
@@ -229,7 +251,8 @@ impl Database {
         }
     }
 
-    /// Lets a writer die if it has been killed, which the daemon cannot see. Otherwise it repeats its request.
+    /// Answers the withheld operation with `EINTR`, so that a writer that has been killed can die. A live writer repeats
+    /// its request.
     fn interrupt_writer(self: &Arc<Self>) {
         self.with_state(|state, deferred| {
             let withheld = state.stage().and_then(CommitStage::withheld);
@@ -239,6 +262,7 @@ impl Database {
         });
     }
 
+    /// Performs the withheld operation of a transaction that changes nothing, and so needs no verdict.
     fn finish_unchanged(self: &Arc<Self>, withheld: Withheld, deferred: &mut Deferred) {
         match withheld {
             Withheld::WalWrite { offset, data, reply, .. } => {
@@ -252,6 +276,7 @@ impl Database {
         }
     }
 
+    /// Handles what the proposer reports about the transaction `id`.
     fn on_event(self: &Arc<Self>, id: TransactionId, event: Event) {
         self.with_state(|state, deferred| {
             match event {
@@ -286,6 +311,8 @@ impl Database {
         });
     }
 
+    /// Performs and answers the withheld operation, because the log has accepted the transaction as `entry`.
+    /// `incarnation` identifies this life of the database's name, which begins with its first commit.
     fn accepted(
         self: &Arc<Self>,
         state: &mut State,
@@ -296,14 +323,15 @@ impl Database {
         let withheld = state.stage().and_then(CommitStage::take_proposed);
         let Some((withheld, change)) = withheld else { return };
         count(&self.shared.counters.committed);
-        // An earlier entry can only be of a deleted database of this name. A snapshot brings the verdict without
-        // that deletion.
+        // An earlier entry in the queue can only belong to a deleted database of this name. A snapshot brings the
+        // verdict without that deletion.
         state.gate.forget_queued(entry.index);
         match withheld {
             Withheld::WalWrite { offset, data, transaction, reply } => {
                 if self.storage.write_bytes(FileKind::Wal, offset, &data).is_err() {
                     self.storage.log().stop_after_quorum("writing the commit frame", &"see above");
                 }
+                // The store advances its position and checksums. Readers see that once the wal-index is updated.
                 let mut adopted = self.store.history().adopt(&change, entry, transaction.tip);
                 if state.transaction.as_ref().is_some_and(|transaction| transaction.has_own_index) {
                     let tip = Some(transaction.tip);
@@ -322,6 +350,7 @@ impl Database {
                 if let Some(leaves) = leaves_wal {
                     JournalChoice::save(&self.storage, leaves);
                 }
+                // With a rollback journal, the changed pages have waited in the overlay, outside the database file.
                 let written = self.store.overlay().commit(&change, entry);
                 if let Err(error) = written.and_then(|()| state.read_on_without_wal(&self.storage))
                 {
@@ -333,7 +362,7 @@ impl Database {
                 let is_next =
                     state.transaction.as_ref().is_some_and(|transaction| transaction.is_next);
                 if is_next || leaves_wal.is_some() {
-                    // The kernel has the first page as the application wrote it.
+                    // The daemon may have adjusted the first page, but the kernel caches it as the application wrote it.
                     deferred.task(self, move |database| {
                         database.storage.kernel_cache().invalidate(0, 1);
                         answer.give(Ok(()));
@@ -347,6 +376,7 @@ impl Database {
         self.step_in(state, event, deferred);
     }
 
+    /// Fails the withheld operation with `EIO`, because the transaction will never be committed.
     fn refused(self: &Arc<Self>, state: &mut State, deferred: &mut Deferred) {
         let withheld = state.stage().and_then(CommitStage::take_proposed);
         if let Some((withheld, _)) = withheld {
@@ -355,7 +385,8 @@ impl Database {
         self.end_failed(state, gate::Event::Refused, deferred);
     }
 
-    /// Tells the gate how a COMMIT that got an error has ended. A writer with exclusive use begins anew.
+    /// Tells the gate how a COMMIT that got an error has ended. A writer that has the database to itself keeps its lock,
+    /// so the tracking of its next transaction begins here.
     fn end_failed(
         self: &Arc<Self>,
         state: &mut State,
@@ -366,8 +397,8 @@ impl Database {
         exclusive_use::start_over(&self.storage, state, Ending::Failed);
     }
 
-    /// Answers `EIO` after the operator's timeout, or to a writer that is killed. The outcome is indeterminate, and the
-    /// lock stays until the log decides.
+    /// Answers `EIO` without a verdict, after the operator's timeout or to a writer that is being killed. The
+    /// transaction may still be committed, so the write lock stays held until the log decides.
     fn outcome_open(
         self: &Arc<Self>,
         state: &mut State,
@@ -385,8 +416,8 @@ impl Database {
         self.step_in(state, gate::Event::OutcomeOpen, deferred);
     }
 
-    /// Ends a journal whose transaction changed nothing. Rule 16: the kernel's cache of the overlay is dropped on a
-    /// thread that no reader waits for.
+    /// Ends a journal whose transaction changed nothing, and discards the overlay with its uncommitted pages. That also
+    /// drops the kernel's cache of them, so it runs on a thread that no reader waits for.
     pub(super) fn drop_and_end(
         self: &Arc<Self>,
         end: JournalEnd,
@@ -399,7 +430,8 @@ impl Database {
         });
     }
 
-    /// The kernel has sent the operation again that the previous daemon had withheld.
+    /// Takes the operation that the previous daemon had withheld, and that the kernel has sent again. An inherited
+    /// COMMIT is finished when both this and the verdict have come, in either order.
     pub(super) fn take_resent(
         self: &Arc<Self>,
         state: &mut State,
@@ -415,7 +447,7 @@ impl Database {
         }
     }
 
-    /// The log has decided the previous daemon's proposal.
+    /// Takes the verdict on the previous daemon's proposal.
     pub(super) fn take_verdict(
         self: &Arc<Self>,
         state: &mut State,
@@ -431,8 +463,8 @@ impl Database {
         }
     }
 
-    /// Ends the previous daemon's COMMIT if it has its verdict, and its writer has gone or has got an error. If it was
-    /// accepted, it is applied as another node's.
+    /// Ends an inherited COMMIT that has its verdict, if its writer has gone or has got an error already. If the
+    /// transaction was accepted, it is then applied from the log like another node's.
     pub(super) fn settle_unless_awaited(
         self: &Arc<Self>,
         state: &mut State,
@@ -442,12 +474,13 @@ impl Database {
             .gate
             .hold
             .is_some_and(|hold| hold.application().is_some() && hold.phase != Phase::OutcomeOpen);
-        if let Some(stage @ CommitStage::Decided(_)) = state.stage().filter(|_| !is_awaited) {
+        if !is_awaited && let Some(stage @ CommitStage::Decided(_)) = state.stage() {
             *stage = CommitStage::Answered;
             self.end_failed(state, gate::Event::Settled, deferred);
         }
     }
 
+    /// Finishes an inherited COMMIT, now that both its withheld operation and its verdict are here.
     fn finish_inherited(
         self: &Arc<Self>,
         state: &mut State,
@@ -462,6 +495,7 @@ impl Database {
             Verdict::Accepted { index, .. } if state.gate.life != gate::Life::Deleted => {
                 self.finish_accepted(state, withheld, index, deferred);
             }
+            // The proposal never reached the log. Its frames are still in the WAL, so it can be proposed anew.
             Verdict::Refused(Refusal::Abandoned)
                 if matches!(withheld, Withheld::WalWrite { .. }) =>
             {
@@ -474,8 +508,8 @@ impl Database {
         }
     }
 
-    /// Finishes a transaction that the entry `index` has committed. That entry is in the queue, blocked by its own
-    /// writer.
+    /// Finishes an inherited transaction that the log entry `index` has committed. That entry is in the gate's queue,
+    /// where it cannot be applied because its own writer holds the lock.
     fn finish_accepted(
         self: &Arc<Self>,
         state: &mut State,
@@ -514,8 +548,9 @@ impl Database {
         }
     }
 
-    /// Applies the pages of a transaction with a rollback journal from the log. Rule 16: this runs neither on a FUSE
-    /// worker nor under the mutex, because the kernel may wait for either while it drops its cache.
+    /// Applies the pages of an inherited transaction with a rollback journal from the log, because the previous daemon
+    /// had them only in memory. This runs neither on a FUSE worker nor under the mutex, because the kernel may wait for
+    /// either while it drops its cache.
     fn finish_journal(self: &Arc<Self>, queued: &Queued, end: &JournalEnd) -> Result<(), Errno> {
         let apply = || {
             let payload = open_payload(&self.shared, &queued.payload)?;
@@ -534,15 +569,27 @@ impl Database {
     }
 }
 
-/// What has to reach the cluster before a transaction, and the records that go into its own entry. So a row does not
-/// survive without the earlier changes of files (Rule 134).
+/// What has to reach the cluster before a transaction, or together with it.
+struct Prerequisites {
+    /// The work that has to succeed before the transaction is proposed. `None` means that there is none.
+    preparation: Option<BoxFuture<'static, bool>>,
+    /// The earlier changes of ordinary files that go into the transaction's own log entry.
+    batch: Option<Batch>,
+}
+
+/// Collects the prerequisites of a transaction. The preparation has up to three steps:
+///
+/// 1. It commits the *records*, the earlier changes of ordinary files, unless they can share the transaction's entry.
+///    Otherwise a row could survive a crash without its file.
+/// 2. If the wait would keep a directory locked without a timeout, it confirms that a quorum answers now.
+/// 3. It sends a staged file to the other nodes.
 fn prepare_proposal(
     shared: &Arc<Shared>,
     name: &DatabaseName,
     payload: &Payload,
     timeout: Option<Duration>,
     locks_directory: bool,
-) -> (Option<BoxFuture<'static, bool>>, Option<Batch>) {
+) -> Prerequisites {
     let (records, batch) = match shared.pending.batch_for_commit(name) {
         Ok(batch) => (None, batch),
         Err(earlier) => {
@@ -554,7 +601,7 @@ fn prepare_proposal(
     let staged = StagedPayload::of(payload);
     let confirms = locks_directory && timeout.is_none();
     if staged.is_none() && (!confirms || shared.contact().is_fresh()) {
-        return (records, batch);
+        return Prerequisites { preparation: records, batch };
     }
     let shared = Arc::clone(shared);
     let preparation = async move {
@@ -573,7 +620,7 @@ fn prepare_proposal(
         }
         true
     };
-    (Some(Box::pin(preparation)), batch)
+    Prerequisites { preparation: Some(Box::pin(preparation)), batch }
 }
 
 #[cfg(test)]
@@ -598,7 +645,7 @@ mod tests {
         assert_eq!(node.bytes_of(&database.name), first_page());
     }
 
-    /// Rule 54: an instance of an earlier epoch must not commit.
+    /// An instance of an application that has been replaced must not commit, even if it already holds the write lock.
     #[test]
     fn a_writer_that_is_fenced_during_its_transaction_does_not_commit() {
         let node = TestNode::serving();

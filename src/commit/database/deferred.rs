@@ -20,10 +20,12 @@ pub struct Deferred {
 }
 
 impl Deferred {
+    /// Queues the answer to a request of the kernel.
     pub fn answer<T: Send + 'static>(&mut self, reply: Reply<T>, result: Result<T, Errno>) {
         self.answers.push(Box::new(move || reply(result)));
     }
 
+    /// Queues the answer to an operation on the rollback journal.
     pub fn reply(&mut self, answer: JournalAnswer, result: Result<(), Errno>) {
         match answer {
             JournalAnswer::Done(reply) => self.answer(reply, result),
@@ -31,7 +33,7 @@ impl Deferred {
         }
     }
 
-    /// Fails the withheld operation, which makes SQLite roll back.
+    /// Queues an error for the withheld operation that would complete a transaction, which makes SQLite roll back.
     pub fn fail(&mut self, withheld: Withheld, errno: Errno) {
         match withheld {
             Withheld::WalWrite { reply, .. } => self.answer(reply, Err(errno)),
@@ -39,7 +41,7 @@ impl Deferred {
         }
     }
 
-    /// Runs `work` on a thread that may block.
+    /// Queues `work`, which will run on a thread that may block.
     pub fn task<D: Send + Sync + 'static>(
         &mut self,
         database: &Arc<D>,

@@ -1,4 +1,7 @@
-//! Logs the failures and refusals of one database, and says what the application is told.
+//! Logs the failures and refusals of one database, and turns them into the errno that the application gets.
+//!
+//! An errno cannot explain anything, so the daemon's log says why an operation was refused and what to do instead.
+//! Programs retry such operations in a loop, so each kind of warning is rate-limited.
 
 use std::{fmt, io};
 
@@ -8,6 +11,7 @@ use crate::stop::stop_to_recover;
 use litefs_py_base::DatabaseName;
 use litefs_py_store::StoreError;
 
+/// Writes the log messages about one database.
 pub struct ErrorLog {
     name: DatabaseName,
     notices: Notices,
@@ -23,12 +27,13 @@ impl ErrorLog {
         self.notices.is_due(kind)
     }
 
-    /// Logs why an operation of process `pid` is refused.
+    /// Logs why an operation of the process `pid` is refused, at most once in [`REPEAT_INTERVAL`] for each `kind`. `pid`
+    /// is 0 if the process is unknown.
     pub fn refuse(&self, kind: &'static str, pid: u32, why: &str) {
         self.notices.refuse(self.name.as_str(), kind, pid, why);
     }
 
-    /// Logs why a connection that does not see the directory is refused (Rule 138).
+    /// Logs the refusal of a connection that sees the database file without its directory, and would use a WAL of its own.
     pub fn refuse_foreign_index(&self, pid: u32) {
         self.refuse(
             "a database file without its directory",
@@ -53,6 +58,7 @@ impl ErrorLog {
         }
     }
 
+    /// Like [`Self::errno`], for the result of a plain I/O call.
     pub fn io<T>(&self, result: io::Result<T>) -> Result<T, Errno> {
         result.map_err(|error| {
             tracing::error!(database = %self.name, %error, "a file operation failed");
@@ -60,14 +66,14 @@ impl ErrorLog {
         })
     }
 
-    /// Logs the failure of an operation that has promised nothing yet.
+    /// Logs the failure of an operation that has committed nothing yet, and returns `EIO`.
     pub fn failed(&self, what: &str, error: &dyn fmt::Display) -> Errno {
         tracing::error!(database = %self.name, %error, "{what} failed");
         Errno(libc::EIO)
     }
 
-    /// Rule 7: a failure after the quorum has committed can be neither undone nor reported to the application. The
-    /// process stops, and the next start recovers from the log.
+    /// Logs a failure that came after a quorum had committed, and stops the process. Such a failure can be neither undone
+    /// nor reported to the application, and the next start recovers from the Raft log.
     pub fn stop_after_quorum(&self, what: &str, error: &dyn fmt::Display) -> ! {
         tracing::error!(
             database = %self.name, %error,

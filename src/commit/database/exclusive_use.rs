@@ -1,6 +1,12 @@
-//! Exclusive use: one application has the database to itself, and makes many transactions under one hold.
+//! Tracks the transactions of an application that has the database to itself, as with `PRAGMA locking_mode=EXCLUSIVE`.
 //!
-//! No lock request announces these transactions, so their boundaries are inferred from the writes.
+//! Normally, the daemon sees each transaction begin and end by SQLite's write lock. Under such *exclusive use*, the
+//! application takes its locks once and makes many transactions in that one *hold* of the lock. No lock request
+//! announces them, so their boundaries are inferred from the writes. The application may also keep its wal-index in its
+//! own memory, and the daemon then has to update the shared one for it.
+//!
+//! The handlers of writes and of failed COMMITs call these functions with the database's mutex held. They replace the
+//! [`OpenTransaction`], and tell the *gate*, the state machine that has the database's locks.
 
 use super::commit_stage::CommitStage;
 use super::open_transaction::{Follow, JournalFollow, OpenTransaction};
@@ -12,7 +18,8 @@ use litefs_py_logic::capture::JournalCapture;
 use litefs_py_logic::gate::Phase;
 use litefs_py_logic::sqlite::locks;
 
-/// Begins another transaction under the same hold, after one that was committed.
+/// Begins another transaction under the same hold, after one that was committed. `file` is the file whose lock a
+/// transaction of that kind would take: the wal-index in WAL mode, or the database with a rollback journal.
 pub fn begin_next(storage: &Storage, state: &mut State, file: LockFile) -> Result<(), Errno> {
     let follow = match state.transaction.as_ref().map(|transaction| &transaction.follow) {
         // The application may not have brought the wal-index up to date yet.
@@ -24,6 +31,7 @@ pub fn begin_next(storage: &Storage, state: &mut State, file: LockFile) -> Resul
     Ok(())
 }
 
+/// Replaces the open transaction with a new one, which keeps what is known about the writer.
 fn follow_next(storage: &Storage, state: &mut State, follow: Follow) {
     // The application has its own wal-index if it has switched to WAL mode itself, or had one before.
     let turned = matches!(
@@ -47,13 +55,14 @@ fn follow_next(storage: &Storage, state: &mut State, follow: Follow) {
 /// How a transaction has ended without a commit.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Ending {
-    /// It has changed nothing, and its journal has ended.
+    /// The transaction has changed nothing, and its journal has ended.
     Unchanged,
     /// Its COMMIT has failed, so the application plays its journal back first.
     Failed,
 }
 
-/// Starts over from the committed state when a transaction of exclusive use has ended without a commit.
+/// Starts over from the committed state when a transaction has ended without a commit. It does nothing unless the writer
+/// has exclusive use.
 pub fn start_over(storage: &Storage, state: &mut State, ending: Ending) {
     let has_journal = ending == Ending::Failed;
     let hold = state.gate.hold;
@@ -69,13 +78,17 @@ pub fn start_over(storage: &Storage, state: &mut State, ending: Ending) {
     };
     match follow {
         Ok(mut follow) => {
-            let failed =
-                state.transaction.as_mut().filter(|_| has_journal).map(|last| &mut last.follow);
-            if let (Follow::Journal(next), Some(Follow::Journal(failed))) = (&mut follow, failed) {
+            // The failed transaction's pages are still in the overlay until its journal is played back.
+            if has_journal
+                && let Follow::Journal(next) = &mut follow
+                && let Some(OpenTransaction { follow: Follow::Journal(failed), .. }) =
+                    &mut state.transaction
+            {
                 next.capture.take_writes_of(&mut failed.capture);
             }
             follow_next(storage, state, follow);
         }
+        // The writes cannot be tracked, so all further ones fail.
         Err(_) => state.gate.doom_writer(),
     }
 }
@@ -94,8 +107,10 @@ pub fn empty_wal(storage: &Storage, state: &mut State) -> Result<(), Errno> {
     Ok(())
 }
 
-/// The write lock that an application needs but will not request. It locked the database to remove the WAL, which
-/// concerns only this node, and keeps that lock because of `locking_mode=EXCLUSIVE`.
+/// Returns a request for the write lock that an application needs but will not ask for, if there is such an application.
+///
+/// It has locked the database to remove the WAL, which concerns only this node and needs no cluster-wide lock. It keeps
+/// that lock because of `locking_mode=EXCLUSIVE`, and then begins to write with a journal.
 pub fn unasked_write_lock(state: &State) -> Option<LockRequest> {
     let (owner, pid) = state.gate.locks().exclusive_user()?;
     if state.gate.hold.is_some() || state.journal_choice.reader_without_wal() != Some(owner) {
@@ -108,7 +123,7 @@ pub fn unasked_write_lock(state: &State) -> Option<LockRequest> {
     Some(LockRequest { handle, owner, pid, file, range, kind, wait: true })
 }
 
-/// A writer that locks the shared wal-index has none of its own.
+/// Notes that a writer with exclusive use has no wal-index of its own after all, if this request locks the shared one.
 pub fn note_shared_index(state: &mut State, request: LockRequest) {
     if let Some(transaction) =
         state.transaction.as_mut().filter(|transaction| transaction.has_own_index)
@@ -120,14 +135,14 @@ pub fn note_shared_index(state: &mut State, request: LockRequest) {
 }
 
 /// Lets the application continue after it has removed the WAL. SQLite does that when the last connection closes, and
-/// when a program leaves WAL mode. Only its next operation tells the two apart ([`super::journal_choice`]).
+/// when a program leaves WAL mode. Only its next operation tells the two apart ([`super::journal_mode`]).
 pub fn continue_after_wal(storage: &Storage, state: &mut State, owner: Owner) -> Result<(), Errno> {
     if !state.gate.locks().is_exclusive_user(owner) {
-        // It was killed meanwhile.
+        // The application was killed meanwhile.
         return Ok(());
     }
     state.suspend_wal(storage, Some(owner)).map_err(|error| storage.log().errno(&error))?;
     let writes = state.gate.hold.is_some_and(|hold| hold.application() == Some(owner));
-    // It needs no more locks to go on with a journal.
+    // The writer needs no further lock to continue with a journal, so its next transaction begins here.
     if writes { begin_next(storage, state, LockFile::Database) } else { Ok(()) }
 }

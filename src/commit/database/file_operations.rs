@@ -1,4 +1,15 @@
-//! The entry point for the mount, which dispatches each file operation.
+//! The entry point for the FUSE mount: implements [`DatabaseFiles`] for one database.
+//!
+//! Each method is one operation of a program on the database file, its journal, its WAL or its wal-index (`-shm`), or a
+//! question that the mount asks about them. The trait documents each. Simple ones are answered here, and the others go
+//! to [`locking`], [`file_writes`] and [`syncs`]. The locks are kept by the *gate*, the state machine that decides who
+//! may use the files next. Each change of the open files is recorded, so that a restarted daemon can continue with them.
+//!
+//! # Rules
+//! - **A connection must see the directory.** In WAL mode, a connection can neither begin to read nor write a database
+//!   until its process has looked for a file beside it, after each SHARED lock. SQLite does that when it looks for a
+//!   journal or a WAL, and until then the process is *unproven*. Without this, a container that sees the database file
+//!   alone commits into a WAL of its own, which reaches no node.
 
 use std::fs::File;
 use std::sync::Arc;
@@ -24,6 +35,7 @@ use litefs_py_store::{JournalMode, StoreError};
 /// How long the first application that opens a wal-index waits for a transaction that is being applied.
 const SHM_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// How often [`await_proof`] checks whether a process has looked beside the database file.
 const PROOF_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// The content that an empty WAL shows. SQLite treats a WAL of zero bytes as missing (`unixAccess`, `os_unix.c`). It
@@ -31,6 +43,7 @@ const PROOF_POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// shorter than a header, because Litestream would find a header of zeros invalid.
 const EMPTY_WAL: [u8; wal::HEADER_SIZE / 2] = [0; _];
 
+/// Pads the result of a read of `len` bytes at `offset` with zeros, as far as [`EMPTY_WAL`] reaches.
 fn fill_empty_wal(mut read: Vec<u8>, offset: u64, len: u32) -> Vec<u8> {
     let end = (EMPTY_WAL.len() as u64).min(offset + u64::from(len)).saturating_sub(offset);
     if (read.len() as u64) < end {
@@ -39,6 +52,7 @@ fn fill_empty_wal(mut read: Vec<u8>, offset: u64, len: u32) -> Vec<u8> {
     read
 }
 
+/// Returns `None` for the files that SQLite does not lock.
 fn lock_file_of(kind: FileKind) -> Option<LockFile> {
     match kind {
         FileKind::Database => Some(LockFile::Database),
@@ -47,12 +61,15 @@ fn lock_file_of(kind: FileKind) -> Option<LockFile> {
     }
 }
 
-/// The application that has exclusive use of the database, if it belongs to this process.
+/// The lock owner that has the database to itself, as with `locking_mode=EXCLUSIVE`, if it belongs to this process.
 fn exclusive_user_in(state: &StateMonitor, pid: u32) -> Option<Owner> {
     let user = state.lock().gate.locks().exclusive_user();
-    user.filter(|(_, of)| *of == pid).map(|(owner, _)| owner)
+    let (owner, owner_pid) = user?;
+    (owner_pid == pid).then_some(owner)
 }
 
+/// The id of the process that reads through this handle, if it is unproven. The id is 0 for a process in another PID
+/// namespace.
 fn unproven_process(database: &Database, handle: Handle) -> Option<u32> {
     if !database.is_wal() {
         return None;
@@ -61,7 +78,8 @@ fn unproven_process(database: &Database, handle: Handle) -> Option<u32> {
     state.handles.unproven_reader(state.gate.locks(), handle)
 }
 
-/// Rule 138. Such a connection also writes, if it finds a journal of its own to roll back (`hasHotJournal`, pager.c).
+/// Fails if `process` names an unproven process. Writes need this check too, because such a connection writes if it finds
+/// a journal of its own to roll back (`hasHotJournal`, pager.c).
 fn refuse_unproven(database: &Database, process: Option<u32>) -> Result<(), Errno> {
     let Some(pid) = process else { return Ok(()) };
     database.storage.log().refuse_foreign_index(pid);
@@ -69,6 +87,7 @@ fn refuse_unproven(database: &Database, process: Option<u32>) -> Result<(), Errn
     Err(Errno(libc::EPERM))
 }
 
+/// Answers when the process is no longer unproven, or with `EIO` at the deadline.
 fn await_proof(database: &Database, pid: u32, deadline: Instant, reply: Reply<()>) {
     if !database.unproven_processes().contains(&pid) {
         reply(Ok(()));
@@ -80,7 +99,7 @@ fn await_proof(database: &Database, pid: u32, deadline: Instant, reply: Reply<()
     }
 }
 
-/// Reads the WAL as it is now.
+/// Reads the WAL as it is now, without waiting for uncommitted frames to be decided. Many reads start a checkpoint.
 pub(super) fn read_wal_bytes(database: &Database, offset: u64, len: u32) -> Result<Vec<u8>, Errno> {
     if database.checkpointer.count_wal_read()
         && let Some(me) = database.me.upgrade()
@@ -136,8 +155,8 @@ impl DatabaseFiles for Database {
     }
 
     fn size(&self, kind: FileKind) -> Result<u64, Errno> {
-        // A lost database must not look empty. The size of the wal-index is asked for without the database's mutex:
-        // the daemon itself may ask, through the mount, while it holds that.
+        // A lost database, whose damaged files are being fetched again, must not look empty. The size of the wal-index is
+        // read without the database's mutex: the daemon itself may ask, through the mount, while it holds that.
         let lost = if kind == FileKind::Database { self.state.lost_bytes() } else { None };
         let len = lost.map_or_else(|| self.storage.len_of(kind), Ok)?;
         Ok(if kind == FileKind::Wal { len.max(EMPTY_WAL.len() as u64) } else { len })
@@ -178,8 +197,8 @@ impl DatabaseFiles for Database {
 
     fn prove_reach(&self, pid: u32) {
         let mut state = self.state.lock();
-        for (handle, of) in state.handles.unproven_readers(state.gate.locks()) {
-            if of == pid {
+        for (handle, reader_pid) in state.handles.unproven_readers(state.gate.locks()) {
+            if reader_pid == pid {
                 state.handles.note_evidence(handle, Evidence::LooksBeside);
             }
         }
@@ -197,6 +216,7 @@ impl DatabaseFiles for Database {
         let lockers = lockers.unwrap_or_default();
         let was_used = !lockers.is_empty() || owner.is_some();
         if let (Some(file), Some(me)) = (lock_file_of(kind), self.me.upgrade()) {
+            // A lock cache lets a program keep its locks between transactions. It ends with its handle.
             me.end_lock_caches(|cache| cache.handle == handle.0);
             for owner in lockers.into_iter().chain(owner) {
                 me.unlock_all(file, handle, owner);
@@ -235,7 +255,8 @@ impl DatabaseFiles for Database {
         len: u32,
     ) -> Result<Vec<u8>, Errno> {
         if kind == FileKind::Database {
-            // A process that the mount can see is refused the size instead. A failed read of a mapping would kill it.
+            // Only a process in another PID namespace is refused here. One that the mount can see is refused the file's
+            // size instead, because a failed read of a mapping would kill it.
             refuse_unproven(self, unproven_process(self, handle).filter(|pid| *pid == 0))?;
         } else if kind == FileKind::Wal {
             return read_wal_bytes(self, offset, len);
@@ -272,7 +293,7 @@ impl DatabaseFiles for Database {
                 Err(errno) => reply(Err(errno)),
             },
             FileKind::Journal => file_writes::journal_write(&me, offset, data, reply),
-            // Without passthrough the kernel brings the applications' pages of the shm here.
+            // Without FUSE passthrough, the kernel writes the applications' mapped pages of the wal-index back here.
             FileKind::Shm => {
                 let len = data.len() as u32;
                 reply(self.storage.write_bytes(FileKind::Shm, offset, &data).map(|()| len));
@@ -337,6 +358,7 @@ impl DatabaseFiles for Database {
     fn get_lock(&self, request: LockRequest) -> Option<Conflict> {
         let me = self.me.upgrade()?;
         me.with_state(|state, deferred| {
+            // Locks that programs only keep cached are released first, so that they are not reported as conflicts.
             me.update_hold_for(state, request, deferred);
             me.recall(state, lock_caches::affected_by(request), deferred);
             state.gate.locks().conflict(request)
@@ -448,8 +470,8 @@ impl DatabaseFiles for Database {
 
     fn use_shm(&self, through_mount: File) -> Result<(), Errno> {
         let Some(me) = self.me.upgrade() else { return Err(Errno(libc::EIO)) };
-        // one-history: no application here would see what is written to the old mapping after the new one was read.
-        // Its next transaction would then be based on older pages than its position says.
+        // The daemon must not write meanwhile: no application here would see what is written to the old mapping after the
+        // new one was read. Its next transaction would then be based on older pages than the daemon assumes.
         let used =
             while_quiescent(&me, SHM_TIMEOUT, || self.store.handles().use_shm(through_mount));
         used.map_err(|error| self.storage.log().errno(&error))

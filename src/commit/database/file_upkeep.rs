@@ -15,14 +15,15 @@ use litefs_py_store::{CheckpointMode, JournalMode, OpenFiles, StoreError};
 /// file, so that the log can be purged. With more, the purge waits for the reader.
 const PINNED_BYTES_MAX: u64 = 1 << 30;
 
-/// How long a checkpoint waits for the verdict on the pending commits.
+/// How long a checkpoint waits for the log to accept or refuse the pending commits.
 const TAIL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How long writers are refused while a checkpoint waits for the present writer and for readers.
 const WRITERS_PAUSE_MAX: Duration = Duration::from_millis(100);
 const READERS_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
-/// An idle tree keeps a WAL of up to this size, and reuses it.
+/// The *tree*, the internal database of the mount's directories and ordinary files, keeps a WAL of up to this size when
+/// it is idle, and reuses it.
 const IDLE_TREE_WAL_BYTES_MAX: u64 = 1 << 20;
 
 /// Runs the daemon's checkpoints, and closes idle files. It takes the [`Checkpointer`]'s lock before the database's
@@ -43,8 +44,8 @@ impl<'a> FileUpkeep<'a> {
         Self { storage, state, checkpointer }
     }
 
-    /// Rule 203: nothing is copied while the WAL has a tail. This waits a while for its end, and lets no new one begin until
-    /// the result is dropped.
+    /// Waits up to [`TAIL_TIMEOUT`] for the WAL's tail to end, because nothing is copied while there is one. No further
+    /// commit becomes pending until the result is dropped.
     pub fn without_tail(self) -> Suspension {
         let shared = self.storage.shared();
         let name = self.storage.name();
@@ -60,11 +61,13 @@ impl<'a> FileUpkeep<'a> {
         suspension
     }
 
+    /// Blocks until the deadline, or until `condition` holds for the gate, which has the database's locks.
     fn wait_until(self, deadline: Instant, is_so: impl Fn(&Gate) -> bool) {
         let mut state = self.state.lock();
         while !is_so(&state.gate) && self.state.wait_for_step(&mut state, deadline) {}
     }
 
+    /// Runs a passive checkpoint, and restarts the WAL if a queue of writers keeps it from ever being restarted.
     pub fn run_checkpoint(self, lock: &CheckpointLock<'_>) -> Result<(), StoreError> {
         let _no_tail = self.without_tail();
         lock.run(self.storage, || self.state.lock().gate.locks().reader_pids())?;
@@ -96,8 +99,8 @@ impl<'a> FileUpkeep<'a> {
         restarted
     }
 
-    /// Copies everything up to the entry `up_to` into the database file, syncs it, and records that. So the log
-    /// drops no entry that the file lacks (Rule 11).
+    /// Copies everything up to the log entry `up_to` into the database file, syncs it, and records that. The log can
+    /// then be purged without dropping an entry that the file lacks.
     pub fn make_durable(self, up_to: EntryId) -> Result<(), StoreError> {
         let lock = self.checkpointer.lock();
         match self.run_checkpoint(&lock) {
@@ -108,8 +111,8 @@ impl<'a> FileUpkeep<'a> {
         self.storage.store().checkpoints().make_durable(up_to, PINNED_BYTES_MAX)
     }
 
-    /// Shows the whole WAL in the database file, unless a program holds a lock. On a local disk, the last one would have
-    /// copied it there (database-is-a-file).
+    /// Makes reads of the database file include all transactions of the WAL, unless a program holds a lock. On a local
+    /// disk, the last connection would have copied them there, and tools such as `cp` rely on that.
     pub fn complete_main_file(self) -> Result<(), StoreError> {
         let keep_programs_out = || {
             let state = self.state.lock();
@@ -119,8 +122,8 @@ impl<'a> FileUpkeep<'a> {
         self.storage.store().checkpoints().show_frames(keep_programs_out)
     }
 
-    /// Whether nothing is left to do for an idle database. The tree keeps its files open, because the daemon reads it
-    /// every few seconds, and opening them writes to the disk.
+    /// Whether [`Self::bring_to_rest`] has nothing left to do. The tree keeps its files open, because the daemon reads
+    /// it every few seconds, and opening them writes to the disk.
     pub fn is_at_rest(self) -> bool {
         if self.storage.name().is_tree() {
             self.storage.store().sizes().is_ok_and(|sizes| {
@@ -131,7 +134,8 @@ impl<'a> FileUpkeep<'a> {
         }
     }
 
-    /// Empties the WAL of an idle database into its file, and closes the files.
+    /// Empties the WAL of an idle database into its file, and closes the files. The tree is only checkpointed, and its
+    /// WAL is truncated if it is large.
     pub fn bring_to_rest(self) -> Result<(), StoreError> {
         if !self.storage.name().is_tree() {
             self.empty_wal()?;

@@ -1,14 +1,21 @@
-//! Writes, truncations and unlinks of applications, up to the commit point.
+//! Handles an application's writes, truncations and unlinks, and recognises the one that completes its transaction.
 //!
-//! invisible-until-committed: the operation that would make a transaction visible is withheld until its verdict is in
-//! this node's applied log. In WAL mode, that is the write of the commit frame. With a rollback journal, it is the
-//! unlink, the truncation or the zeroing of the journal. A journal that ends without a changed page, as after a
-//! ROLLBACK, is not a transaction (Rule 8). The exceptions are the pending commits ([`super::tail`]).
+//! That operation is the *commit point*. In WAL mode, it is the write of the commit frame. With a rollback journal, it
+//! is the unlink, the truncation or the zeroing of the journal. It is *withheld*, that is, neither performed nor
+//! answered, until the Raft log has accepted the transaction ([`super::committing`]). So nobody reads a transaction
+//! before it is committed. All other operations are checked and performed at once. A journal that ends without a
+//! changed page, as after a ROLLBACK, is not a transaction.
+//!
+//! Two kinds of commits are written at once and stay *pending* until the log decides: those of an application with
+//! write-behind ([`super::tail`]), and those that join a group ([`super::group_commits`]).
+//!
+//! [`super::file_operations`] calls these functions for the FUSE mount, and each answers through its `reply`.
 
 use std::sync::Arc;
 
 use super::commit_stage::CommitStage;
 use super::lifecycle::Database;
+use super::tail::CommitFrameWrite;
 use super::plain_writes::DatabaseWrite;
 use super::withheld::{JournalAnswer, JournalEnd, Withheld};
 use super::{exclusive_use, locking, write_checks};
@@ -16,8 +23,10 @@ use crate::file_api::{Errno, FileKind, Handle, LockRequest, Owner, Reply, Writer
 use litefs_py_logic::capture::{JournalCapture, JournalCommit, JournalEvent, WalEvent};
 use litefs_py_logic::gate::Phase;
 
-/// Handles a write to the WAL. A writer that has lost its lock (Rule 1), or makes a second transaction under it (Rule 20),
-/// would commit on an unknown base, and gets `EIO`.
+/// Handles a write to the WAL.
+///
+/// A writer gets `EIO` if it has lost the cluster's write lock, or makes a second transaction under one lock, because it
+/// would commit on top of an unknown state.
 pub fn wal_write(
     database: &Arc<Database>,
     handle: Handle,
@@ -35,9 +44,12 @@ pub fn wal_write(
             *interrupted = reply;
             return;
         }
+        // A program that has cached the write lock begins its next transaction without a lock request.
         database.notice_next_transaction(state, deferred);
         let event = write_checks::follow_wal(&database.storage, state, writer, offset, &data);
-        if let Some(transaction) = state.transaction.as_mut().filter(|_| event.is_ok()) {
+        if event.is_ok()
+            && let Some(transaction) = &mut state.transaction
+        {
             transaction.wal_handle = Some(handle);
         }
         match event {
@@ -48,14 +60,13 @@ pub fn wal_write(
                 deferred.answer(reply, result);
             }
             Ok(WalEvent::CommitPoint(transaction)) => {
-                if let Some(changes) = database.admitting(state, &transaction, (offset, &data)) {
-                    let written =
-                        database.pend(state, &changes, &transaction, (offset, &data), deferred);
+                let write = CommitFrameWrite { transaction: &transaction, offset, data: &data };
+                if let Some(changes) = database.admitting(state, write) {
+                    let written = database.pend(state, &changes, write, deferred);
                     return deferred.answer(reply, written);
                 }
-                if database.joins_group(state, &transaction, (offset, &data)) {
-                    let written =
-                        database.add_to_group(state, &transaction, (offset, &data), deferred);
+                if database.joins_group(state, write) {
+                    let written = database.add_to_group(state, write, deferred);
                     return deferred.answer(reply, written);
                 }
                 let withheld = Withheld::WalWrite { offset, data, transaction, reply };
@@ -66,12 +77,13 @@ pub fn wal_write(
     });
 }
 
-/// Removes the WAL for the application that has exclusive use.
+/// Removes the WAL for an application that has the database to itself, on a thread that may block.
 pub fn end_wal(database: &Arc<Database>, owner: Owner, reply: Reply<()>) {
     let me = Arc::clone(database);
     database.shared.runtime.spawn_blocking(move || reply(me.plain_writes().end_wal(owner)));
 }
 
+/// Handles a write to the database file, which belongs to a checkpoint or to a transaction with a rollback journal.
 pub fn database_write(
     database: &Arc<Database>,
     handle: Handle,
@@ -88,8 +100,9 @@ pub fn database_write(
     }
 }
 
-/// Handles the first write of an application's checkpoint. Rule 10: the log's mark is synced first, so that the
-/// file does not get ahead of the log. That may block. By now it is settled which frames the checkpoint copies.
+/// Handles the first write of an application's checkpoint. The Raft log's commit mark (its commit index on disk) is
+/// synced first, so that the file does not get ahead of what the log replays after a power loss. That may block. By this
+/// time it is settled which frames the checkpoint copies.
 fn mark_and_write(
     database: &Arc<Database>,
     handle: Handle,
@@ -108,6 +121,7 @@ fn mark_and_write(
     });
 }
 
+/// Handles a write to the rollback journal. One that zeroes the header is the commit point in the mode PERSIST.
 pub fn journal_write(database: &Arc<Database>, offset: u64, data: Vec<u8>, reply: Reply<u32>) {
     let unasked =
         if offset == 0 { exclusive_use::unasked_write_lock(&database.state.lock()) } else { None };
@@ -115,6 +129,7 @@ pub fn journal_write(database: &Arc<Database>, offset: u64, data: Vec<u8>, reply
         return lock_and_write_journal(database, request, data, reply);
     }
     let len = data.len() as u32;
+    // Every write is described as a possible end of the journal. The capture decides whether it is one.
     let end = JournalEnd::Zero { offset, data };
     let answer = JournalAnswer::Written(reply, len);
     journal_event(database, end, answer, |capture, end| {
@@ -123,7 +138,8 @@ pub fn journal_write(database: &Arc<Database>, offset: u64, data: Vec<u8>, reply
     });
 }
 
-/// Takes the [`exclusive_use::unasked_write_lock`] before the first bytes of the journal are written.
+/// Takes the write lock for an application that will not ask for it ([`exclusive_use::unasked_write_lock`]), and then
+/// writes the first bytes of its journal.
 fn lock_and_write_journal(
     database: &Arc<Database>,
     request: LockRequest,
@@ -146,12 +162,14 @@ fn lock_and_write_journal(
     locking::lock_when_free(database, request, Box::new(write));
 }
 
+/// Handles a truncation of the rollback journal, which is the commit point in the mode TRUNCATE.
 pub fn journal_truncate(database: &Arc<Database>, len: u64, reply: Reply<()>) {
     journal_event(database, JournalEnd::Truncate(len), JournalAnswer::Done(reply), |capture, _| {
         capture.journal_truncate(len)
     });
 }
 
+/// Handles the unlink of the rollback journal, which is the commit point in the mode DELETE.
 pub fn journal_unlink(database: &Arc<Database>, pid: u32, reply: Reply<()>) {
     if let Some(result) = database.plain_writes().unlink_unused_journal(pid) {
         return reply(result);
@@ -161,7 +179,8 @@ pub fn journal_unlink(database: &Arc<Database>, pid: u32, reply: Reply<()>) {
     });
 }
 
-/// Performs an operation on the journal, withholds it as the commit point, or refuses it.
+/// Performs the operation `end` on the journal, withholds it as the commit point, or refuses it. `event` passes it to
+/// the capture, which follows the transaction's writes and says what the operation means.
 fn journal_event(
     database: &Arc<Database>,
     end: JournalEnd,

@@ -1,13 +1,22 @@
-//! Lets the commits of several connections share one entry of the log, and with it one sync.
-//! [`litefs_py_logic::group`] decides when a program may learn of them, and `src/native/connections.c` is the program's side.
+//! Group commit: lets the commits of several connections share one entry of the Raft log, and with it one sync.
 //!
-//! The life of a commit in a group:
+//! Normally a COMMIT holds SQLite's write lock until the log has accepted or refused it, which is its *verdict*. A
+//! connection that has loaded this project's native library (`src/native/connections.c`) can instead wait after it has
+//! released the lock. The life of such a commit:
 //!
-//! 1. Its connection has promised to wait, and other writers are queuing. So the commit frame is written and answered at once,
-//!    and becomes a part of the WAL's tail.
+//! 1. Its connection has promised to wait, and other writers are queuing. So the commit frame is written and answered at
+//!    once. The commit is then *pending*, and its frames belong to the *tail* of the WAL.
 //! 2. One proposal at a time is on its way. The next one has all commits that were made meanwhile, as one transaction.
-//! 3. The connection releases the write lock, and asks for the verdict with a read of the WAL at a special offset. That needs no
-//!    state, so the kernel can send it to the next daemon after a restart.
+//! 3. The connection releases the write lock, and asks for the verdict with a read of the WAL at a special offset. That
+//!    needs no state, so the kernel can send it to the next daemon after a restart.
+//!
+//! Nobody may see a commit before its verdict, so ordinary reads of a pending frame wait too. If a group is refused, or
+//! has no verdict after [`PENDING_TIME_MAX`], it is *withdrawn*: further frames undo it, and waiting readers get the
+//! committed pages.
+//!
+//! The first half of this file proposes groups and handles their verdicts, and the second half answers the reads.
+//! [`litefs_py_logic::group`] decides what each read may learn. The *gate* is the state machine that has the database's
+//! locks, and is told when a tail begins and ends.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -18,6 +27,7 @@ use super::lifecycle::Database;
 use super::locking;
 use super::ltx_builder::{LtxBuilder, Source};
 use super::staging::payload_bytes;
+use super::tail::CommitFrameWrite;
 use super::state::State;
 use crate::consensus::contact::SILENCE_MAX;
 use crate::consensus::propose::{self, OnEvent};
@@ -25,7 +35,6 @@ use crate::consensus::wait_limit::WaitLimit;
 use crate::counters::count;
 use crate::file_api::{Errno, Reply, WalRead};
 use litefs_py_base::{EntryId, TransactionId};
-use litefs_py_logic::capture::WalTransaction;
 use litefs_py_logic::cluster::{Command, Commit, Refusal, Verdict};
 use litefs_py_logic::gate::{Event, Life, Tail};
 use litefs_py_logic::group::{FrameRequest, FrameVerdict, GroupProgress, WithdrawnProposal};
@@ -33,7 +42,7 @@ use litefs_py_logic::sqlite::WalTip;
 use litefs_py_logic::sqlite::wal::{FRAME_HEADER_SIZE, HEADER_SIZE, frame_offset, frame_size};
 use litefs_py_store::{Preview, TailStage, WalTail};
 
-/// A group is withdrawn when its oldest commit has waited this long, so that readers go on.
+/// A group is withdrawn when its oldest commit has waited this long, so that a lost quorum does not block readers.
 const PENDING_TIME_MAX: Duration = SILENCE_MAX;
 
 /// A request for a verdict gets `EINTR` after this time. SQLite repeats it (`seekAndRead`, `os_unix.c`), unless its program has
@@ -43,15 +52,19 @@ const INTERRUPT_INTERVAL: Duration = Duration::from_millis(250);
 /// What a program gets for a withdrawn frame. After `EIO`, SQLite would report a malformed database (`unixRead`).
 const WITHDRAWN: Errno = Errno(libc::ECANCELED);
 
-/// What the daemon has of a database's group besides the tail, which the store keeps. Times are since the node's start.
+/// The in-memory state of a database's group. Its frames and the stage of its proposal are kept by the store, where they
+/// survive a restart. Times are since the node's start.
 #[derive(Default)]
 pub struct Group {
+    /// The reads of the WAL that wait for a verdict.
     requests: Vec<WaitingRequest>,
-    /// The commits that are proposed, and those that have been made since.
+    /// The commits of the proposal that is on its way.
     sent: Option<Commits>,
+    /// The commits that have been made since that proposal.
     unsent: Option<Commits>,
-    /// The programs that have made them belong to an instance that must not commit any more (Rule 54).
+    /// The commits come from an instance of an application that has been replaced, and must not be proposed.
     pub is_fenced: bool,
+    /// [`Database::end_long_waits`] is scheduled.
     is_timer_set: bool,
 }
 
@@ -59,9 +72,11 @@ pub struct Group {
 struct Commits {
     /// When the first one was made.
     since: Duration,
+    /// The processes that have made them.
     pids: Vec<u32>,
 }
 
+/// A read of the WAL that cannot be answered before the verdict on `frame`.
 struct WaitingRequest {
     read: WalRead,
     frame: u32,
@@ -74,6 +89,7 @@ impl Group {
         self.sent.as_ref().or(self.unsent.as_ref())
     }
 
+    /// Adds commits to those that the next proposal will have.
     fn add_commits(&mut self, commits: Commits) {
         match &mut self.unsent {
             Some(unsent) => {
@@ -93,18 +109,15 @@ impl Database {
         self.store.history().tail().filter(WalTail::is_group)
     }
 
-    /// Whether the transaction that this write completes joins a group. Otherwise its COMMIT waits for the verdict with the
-    /// write lock, and reports whatever is wrong with it.
-    pub(super) fn joins_group(
-        &self,
-        state: &State,
-        transaction: &WalTransaction,
-        (offset, data): (u64, &[u8]),
-    ) -> bool {
+    /// Whether the transaction that this write completes may join a group, or begin one. Otherwise its COMMIT waits for
+    /// the verdict with the write lock, and reports whatever is wrong with it.
+    pub(super) fn joins_group(&self, state: &State, write: CommitFrameWrite<'_>) -> bool {
+        let CommitFrameWrite { transaction, offset, data } = write;
         let Some(writer) = self.store.wal().writer().filter(|writer| writer.awaits_verdict) else {
             return false;
         };
         let tail = self.store.history().tail();
+        // The next proposal will have the frames after this one. A new group begins only if other writers are queuing.
         let sent_frame = match tail {
             None if writer.is_awaited => transaction.first_frame - 1,
             Some(tail) if tail.is_group() => match tail.stage {
@@ -113,7 +126,7 @@ impl Database {
             },
             _ => return false,
         };
-        // A proposal travels in its log entry.
+        // A group is never sent ahead as a file, so it has to be small enough for its log entry.
         let bytes =
             u64::from(transaction.last_frame - sent_frame) * u64::from(transaction.page_size);
         let path = self.name.as_str().as_bytes();
@@ -122,7 +135,7 @@ impl Database {
             && self.may_pend(state, transaction)
             && !self.shared.pending.is_suspended(&self.name)
             && Source::Write { transaction, offset, data }.changes_only_counters(&self.store)
-            // The proposal must not overtake earlier changes (Rules 134 and 201), and does not wait for them.
+            // The proposal must not overtake earlier commits or changes of files, and a group does not wait for them.
             && self.shared.pending.commit_before(path).is_none()
             && !self.shared.pending.has_records_before(&self.name)
     }
@@ -131,12 +144,10 @@ impl Database {
     pub(super) fn add_to_group(
         self: &Arc<Self>,
         state: &mut State,
-        transaction: &WalTransaction,
-        write: (u64, &[u8]),
+        write: CommitFrameWrite<'_>,
         deferred: &mut Deferred,
     ) -> Result<u32, Errno> {
-        let written =
-            self.add_to_tail(state, WalTail::GROUP_EPOCH, transaction, write, deferred)?;
+        let written = self.add_to_tail(state, WalTail::GROUP_EPOCH, write, deferred)?;
         self.store.wal().announce_group(true);
         let pids = state.gate.hold.iter().map(|hold| hold.pid).collect();
         state.group.add_commits(Commits { since: self.shared.now(), pids });
@@ -153,10 +164,11 @@ impl Database {
         state.group.sent = state.group.unsent.take();
         let pids = state.group.sent.iter().flat_map(|sent| sent.pids.clone()).collect::<Vec<_>>();
         let me = Arc::clone(self);
+        // A program whose lock on an ordinary file has expired must not commit: another node may be doing its work.
         let has_lost_lock =
             move || pids.iter().any(|pid| locking::has_lost_lock(&me.storage, *pid));
         let may_propose = !state.group.is_fenced && !has_lost_lock();
-        let built = may_propose.then(|| self.build_group(tail.base_frame, tail.tip)).flatten();
+        let built = if may_propose { self.build_group(tail.base_frame, tail.tip) } else { None };
         let Some((change, make_commit)) = built else {
             return self.withdraw_group(state, deferred);
         };
@@ -171,7 +183,8 @@ impl Database {
         self.shared.proposer.submit_from_outside(make, limit, self.on_group_event(Some(change)));
     }
 
-    /// Encodes the frames after `base_frame` as one transaction. Returns `None` if they cannot be read.
+    /// Encodes the frames after `base_frame` up to `tip` as one transaction. Returns its effect on the database, and a
+    /// function that makes the log's command for a given id. Returns `None` if the frames cannot be read.
     fn build_group(
         &self,
         base_frame: u32,
@@ -191,22 +204,27 @@ impl Database {
         Some((built.change, make))
     }
 
+    /// Only the operator's timeout ends the wait for a group's verdict, because the group has no single caller.
     fn group_limit(&self) -> WaitLimit {
         WaitLimit { timeout: self.shared.settings.now().commit_timeout, ..WaitLimit::NONE }
     }
 
-    /// `change` is what the proposed commits do to the database. It is `None` if they were withdrawn before a restart.
+    /// Returns the callback that handles the verdict on a group's proposal. `change` is what the proposed commits do to
+    /// the database. It is `None` if they were withdrawn before a restart.
     fn on_group_event(self: &Arc<Self>, change: Option<Preview>) -> OnEvent {
         let me = Arc::clone(self);
         Box::new(move |id, event| {
             me.with_state(|state, deferred| {
+                // This is the end of the proposed frames, or `None` if the group has been withdrawn since.
                 let sent_tip = me.group_tail().and_then(|tail| match tail.stage {
                     TailStage::Sent { id: sent, tip } if sent == id => Some(tip),
                     _ => None,
                 });
-                match (sent_tip.zip(change.as_ref()), event) {
+                match (sent_tip, &change, event) {
+                    // The proposed commits are committed, and those that were made meanwhile go next.
                     (
-                        Some((tip, change)),
+                        Some(tip),
+                        Some(change),
                         propose::Event::Verdict {
                             verdict: Verdict::Accepted { index, .. },
                             entry,
@@ -219,7 +237,9 @@ impl Database {
                         me.accept_tail(state, change, EntryId { index, ..entry }, tip, deferred);
                         me.send_group(state, deferred);
                     }
+                    // The proposal was given up before it reached the log, so all commits are proposed anew.
                     (
+                        Some(_),
                         Some(_),
                         propose::Event::Verdict {
                             verdict: Verdict::Refused(Refusal::Abandoned),
@@ -232,6 +252,7 @@ impl Database {
                         me.store.history().set_tail_stage(TailStage::Unsent);
                         me.send_group(state, deferred);
                     }
+                    // The proposal is refused or has timed out, or its group was withdrawn earlier.
                     _ => {
                         if sent_tip.is_some() {
                             me.withdraw_group(state, deferred);
@@ -275,7 +296,8 @@ impl Database {
         self.step_in(state, Event::TailRefused, deferred);
     }
 
-    /// Call it when the tail has ended.
+    /// Resets the group's state, and tells the holder of the write lock that there is no group. Call it when the tail
+    /// has ended.
     pub(super) fn end_group(&self, state: &mut State) {
         state.group.is_fenced = false;
         self.store.wal().announce_group(false);
@@ -298,7 +320,7 @@ impl Database {
                     }
                     TailStage::Sent { id, tip } => {
                         state.group.sent = commits();
-                        state.group.unsent = commits().filter(|_| tip != tail.tip);
+                        state.group.unsent = if tip == tail.tip { None } else { commits() };
                         match self.build_group(tail.base_frame, tip) {
                             Some((change, _)) => return settle(id, Some(change)),
                             None => self.withdraw_group(state, deferred),
@@ -315,7 +337,7 @@ impl Database {
         self.with_state(|state, _| self.set_group_timer(state));
     }
 
-    /// Answers a read of the WAL, as soon as the program may have the answer.
+    /// Answers a read of the WAL. It waits if it touches a pending frame of a group, or asks for the verdict on one.
     pub(super) fn read_wal_in_turn(self: &Arc<Self>, read: WalRead, reply: Reply<Vec<u8>>) {
         let frame = match read {
             WalRead::Provisional { offset, len } => return reply(self.read_wal_now(offset, len)),
@@ -335,16 +357,18 @@ impl Database {
         });
     }
 
-    /// The last of these bytes' frames that is pending in a group or withdrawn, if there is one.
+    /// The last frame within these bytes of the WAL that is pending in a group or withdrawn, if there is one.
     fn last_group_frame_in(&self, offset: u64, len: u32) -> Option<u32> {
         let (base_frame, last_frame) = self.store.history().group_frames()?;
         let frame_bytes = frame_size(self.store.page_size());
         let frame_at =
             |at: u64| at.checked_sub(HEADER_SIZE as u64).map_or(0, |at| at / frame_bytes + 1);
-        let last = frame_at(offset + u64::from(len.max(1)) - 1).min(last_frame.into());
+        let last_read = frame_at(offset + u64::from(len.max(1)) - 1);
+        let last = last_read.min(last_frame.into());
         (last > base_frame.into() && last >= frame_at(offset)).then_some(last as u32)
     }
 
+    /// Collects what is needed to say whether a frame is undecided, committed or withdrawn.
     fn group_progress(&self, state: &State) -> Result<GroupProgress, Errno> {
         let pending = self.group_tail().filter(|tail| tail.stage != TailStage::Refused);
         let withdrawn = self.store.tail().withdrawn_group();
@@ -370,6 +394,7 @@ impl Database {
         }
     }
 
+    /// Answers the request if its frame is decided, and otherwise adds it to the waiting ones.
     fn answer_or_keep(
         &self,
         state: &mut State,
@@ -396,8 +421,10 @@ impl Database {
         deferred.answer(request.reply, result);
     }
 
-    /// SQLite reads a frame's page alone (`sqlite3WalReadFrame`, wal.c), and gets the committed page. Any other read is part of a
-    /// copy of the WAL, in which the frames are right once those that undo them follow.
+    /// Answers a read of a withdrawn frame.
+    ///
+    /// SQLite reads a frame's page alone (`sqlite3WalReadFrame`, wal.c), and gets the last committed version of that
+    /// page. Any other read is part of a copy of the WAL, in which the frames are right once those that undo them follow.
     fn read_withdrawn(
         &self,
         progress: &GroupProgress,
@@ -424,6 +451,7 @@ impl Database {
         super::file_operations::read_wal_bytes(self, offset, len)
     }
 
+    /// Schedules [`Self::end_long_waits`], if commits or requests are waiting and it is not scheduled yet.
     fn set_group_timer(&self, state: &mut State) {
         let group = &mut state.group;
         let is_needed = group.oldest_commits().is_some() || !group.requests.is_empty();
@@ -434,6 +462,7 @@ impl Database {
         }
     }
 
+    /// Withdraws a group that has waited for too long, and interrupts the old requests for a verdict.
     fn end_long_waits(self: &Arc<Self>, state: &mut State, deferred: &mut Deferred) {
         let now = self.shared.now();
         if state.group.oldest_commits().is_some_and(|oldest| oldest.since + PENDING_TIME_MAX <= now)

@@ -1,4 +1,22 @@
-//! The files of a database that applications have open.
+//! Tracks the FUSE file handles through which applications have a database's files open.
+//!
+//! For each handle, [`Handles`] knows which lock owners have locked through it, and two restrictions:
+//!
+//! - A *fenced* handle must never write again (see below).
+//! - An *unproven* handle belongs to a process that has not looked into the database's directory since it took its SHARED
+//!   lock. The process may see the file alone, as in a container, and would then use a WAL that reaches no other node.
+//!
+//! The table lives under the database's mutex. It lists the handles that have changed, so that only those are written to
+//! the record from which a restarted daemon continues.
+//!
+//! # Rules
+//! A *grant* is the right of one node to run an application, and to write in that application's directory.
+//!
+//! - **Old handles are fenced.** Before a node gets a grant, it fences all handles that are open in the directory. Their
+//!   writes that no other node has yet go to `lost+found`. A fenced handle never writes again, even if its file becomes
+//!   a database, or its database becomes an ordinary file. A fenced SQLite connection cannot write through a `-shm` file
+//!   that it opens later, either. Without this, the application moves from A to B and back, and a leftover write of the
+//!   first instance replaces what B wrote.
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -9,33 +27,34 @@ use litefs_py_base::ports::LockFile;
 use litefs_py_logic::gate::FileLocks;
 use litefs_py_logic::life_cycle::{Evidence, Reach};
 
-/// An open file.
+/// What the daemon knows about one open handle. It is stored for the next daemon, so its fields are part of a format.
 #[derive(Clone, Serialize, Deserialize)]
 pub struct Opened {
     pub kind: FileKind,
     /// The owners that took locks through it. A process (POSIX locks) is removed when it closes the file (FLUSH).
     /// What is left at the last close is the open file description itself (open-file locks).
     lockers: Vec<Owner>,
+    /// Whether the handle is unproven.
     #[serde(with = "crate::old_formats::after_unused_byte")]
     reach: Reach,
 }
 
+/// The open handles of all four files of one database.
 #[derive(Default)]
 pub struct Handles {
     open: HashMap<Handle, Opened>,
-    /// Rule 54: the open handles that stem from an earlier epoch of an application. They must not overwrite what a
-    /// later instance wrote.
+    /// The handles that were open at the last fence.
     fenced: BTreeSet<Handle>,
-    /// The number by which the kernel knows the wal-index.
+    /// The id under which the kernel knows the wal-index as a backing file for FUSE passthrough.
     backing_id: Option<u32>,
     /// The open handles that are [`Reach::Unproven`].
     unproven: BTreeSet<Handle>,
-    /// For [`Self::take_changed`].
+    /// The handles that [`Self::take_changed`] will return.
     changed: BTreeSet<Handle>,
 }
 
 impl Handles {
-    /// The handles that the previous daemon has recorded.
+    /// Continues with the handles that the previous daemon has recorded.
     pub fn inherit(
         open: HashMap<Handle, Opened>,
         fenced: BTreeSet<Handle>,
@@ -70,7 +89,8 @@ impl Handles {
     /// The backing id and the number of open handles of the wal-index, if it is open.
     pub fn backing_in_use(&self) -> Option<(u32, u64)> {
         let open = self.open.values().filter(|opened| opened.kind == FileKind::Shm).count();
-        self.backing_id.filter(|_| open > 0).map(|id| (id, open as u64))
+        let id = self.backing_id?;
+        (open > 0).then_some((id, open as u64))
     }
 
     pub fn is_empty(&self) -> bool {
@@ -104,28 +124,29 @@ impl Handles {
         self.open.remove(&handle).map(|opened| opened.lockers)
     }
 
-    /// Returns whether any handle was open.
+    /// Removes all handles, and returns whether any was open.
     pub fn remove_all(&mut self) -> bool {
         self.unproven.clear();
         self.changed.extend(self.open.keys());
         !std::mem::take(&mut self.open).is_empty()
     }
 
-    /// Call it when the handle is closed and its locks are released.
+    /// Removes a handle from the fenced ones. Call it when the handle is closed and its locks are released.
     pub fn forget_fence(&mut self, handle: Handle) {
         self.fenced.remove(&handle);
         self.changed.insert(handle);
     }
 
-    /// Rule 54: no handle that is open now may write again, so that an old instance cannot overwrite a later one.
+    /// Fences all handles that are open now.
     pub fn fence_all(&mut self) {
         self.changed.extend(self.fenced.iter().chain(self.open.keys()));
         self.fenced = self.open.keys().copied().collect();
     }
 
-    /// Rule 54: whether the request comes from a connection that was open at the last fence. SQLite opens the wal-index
-    /// only when it first reads in WAL mode (`unixShmMap`, `os_unix.c`), so that handle may be newer than the fence. It
-    /// holds SHARED through the handle of the database file by then.
+    /// Whether the request comes from a connection that was open at the last fence.
+    ///
+    /// SQLite opens the wal-index only when it first reads in WAL mode (`unixShmMap`, `os_unix.c`), so that handle may be
+    /// newer than the fence. The connection holds SHARED through its handle of the database file by then.
     pub fn is_fenced(&self, request: LockRequest) -> bool {
         let is_of_owner =
             |handle| self.open.get(handle).is_some_and(|it| it.lockers.contains(&request.owner));
@@ -142,7 +163,7 @@ impl Handles {
         }
     }
 
-    /// Returns whether the owner had locked through this handle.
+    /// Forgets that the owner has locked through this handle, and returns whether it had.
     pub fn remove_locker(&mut self, handle: Handle, owner: Owner) -> bool {
         let Some(opened) = self.open.get_mut(&handle) else { return false };
         let has_locked = opened.lockers.contains(&owner);
@@ -160,6 +181,7 @@ impl Handles {
             .max()
     }
 
+    /// Marks the handle as unproven or as trusted, according to what its process has just done.
     pub fn note_evidence(&mut self, handle: Handle, evidence: Evidence) {
         let Some(opened) = self.open.get_mut(&handle) else { return };
         opened.reach = Reach::after(evidence);
@@ -170,8 +192,8 @@ impl Handles {
         self.changed.insert(handle);
     }
 
-    /// Rule 138: the process that reads through this handle, if it may be about to use a WAL in another directory. It has
-    /// not looked into ours since it locked, and does not have our wal-index open.
+    /// The id of the process that reads through this handle, if it may be about to use a WAL in another directory. Such a
+    /// process has not looked into the mount's directory since it locked, and does not have the mount's wal-index open.
     pub fn unproven_reader(&self, locks: &FileLocks, handle: Handle) -> Option<u32> {
         let opened = self.open.get(&handle).filter(|opened| opened.reach == Reach::Unproven)?;
         opened.lockers.iter().find_map(|owner| locks.reader_without_index(*owner))

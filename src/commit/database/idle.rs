@@ -11,6 +11,7 @@ use tokio::time::Instant;
 /// How long after its last use a database is closed.
 pub const IDLE_TIME: Duration = Duration::from_millis(500);
 
+/// Tracks when a database was last used, to decide when it is closed.
 pub struct IdleTimer {
     last_use: Instant,
     /// Whether a check for idleness is scheduled.

@@ -1,4 +1,6 @@
-//! Replaces the content of a database with a snapshot, under the daemon's write lock.
+//! Replaces the content of one database with the copy from a Raft snapshot, while applications may have it open.
+//!
+//! The caller first takes the daemon's write lock with [`hold_to_apply`], and then calls [`install`].
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,8 +28,8 @@ pub struct Installing {
 /// Takes the daemon's write lock for a snapshot, as soon as applications release theirs. There is no timeout:
 /// readers go on meanwhile, and the node is not ready.
 ///
-/// `page_size` is the snapshot's, if known. `is_needed` is asked before each attempt. Returns `None` if it says no,
-/// if the database was deleted, or if the queue has begun another incarnation than the snapshot's.
+/// `page_size` is the snapshot's, if known. `is_needed` is asked before each attempt. Returns `None` if it says no, if
+/// the database was deleted, or if queued entries have begun another incarnation (life of the name) than the snapshot's.
 pub fn hold_to_apply(
     database: &Arc<Database>,
     incarnation: Incarnation,
@@ -75,7 +77,7 @@ pub fn install(
             store.exclusive_use().end_wal()?;
         }
         match content {
-            // Later entries have only advanced the database from there.
+            // The sender has found that this node had the position `at`. Later entries have only advanced it from there.
             Content::Here(at) if store.head().txid >= at.txid => {}
             Content::Here(_) => return Err(store.gone_back()),
             Content::Pages(pages) if appends => {

@@ -1,9 +1,13 @@
-//! The journal mode that the programs on this node have chosen. Each node has its own choice.
+//! Changes of a database's journal mode: by the programs on this node, and by the daemon for a new database.
 //!
-//! SQLite changes the mode in the file's header, in a transaction with a rollback journal and under an exclusive lock.
-//! To leave WAL mode, it removes the WAL first. From then on it may read and write the file without the WAL for as long
-//! as it keeps SHARED, although the header says WAL. The WAL is suspended during that time, and other processes are
-//! locked out.
+//! **Programs** choose the mode for their own node only ([`JournalChoice`]). SQLite changes the mode in the file's
+//! header, in a transaction with a rollback journal and under an exclusive lock. To leave WAL mode, it removes the WAL
+//! first. From then on it may read and write the file without the WAL for as long as it keeps SHARED, although the header
+//! says WAL. The WAL is *suspended* during that time, and other processes are locked out.
+//!
+//! **The daemon** switches new databases to WAL mode ([`WalSwitch`]), because SQLite creates every database with a
+//! rollback journal. As soon as nobody uses a new database, the node that wrote it last changes the version numbers in
+//! its first page. Open connections notice that at their next lock, by the change counter (SQLite file format, 1.3).
 
 use super::storage::Storage;
 use crate::file_api::{LockRequest, Owner};
@@ -12,6 +16,7 @@ use litefs_py_logic::gate::covers;
 use litefs_py_logic::sqlite::locks;
 use litefs_py_store::StoreError;
 
+/// Tracks the suspension of the WAL while a program changes the journal mode.
 #[derive(Default)]
 pub struct JournalChoice {
     /// The application that uses the file without the WAL, although the header says WAL.
@@ -19,6 +24,7 @@ pub struct JournalChoice {
 }
 
 impl JournalChoice {
+    /// The application for which the WAL is suspended, if there is one.
     pub fn reader_without_wal(&self) -> Option<Owner> {
         self.reader
     }

@@ -1,4 +1,12 @@
-//! The calls to other nodes that concern the cluster's write lock of one database.
+//! The calls with which a node gets and releases the cluster's write lock of one database, and finds out who holds it.
+//!
+//! Before SQLite gets its write lock on any node, that node needs a cluster-wide lock for the database. The Raft leader
+//! grants these locks from a table in its memory, the *arbiter*. A request carries a *ticket*, which identifies it so
+//! that a repeated call keeps its place in the queue. [`super::steps`] makes these calls through [`LeaderCalls`], which
+//! goes to the local arbiter directly if this node leads.
+//!
+//! The second half of this file identifies the program that holds the lock ([`LockHolder`]), on this node or another.
+//! That is needed only for the status, and for the warning that an application finds its database locked.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,11 +23,13 @@ use litefs_py_base::{DatabaseName, NodeId};
 use litefs_py_logic::cluster::Ticket;
 use litefs_py_mesh::Call;
 
-/// The leader that did not answer this node's last request for the write lock.
+/// Remembers the leader that did not answer this node's last request for the write lock. If that leader has died, its
+/// successor is told ([`LeaderCalls::report_silent_leader`]).
 #[derive(Default)]
 pub struct SilentLeader(Option<NodeId>);
 
 impl SilentLeader {
+    /// Records the result of a request to the node `asked`. `NotLeader` also stands for a call that got no answer.
     pub fn note_answer(&mut self, asked: Option<NodeId>, answer: LockAnswer) {
         match answer {
             LockAnswer::Granted { .. } | LockAnswer::Waiting => self.0 = None,
@@ -27,11 +37,13 @@ impl SilentLeader {
         }
     }
 
+    /// The unresponsive leader, unless that is the present `leader`.
     pub fn other_than(&self, leader: NodeId) -> Option<NodeId> {
         self.0.filter(|silent| *silent != leader)
     }
 }
 
+/// Makes the calls about the write lock of one database.
 pub struct LeaderCalls<'a> {
     shared: &'a Shared,
     name: &'a DatabaseName,
@@ -42,7 +54,8 @@ impl<'a> LeaderCalls<'a> {
         Self { shared, name }
     }
 
-    /// Asks the leader for the lock once. A call to another node is given up when `leadership` changes.
+    /// Asks the leader for the lock once. A call to another node is given up when `leadership` changes, and any failure
+    /// is returned as `NotLeader`.
     pub async fn request_lock(
         &self,
         leadership: &mut watch::Receiver<Leadership>,
@@ -72,7 +85,8 @@ impl<'a> LeaderCalls<'a> {
             != Some(Progress::Waiting)
     }
 
-    /// Asks the leader which other node has the lock, and that node which program holds it.
+    /// Asks the leader which other node has the lock, and that node which program holds it. Returns `None` if nobody on
+    /// another node holds it, or a call fails.
     pub async fn ask_who_writes(&self, leader: NodeId) -> Option<(NodeId, Program)> {
         let writer_at = |node| ask::<WriterCall>(self.shared, node, self.name, CALL_TIMEOUT);
         let node = if leader == self.shared.group.me() {
@@ -91,10 +105,13 @@ impl<'a> LeaderCalls<'a> {
     }
 }
 
-/// Releases a lock at the leader of `term`, if that node still leads.
+/// Releases a lock at the leader of `term` in the background, if that node still leads.
 pub fn tell_release(shared: &Arc<Shared>, name: &DatabaseName, term: u64, ticket: Ticket) {
     let now = *shared.group.leadership().borrow();
-    let Some(leader) = now.leader.filter(|_| now.term == term) else { return };
+    let Some(leader) = now.leader else { return };
+    if now.term != term {
+        return;
+    }
     let me = Arc::clone(shared);
     let database = name.clone();
     shared.runtime.spawn(async move {
@@ -107,7 +124,7 @@ pub fn tell_release(shared: &Arc<Shared>, name: &DatabaseName, term: u64, ticket
     });
 }
 
-/// `None`: there is no answer that can be read.
+/// Makes one call to another node. It logs a failure, and returns `None` for it.
 async fn ask<C: Call>(
     shared: &Shared,
     node: NodeId,

@@ -1,4 +1,13 @@
-//! The [`Database`] type, from its creation to its deletion.
+//! Defines [`Database`], one replicated SQLite database on this node, with its creation, its start of service and its
+//! deletion. The other files of this directory add the methods for locks, commits and background work.
+//!
+//! At its centre is the *gate*, a pure state machine that has SQLite's lock tables and decides whether a local writer or
+//! the queued transactions of other nodes use the files next. Everything that touches the gate runs inside
+//! [`Database::with_state`].
+//!
+//! A *verdict* is the Raft log's decision to accept or refuse a transaction. A *pending* commit is in the WAL before its
+//! verdict, and the frames of such commits are the WAL's *tail*. An *incarnation* identifies one life of a database's
+//! name, from its first commit to its deletion.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
@@ -25,11 +34,13 @@ use litefs_py_store::{self as store, CommitTime, StoreError, off_worker};
 /// How long after a deletion the kernel is told to forget the names, and the delay between retries.
 const FORGET_DELAY: Duration = Duration::from_secs(1);
 
-/// While syncs take longer, even a write to the page cache may have to wait for the file system's journal.
+/// While the Raft log's syncs take longer than this, even a write to the page cache may have to wait for the file
+/// system's journal. Work under the mutex then counts as blocking.
 const SYNC_WAIT_MAX: Duration = Duration::from_millis(50);
 
 /// How long the end of a mount waits for a transaction that is being applied.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(1);
+/// How often the end of a mount checks whether that transaction is done.
 const RETRY_DELAY: Duration = Duration::from_millis(1);
 
 /// One database on this node. It passes events to its gate, and has its parts carry out what the gate decides.
@@ -56,25 +67,33 @@ const RETRY_DELAY: Duration = Duration::from_millis(1);
 /// - The [`Checkpointer`]'s lock is never taken under the mutex.
 pub struct Database {
     pub name: DatabaseName,
+    /// The number of the database's place in the store, which a later database of the same name does not share.
     pub(super) slot: u64,
+    /// The files on disk.
     pub(super) store: Arc<store::Database>,
+    /// What all databases of the node have in common.
     pub(super) shared: Arc<Shared>,
+    /// The files as the mount reads and writes them.
     pub(super) storage: Storage,
     pub(super) state: StateMonitor,
     pub(super) checkpointer: Checkpointer,
     pub(super) wal_switch: WalSwitch,
-    /// Rule 54: the write lock was taken through a handle that is fenced now, so its transaction must not be proposed.
+    /// The write lock was taken through a handle that is fenced, because a newer instance of its application has taken
+    /// over. Its transaction must not be proposed.
     pub(super) is_writer_fenced: AtomicBool,
-    /// The tail may have been synced to the disk, with the file that says so.
+    /// The tail may have been synced to the disk, together with a marker file that has to be removed when the tail ends.
     pub(super) is_tail_kept: AtomicBool,
+    /// The sum for [`Self::commit_wait`], in microseconds.
     commit_wait_us: AtomicU64,
     /// A thread is about to apply the queue, so the further entries of a batch need not wake another one.
     pub(super) is_apply_scheduled: AtomicBool,
+    /// The node's list of databases whose readers lag behind the log, in which this one enters itself.
     pub(super) unshown: Arc<Unshown<Database>>,
     pub(super) me: Weak<Database>,
 }
 
 impl Database {
+    /// Creates a database in the state *replaying*. `visible` is the index of the last log entry that its files have.
     pub(crate) fn new(
         shared: &Arc<Shared>,
         unshown: &Arc<Unshown<Database>>,
@@ -107,7 +126,7 @@ impl Database {
         database
     }
 
-    /// Runs `work` under the database's mutex, and afterwards whatever it has deferred.
+    /// Runs `work` under the database's mutex. The answers and tasks that it leaves in the [`Deferred`] run afterwards.
     pub(super) fn with_state<T>(
         self: &Arc<Self>,
         work: impl FnOnce(&mut State, &mut Deferred) -> T,
@@ -146,8 +165,8 @@ impl Database {
         Arc::new(StoreLocks(Weak::clone(&self.me)))
     }
 
-    /// Ends the replay of the log: checks that the files match the log, so that no damaged page is served (Rule 13),
-    /// and gives applications access.
+    /// Ends the replay of the log: checks that the files match the log, so that no damaged page is served, and gives
+    /// applications access.
     ///
     /// Returns false until the entries that were queued at the first call are applied. Later entries wait until the
     /// caller starts to apply them.
@@ -202,7 +221,8 @@ impl Database {
         self.storage.is_wal()
     }
 
-    /// Returns `None` if this node got the last transaction in a snapshot, or from a version that recorded no time.
+    /// The time of the last commit. It is `None` if this node got the last transaction in a snapshot, or from a version
+    /// that recorded no time.
     pub fn commit_time(&self) -> Option<CommitTime> {
         self.storage.last_commit().get(&self.store)
     }
@@ -230,7 +250,8 @@ impl Database {
         state.holders.current(&self.shared, &state.gate)
     }
 
-    /// Rule 54: no handle that is open now may write again, so that an old instance cannot overwrite a later one.
+    /// Forbids all handles that are open now to write again, so that an old instance of an application cannot overwrite
+    /// what a later one has written.
     pub(crate) fn fence_open_handles(&self) {
         let mut state = self.state.lock();
         state.handles.fence_all();
@@ -251,14 +272,15 @@ impl Database {
         })
     }
 
-    /// Copies everything up to the entry `up_to` into the database file, syncs it, and records that. Only then may the log
-    /// be purged, or a power loss would lose commits (Rule 11).
+    /// Copies everything up to the entry `up_to` into the database file, syncs it, and records that. Only then may the
+    /// log be purged, or a power loss would lose commits.
     pub fn make_durable(&self, up_to: EntryId) -> Result<(), StoreError> {
         self.file_upkeep().make_durable(up_to)
     }
 
-    /// Closes all handles and releases all locks after the mount has ended. The kernel sends no release for them.
-    /// Blocks.
+    /// Closes all handles and releases all locks after the mount has ended, because the kernel sends no release for
+    /// them. It blocks the thread.
+    // RENAME everybody_left -> close_all_handles
     pub fn everybody_left(self: &Arc<Self>) {
         self.end_lock_caches(|_| true);
         let mut state = self.state.lock();
@@ -281,7 +303,7 @@ impl Database {
         self.step(Event::Deleted);
     }
 
-    /// Call it after the files were deleted or set aside. They are closed as soon as no application has one open.
+    /// Closes the files as soon as no application has one open. Call it after they were deleted or set aside.
     pub(crate) fn let_go(&self) {
         let mut state = self.state.lock();
         state.note_gone();
@@ -303,7 +325,8 @@ impl Database {
     }
 }
 
-/// Gives the database a new wal-index, as soon as no transaction is being applied.
+/// Gives the database a new wal-index, as soon as no transaction is being applied. Programs of an ended mount still have
+/// the old one mapped, and get errors from it instead of stale rows.
 fn replace_index(storage: &Storage, monitor: &StateMonitor) -> Result<(), StoreError> {
     let deadline = Instant::now() + APPLY_TIMEOUT;
     let was_ended = || storage.shared().work.was_ended(storage.name());
@@ -319,7 +342,8 @@ fn replace_index(storage: &Storage, monitor: &StateMonitor) -> Result<(), StoreE
     }
 }
 
-/// The locks that the store takes on a database, which they do not keep alive.
+/// Lets the store's own SQLite connections take their locks in the gate's tables, where applications see them. The
+/// reference is weak, because the database owns the store's files.
 struct StoreLocks(Weak<Database>);
 
 impl DaemonLocks for StoreLocks {
@@ -330,6 +354,7 @@ impl DaemonLocks for StoreLocks {
             return true;
         }
         me.with_state(|state, deferred| {
+            // Idle read locks that programs have cached must not block the daemon, so they are taken back first.
             let excludes_readers = file == LockFile::Shm && kind == LockKind::Exclusive;
             me.recall(state, |_| excludes_readers.then_some(range), deferred);
             state.gate.lock_for_daemon(slot, file, range, kind)

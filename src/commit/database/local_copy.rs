@@ -1,4 +1,15 @@
-//! Compares this node's copy of a database with a snapshot, or with the state of its own log.
+//! Compares this node's files of a database with a Raft snapshot, or with the state of the node's own log.
+//!
+//! The cluster's state machine records for each database its *position* (transaction number and checksum), its
+//! *incarnation* (which life of the name it is) and its last log entry. [`LocalCopy`] compares the files with that. The
+//! installation of a snapshot uses it to skip databases that need nothing, and the health check to find forked data.
+//!
+//! # Rules
+//! - **Data of another history is detected and not served.** Each answer about a member's health has its last entry and
+//!   a digest of its databases, which the asking node compares with its own digest at that entry. A difference stands
+//!   until the two agree again, or one is removed. Each node also compares its files with its own log, which is done
+//!   here, because a snapshot can bring files of a history that is then lost. It serves none of those files. Without
+//!   this, two nodes with different rows are both ready, and the operator wipes the one that has the acknowledged rows.
 
 use super::monitor::StateMonitor;
 use super::storage::Storage;
@@ -6,7 +17,7 @@ use litefs_py_base::{EntryId, Incarnation, Position};
 use litefs_py_logic::cluster;
 use litefs_py_logic::gate::Life;
 
-/// Says how far the files of a database are.
+/// Answers how far this node's files of one database have come.
 #[derive(Clone, Copy)]
 pub(crate) struct LocalCopy<'a> {
     storage: &'a Storage,
@@ -51,13 +62,15 @@ impl<'a> LocalCopy<'a> {
     pub(crate) fn contradicts(self, log: &cluster::State) -> bool {
         let state = self.state.lock();
         let (EntryId { term, index }, head) = self.storage.store().history().applied_and_head();
+        // Only a served database that is not being changed can be compared.
         let is_settled = state.gate.life == Life::Serving && !state.gate.is_applying();
-        // An empty or a converted database has no entry yet.
+        // An empty database, or one that `litefs-py convert` has made, has no entry yet.
         if !is_settled || index == 0 {
             return false;
         }
         if index > log.applied().index {
-            // Terms never fall along a log, so this one cannot reach the entry of the files any more.
+            // The files are ahead of the log. Terms never fall along a log, so one that is in a later term already can
+            // never reach the entry of the files.
             return term < log.applied().term;
         }
         let Some(incarnation) = state.gate.incarnation else { return false };
@@ -88,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn rule_112_a_copy_contradicts_only_a_log_that_has_other_transactions_up_to_its_entry() {
+    fn a_copy_contradicts_only_a_log_that_has_other_transactions_up_to_its_entry() {
         let (node, database) = TestNode::with_database();
         let before = node.group.state.lock().clone();
         node.commit(&database.name, "INSERT INTO a VALUES (1)");

@@ -1,8 +1,26 @@
-//! Read locks that programs with the native library keep between their transactions ([`CachedLock`]).
+//! Locks that programs keep between their transactions, to save FUSE requests.
 //!
-//! The gate regards such a lock as held. Before the gate gets a request that an idle lock would block, the lock is
-//! recalled, and the gate gets the unlock that the program left out. A missing recall makes somebody wait, but never
-//! grants a lock wrongly.
+//! A program that has loaded this project's native library does not release a granted lock of the wal-index. It marks the
+//! lock as *idle* in its *lock cache*, a small file that it and the daemon both map, and reuses it for its next
+//! transaction. The daemon can *recall* an idle lock with one atomic operation ([`CachedLock`]).
+//!
+//! The *gate*, the state machine with the database's lock tables, regards a cached lock as held. Before it gets a request
+//! that an idle lock would block, the lock is recalled, and the gate gets the unlock that the program left out. A missing
+//! recall makes somebody wait, but never grants a lock wrongly.
+//!
+//! [`LockCaches`] has the caches of one database and handles read locks. The methods of [`Database`] below handle the
+//! write lock, which a program may keep so that its next commit is a single request.
+//!
+//! # Rules
+//! - **Only idle locks are touched.** A cached lock stays in the daemon's table. The daemon takes it back, or moves its
+//!   read mark, only while it is idle. Without this, a checkpoint overwrites pages underneath a reader.
+//! - **A request recalls its own process's locks.** A lock request first recalls the cached locks of the same process.
+//!   Without this, the process's exclusive lock replaces its cached one, and its next transaction reads without any lock.
+//! - **The write lock is kept only briefly.** The library keeps it only after a commit, for at most 10 ms, and only in a
+//!   directory in which no other node may write, because no other node waits for it there. It is also recalled when
+//!   another program asks for it, so nothing else in the daemon has to know of it. The gate sees one *hold* of the lock
+//!   with several transactions, and is told when the next one begins. Without this, the second transaction of a hold is
+//!   taken for a part of the first.
 
 use std::cell::RefCell;
 use std::fs::File;
@@ -15,29 +33,32 @@ use litefs_py_logic::locks::{CachedLock, common};
 use litefs_py_logic::sqlite::locks::{READ0, READERS};
 use litefs_py_store::{self as store, JournalMode, LockCache, SharedTxids, StoreError};
 
+/// The bytes of the wal-index that SQLite locks for its read marks.
 pub const READ_LOCKS: ByteRange = ByteRange { start: READ0, end: READ0 + READERS as u64 - 1 };
 
 /// Each commit looks at all lock caches of its database, so their number is limited. Further programs send lock
 /// requests.
 const CACHES_MAX: usize = 256;
 
+/// The cached lock for this byte of the wal-index, or `None` if that is not a read lock.
 pub fn lock_of(cache: &LockCache, byte: u64) -> Option<CachedLock<'_>> {
     cache.word(byte.checked_sub(READ0)? as usize).map(CachedLock)
 }
 
+/// Whether the cache belongs to the handle and the lock owner of this request.
 pub fn is_of(cache: &LockCache, request: LockRequest) -> bool {
     (cache.handle, cache.owner) == (request.handle.0, request.owner.0)
 }
 
-/// Says for each owner which cached locks must be recalled, so that the gate can answer this request correctly.
-/// Rule 39: that includes the requester's own locks, which the request may replace.
+/// Returns a function that says for each owner which cached locks must be recalled, so that the gate can answer this
+/// request correctly. That includes the requester's own locks, which the request may replace.
 pub fn affected_by(request: LockRequest) -> impl Fn(Owner) -> Option<ByteRange> {
-    let bytes = common(request.range, READ_LOCKS).filter(|_| request.file == LockFile::Shm);
+    let bytes = if request.file == LockFile::Shm { common(request.range, READ_LOCKS) } else { None };
     let is_exclusive = bytes.is_some() && request.kind == LockKind::Exclusive;
     // The gate infers from a program's read locks what the program is about to do.
     let own =
         if is_exclusive || request.is_for_whole_database() { Some(READ_LOCKS) } else { bytes };
-    let others = bytes.filter(|_| is_exclusive);
+    let others = if is_exclusive { bytes } else { None };
     move |owner| if owner == request.owner { own } else { others }
 }
 
@@ -45,7 +66,7 @@ pub fn affected_by(request: LockRequest) -> impl Fn(Owner) -> Option<ByteRange> 
 #[derive(Default)]
 pub struct LockCaches {
     all: Vec<LockCache>,
-    /// What all of them say, if that is known.
+    /// The transaction numbers that all caches contain at present. `None` means that they have to be written again.
     txids: Option<SharedTxids>,
     /// A timer is going to recall the write lock, which is the only time in which that can be cached.
     pub is_recall_scheduled: bool,
@@ -57,7 +78,7 @@ impl LockCaches {
         store.lock_cache_files().inherited().map(|all| Self { all, ..Self::default() })
     }
 
-    /// Returns the file that the program maps, or `None` if the program gets no cache.
+    /// Creates a cache for the requester. Returns the file that the program maps, or `None` if it gets no cache.
     pub fn create(
         &mut self,
         storage: &Storage,
@@ -75,8 +96,8 @@ impl LockCaches {
         Some(file)
     }
 
-    /// Tells the programs how far the database has come, so that they need not read its position from the mount. Call it before
-    /// a COMMIT is answered.
+    /// Writes the database's transaction numbers into all caches, so that programs need not read them from the mount.
+    /// Call it before a COMMIT is answered.
     pub fn share_txids(&mut self, store: &store::Database, life: Life) {
         if self.all.is_empty() {
             return;
@@ -99,6 +120,7 @@ impl LockCaches {
         self.all.iter().find(|cache| (cache.handle, cache.owner) == (hold.handle.0, owner.0))
     }
 
+    /// Removes and returns the caches that match.
     pub fn take_matching(&mut self, matches: impl Fn(&LockCache) -> bool) -> Vec<LockCache> {
         self.all.extract_if(.., |cache| matches(cache)).collect()
     }
@@ -117,7 +139,7 @@ impl LockCaches {
         }
     }
 
-    /// The caches for whose owner `bytes` names read locks, each with those locks.
+    /// Returns each cache for whose owner `bytes` names read locks, together with the range of those locks.
     pub fn select(
         &self,
         bytes: impl Fn(Owner) -> Option<ByteRange>,
@@ -128,14 +150,17 @@ impl LockCaches {
         self.all.iter().filter_map(wanted).collect()
     }
 
-    /// Sets a read mark, which saves the next reader two lock requests. The caller holds the database's mutex, so no
-    /// lock is granted meanwhile, and idle cached locks are suspended. Otherwise a mark could move beneath a reader
-    /// (Rule 38).
+    /// Sets a read mark of the wal-index in advance, which saves the next reader two lock requests. `next_end` is the
+    /// last frame of a commit that is not in the wal-index yet.
+    ///
+    /// The caller holds the database's mutex, so no lock is granted meanwhile, and idle cached locks are suspended.
+    /// Otherwise a mark could move beneath a reader.
     pub fn offer_read_mark(&self, storage: &Storage, locks: &FileLocks, next_end: Option<u32>) {
         if storage.mode() != JournalMode::Wal {
             return;
         }
         let suspended = RefCell::new(Vec::new());
+        // A mark is free if each holder has only an idle cached lock on it, which stays suspended until the end.
         let is_free = |mark| {
             locks.holders_of_read_mark(mark).all(|holder| {
                 let own =

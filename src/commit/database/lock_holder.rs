@@ -11,7 +11,7 @@ use litefs_py_base::{NodeId, procfs};
 use litefs_py_logic::gate::Gate;
 use litefs_py_store::off_worker;
 
-/// If a lock that was held for this long causes a refusal, the log names its holder.
+/// If a lock that was held for this long causes a refusal, a warning names its holder.
 const LONG_WRITE: Duration = Duration::from_secs(5);
 
 /// How long another node's report stays valid. While a program waits, that node is asked twice a second.
@@ -23,20 +23,21 @@ pub struct LockHolder {
     pub node: NodeId,
     pub pid: Option<u32>,
     pub program: Option<String>,
+    /// For how long the program had held the lock at `reported_at`.
     held: Duration,
-    /// When `held` was reported.
-    pub heard: Instant,
+    pub reported_at: Instant,
 }
 
 impl LockHolder {
-    pub fn of(node: NodeId, program: Program) -> Self {
+    pub fn from_program(node: NodeId, program: Program) -> Self {
         let Program { pid, name, held_ms } = program;
         let held = Duration::from_millis(held_ms);
-        Self { node, pid, program: name, held, heard: Instant::now() }
+        Self { node, pid, program: name, held, reported_at: Instant::now() }
     }
 
+    /// For how long the program has held the lock, assuming that it still does.
     pub fn held(&self) -> Duration {
-        self.held + self.heard.elapsed()
+        self.held + self.reported_at.elapsed()
     }
 
     pub fn held_ms(&self) -> u64 {
@@ -44,7 +45,7 @@ impl LockHolder {
     }
 }
 
-/// The program on this node that holds the write lock.
+/// The program on this node that holds the write lock, according to the gate, which has the database's locks.
 pub fn local_holder(shared: &Shared, gate: &Gate) -> Option<Program> {
     // The daemon's own holds are too short to be worth reporting.
     let hold = gate.hold.as_ref().filter(|hold| hold.application().is_some())?;
@@ -54,6 +55,7 @@ pub fn local_holder(shared: &Shared, gate: &Gate) -> Option<Program> {
     Some(Program { pid, name: pid.and_then(|pid| off_worker(|| procfs::program_of(pid))), held_ms })
 }
 
+/// Knows which program holds a database's write lock.
 #[derive(Default)]
 pub struct HolderTracker {
     /// The holder on another node, as last reported while this node waited for the lock.
@@ -70,10 +72,11 @@ impl HolderTracker {
         let own =
             local_holder(shared, gate).map(|program| LockHolder::of(shared.group.me(), program));
         let remote = self.remote.as_ref();
-        own.or_else(|| remote.filter(|holder| holder.heard.elapsed() < REPORT_TTL).cloned())
+        own.or_else(|| remote.filter(|holder| holder.reported_at.elapsed() < REPORT_TTL).cloned())
     }
 
-    /// Call it when the process `refused` did not get the lock. The warning is rate-limited.
+    /// Logs a rate-limited warning if the lock has been held for [`LONG_WRITE`]. Call it when the process `refused` did
+    /// not get the lock.
     pub fn warn_if_held_long(&self, storage: &Storage, gate: &Gate, refused: u32) {
         let now = storage.shared().now();
         let is_long = |since| now.saturating_sub(since) >= LONG_WRITE;

@@ -1,7 +1,11 @@
-//! Builds the LTX file of the transaction that a withheld operation completes, or of some pending commits.
+//! Encodes a local transaction as an LTX file, the format of changed pages that LiteFS and Litestream use too.
 //!
-//! A small one is built in memory and travels in the log entry. A large one is written page by page to a staged file,
-//! so that a transaction of 500 MB does not need 500 MB of memory.
+//! [`LtxBuilder`] runs before a transaction is proposed to the Raft log. It reads the pages from one of three places
+//! ([`Source`]), leaves out those that have not changed, computes the database's new *position* (transaction number and
+//! checksum), and reserves the disk space that committing will need.
+//!
+//! A small file is built in memory and travels in the log entry. A large one is *staged*: written page by page to a file
+//! that is sent separately, so that a transaction of 500 MB does not need 500 MB of memory.
 
 use super::staging::Target;
 use super::storage::{Storage, Wal};
@@ -25,11 +29,16 @@ const COMPARED_PAGES_MIN: usize = 16;
 
 /// A transaction that is ready to be proposed.
 pub struct Built {
+    /// The position of the database before the transaction.
     pub base: Position,
+    /// The position after it.
     pub new: Position,
     pub page_size: u32,
+    /// The size of the database afterwards, in pages.
     pub pages: u32,
+    /// The LTX file, or the hash of the staged one.
     pub payload: Payload,
+    /// The changes of the page checksums, which the store adopts if the log accepts the transaction.
     pub change: Preview,
 }
 
@@ -45,16 +54,18 @@ pub fn is_large(withheld: &Withheld, settings: &Settings, page_size: u32) -> boo
 /// Where the pages of a transaction are.
 #[derive(Clone, Copy)]
 pub enum Source<'a> {
-    /// In the WAL, and in the write that completes the transaction.
+    /// The pages are in the WAL, and in the write that completes the transaction, which has not been performed yet.
     Write { transaction: &'a WalTransaction, offset: u64, data: &'a [u8] },
-    /// In the tail of the WAL.
+    /// The pages are in the WAL, and belong to commits that were written before the log had accepted them.
     Frames(&'a Frames),
-    /// In the overlay.
+    /// The transaction has a rollback journal, so its pages are in the *overlay*, which keeps uncommitted pages out of
+    /// the database file.
     Journal(&'a JournalCommit),
 }
 
 impl<'a> Source<'a> {
-    pub fn of(withheld: &'a Withheld) -> Self {
+    /// The source of the transaction whose last operation is being withheld until the log decides.
+    pub fn from_withheld(withheld: &'a Withheld) -> Self {
         match withheld {
             Withheld::WalWrite { offset, data, transaction, .. } => {
                 Self::Write { transaction, offset: *offset, data }
@@ -77,7 +88,7 @@ impl<'a> Source<'a> {
         })
     }
 
-    /// Tests the first page, if a write's transaction has it. Returns true otherwise.
+    /// Whether the first page passes `test`. It is true unless this is a `Write` whose transaction has that page.
     fn is_first_page(self, store: &store::Database, test: impl FnOnce(&[u8]) -> bool) -> bool {
         let Self::Write { transaction, .. } = self else { return true };
         let Some(&(1, frame)) = transaction.latest.first() else { return true };
@@ -87,18 +98,19 @@ impl<'a> Source<'a> {
     }
 }
 
-/// A file that is not a SQLite database, such as an encrypted one, is not replicated.
+/// Fails unless the page begins with a SQLite header. Other files, such as encrypted ones, are not replicated.
 fn check_first_page(page: &[u8]) -> Result<(), BuildError> {
     DatabaseHeader::parse(page.get(..litefs_py_logic::sqlite::header::SIZE).unwrap_or(page))?;
     Ok(())
 }
 
+/// Builds the LTX file of one transaction.
 pub struct LtxBuilder<'a> {
     pub storage: &'a Storage,
     pub source: Source<'a>,
     /// The position that the transaction is based on.
     pub base: Position,
-    /// The transaction gets the time of the last commit, so that the file's modification time stays the same.
+    /// If true, the transaction gets the time of the last commit, so that the file's modification time stays the same.
     pub keeps_time: bool,
 }
 
@@ -147,7 +159,7 @@ impl LtxBuilder<'_> {
             let is_unchanged = match frame {
                 // With a rollback journal, pages that a ROLLBACK has restored are not part of the transaction.
                 None => !resized && source.is_committed(number, &page)?,
-                // The first page stays, because each commit frame has to become a transaction of the log.
+                // The first page of the list stays, because each commit frame has to become a transaction of the log.
                 Some(_) if changed.is_empty() => false,
                 Some(_) => committed.as_mut().is_some_and(|pages| pages.has(number, &page)),
             };
@@ -162,8 +174,7 @@ impl LtxBuilder<'_> {
         let preview = storage.store().history().preview(&changes);
         let new = preview.position;
         let target = self.target(page_size, pages, changed.len() as u32)?;
-        let unchanged_time =
-            keeps_time.then(|| storage.last_commit().get(storage.store())).flatten();
+        let unchanged_time = if keeps_time { storage.last_commit().get(storage.store()) } else { None };
         let header = Header {
             page_size,
             commit: pages,
@@ -174,6 +185,7 @@ impl LtxBuilder<'_> {
             node_id: storage.shared().group.me().0,
             wal: ltx::WalSpan::default(),
         };
+        // The second pass encodes the changed pages, which are read again so that only one is in memory.
         let mut encoder = Encoder::new(target, header)?;
         for (number, frame) in changed {
             source.read(number, frame, &mut page)?;
@@ -191,7 +203,7 @@ impl LtxBuilder<'_> {
             Source::Write { transaction, .. } => {
                 transaction.last_frame - transaction.first_frame + 1
             }
-            // They are in the WAL already, and a bundle is never staged.
+            // These frames are in the WAL already, and such commits are admitted only while they fit into a log entry.
             Source::Frames(_) => return Ok(Target::Memory(Vec::new())),
             Source::Journal(_) => changed_pages,
         };
@@ -202,6 +214,7 @@ impl LtxBuilder<'_> {
         Ok(Target::new(self.storage.shared(), bytes, &format!("making-{}", store.slot()))?)
     }
 
+    /// Lists the pages that the transaction has written.
     fn plan(&self) -> Result<Plan, BuildError> {
         match self.source {
             Source::Write { transaction, .. } => {
@@ -232,6 +245,7 @@ struct Plan {
 }
 
 impl Plan {
+    /// `latest` has each page's number with its last frame, and `tip` is the end of the transaction.
     fn of_wal(tip: WalTip, latest: impl Iterator<Item = (u32, u32)>) -> Self {
         let numbers = latest.map(|(number, frame)| (number, Some(frame))).collect();
         Self { page_size: tip.page_size, pages: tip.pages, numbers }
@@ -246,6 +260,7 @@ struct Pages<'a> {
 }
 
 impl Pages<'_> {
+    /// Reads the page `number` into `page`: from `frame` of the WAL, or from the overlay if that is `None`.
     fn read(&self, number: u32, frame: Option<u32>, page: &mut Vec<u8>) -> Result<(), BuildError> {
         page.clear();
         page.resize(self.page_size as usize, 0);
@@ -258,14 +273,15 @@ impl Pages<'_> {
             Source::Frames(_) | Source::Journal(_) => (0, &[][..]),
         };
         let at = frame_offset(self.page_size, frame) + FRAME_HEADER_SIZE as u64;
+        // The WAL is read unless the withheld write contains the whole page.
         if at < offset || at + page.len() as u64 > offset + data.len() as u64 {
             Wal(self.store.files()?.wal()).read_at(at, page)?;
         }
-        overlay(page, at, data, offset);
+        apply_withheld_bytes(page, at, data, offset);
         Ok(())
     }
 
-    /// Whether the database file, which holds only committed pages (Rule 8), has the same page.
+    /// Whether the database file, which holds only committed pages, has the same page.
     fn is_committed(&self, number: u32, page: &[u8]) -> Result<bool, BuildError> {
         let mut committed = vec![0; page.len()];
         let read = self.store.handles().read_database(self.offset(number), &mut committed)?;
@@ -277,6 +293,7 @@ impl Pages<'_> {
     }
 }
 
+/// Why a transaction could not be encoded.
 #[derive(Debug, thiserror::Error)]
 enum BuildError {
     #[error(transparent)]
@@ -291,8 +308,9 @@ enum BuildError {
     NotADatabase(#[from] litefs_py_logic::sqlite::HeaderError),
 }
 
-/// Copies the withheld bytes over those that were read from the file.
-fn overlay(page: &mut [u8], at: u64, data: &[u8], offset: u64) {
+/// Copies the withheld bytes over those that were read from the file. `page` begins at `at` in the WAL, and `data` at
+/// `offset`.
+fn apply_withheld_bytes(page: &mut [u8], at: u64, data: &[u8], offset: u64) {
     let start = at.max(offset);
     let end = (at + page.len() as u64).min(offset + data.len() as u64);
     if start < end {
@@ -303,17 +321,17 @@ fn overlay(page: &mut [u8], at: u64, data: &[u8], offset: u64) {
 
 #[cfg(test)]
 mod tests {
-    use super::overlay;
+    use super::apply_withheld_bytes;
 
     #[test]
     fn withheld_bytes_lie_over_the_page() {
         let mut page = [1, 1, 1, 1];
-        overlay(&mut page, 10, &[7, 7], 9);
+        apply_withheld_bytes(&mut page, 10, &[7, 7], 9);
         assert_eq!(page, [7, 1, 1, 1]);
-        overlay(&mut page, 10, &[8, 8, 8], 12);
+        apply_withheld_bytes(&mut page, 10, &[8, 8, 8], 12);
         assert_eq!(page, [7, 1, 8, 8]);
-        overlay(&mut page, 10, &[9], 14);
-        overlay(&mut page, 10, &[9], 9);
+        apply_withheld_bytes(&mut page, 10, &[9], 14);
+        apply_withheld_bytes(&mut page, 10, &[9], 9);
         assert_eq!(page, [7, 1, 8, 8]);
     }
 }

@@ -1,30 +1,39 @@
-//! One database on this node, from an operation of the mount to its answer.
+//! One SQLite database on this node, from a file operation on the FUSE mount to its answer.
 //!
-//! There are three layers, and each knows only those below it.
+//! Programs run an unmodified SQLite on the database's files. This directory turns their lock requests and writes into
+//! replicated transactions, and applies the transactions of other nodes beneath them. These terms recur:
+//!
+//! - The *gate* ([`litefs_py_logic::gate`]) is a pure state machine that has the database's lock tables, and decides
+//!   whether a local writer or the transactions of other nodes use the files next.
+//! - A *hold* is the time for which one program has SQLite's write lock.
+//! - The *commit point* is the file operation that completes a transaction. The daemon withholds it until the Raft log
+//!   has accepted or refused the transaction, which is the *verdict*.
+//! - A *pending* commit is one whose commit point was performed before the verdict. The frames of the pending commits
+//!   are the *tail* of the WAL.
+//!
+//! There are three layers.
 //!
 //! **Requests** come from outside, and drive a [`Database`]:
 //!
-//! - [`file_operations`] receives the mount's operations, and passes them to [`locking`] or [`file_writes`].
+//! - [`file_operations`] receives the mount's operations, and passes them to [`locking`], [`file_writes`] or [`syncs`].
 //! - [`installation`] installs a snapshot, and [`restart`] resumes after a restart of the daemon.
 //!
-//! **[`Database`]** has the loop of the gate, in which an event has effects that lead to further events:
+//! **[`Database`]** runs the loop of the gate, in which an event has effects that lead to further events:
 //!
 //! - [`lifecycle`] defines the type, and [`steps`] carries out what the gate decides.
 //! - [`committing`] proposes a transaction and acts on the verdict, and [`tail`] does so for pending commits.
 //!   [`group_commits`] lets the commits of several connections share one proposal.
-//! - [`write_lock_cache`] lets the native library keep the write lock. [`background`] schedules the daemon's own work.
+//! - [`lock_caches`] lets programs keep locks between transactions. [`background`] schedules the daemon's own work.
 //!
 //! **Its parts** do not know `Database`, and never step the gate:
 //!
-//! - The [`monitor`] has the mutex, which guards the [`state`]. That consists of the gate, the [`open_transaction`], the
-//!   open [`handles`], the waiting [`requests`], the [`lock_caches`], the [`journal_choice`], the [`lock_holder`], the
-//!   [`idle`] timer and the [`restart_state`]. What has to wait until the mutex is released is [`deferred`].
-//! - Outside the mutex are the files ([`storage`], with [`commit_time`] and the [`error_log`]), the [`checkpoint`]
-//!   schedule, the [`wal_switch`], and what all databases have in common ([`shared`], with [`corrupt_pages`], and
-//!   [`unshown`]).
-//! - [`plain_writes`], the [`applier`], [`file_upkeep`] and [`local_copy`] borrow the files and the monitor for one
-//!   operation. [`write_checks`], [`exclusive_use`] and [`write_end`] are rules for a caller that holds the mutex.
-//! - [`ltx_builder`] and [`staging`] encode a transaction, and [`leader_calls`] talks to the leader.
+//! - The [`monitor`] has the mutex, which guards the [`state`]. That includes the gate, the [`open_transaction`] with
+//!   its [`withheld`] commit point, the open [`handles`], the [`journal_mode`] and the [`restart_state`].
+//! - Outside the mutex are the files ([`storage`], with [`commit_time`] and the [`error_log`]), and what all databases
+//!   have in common ([`shared`]).
+//! - [`plain_writes`], the [`applier`], [`checkpoint`] and [`local_copy`] borrow the files and the monitor for one
+//!   operation. [`write_checks`] and [`exclusive_use`] are functions for a caller that holds the mutex.
+//! - [`ltx_builder`] and [`staging`] encode a transaction, and [`leader_calls`] asks for the cluster's write lock.
 
 mod applier;
 mod background;

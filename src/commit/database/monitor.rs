@@ -1,4 +1,12 @@
-//! The mutex of one database, with the signals of its changes and the questions that need nothing else.
+//! The mutex of one database, the ways to wait for its changes, and the work that is put off until it is released.
+//!
+//! The mutex guards the *gate*, the state machine that has the database's locks and the queue of committed log entries
+//! that are not in the files yet. [`StateMonitor`] offers the questions and waits that need only that state, for callers
+//! such as barriers, snapshots and the status. [`Deferred`] collects the answers and tasks of a caller that holds the
+//! mutex.
+//!
+//! A database *shows* an entry when a new reader sees it. It is *lost* while its damaged files are fetched from another
+//! node. Its *incarnation* identifies one life of its name, from the first commit to the deletion.
 
 use std::time::{Duration, Instant};
 
@@ -68,7 +76,7 @@ impl StateMonitor {
         !self.stepped.wait_until(state, deadline).timed_out()
     }
 
-    /// Returns `None` until the first commit, while the database is only a file on this node.
+    /// The database's incarnation. It is `None` until the first commit, while the database is only a file on this node.
     pub fn incarnation(&self) -> Option<Incarnation> {
         self.state.lock().gate.incarnation
     }
@@ -82,7 +90,7 @@ impl StateMonitor {
         self.lost_bytes().is_some()
     }
 
-    /// The size that a lost database had.
+    /// The size that a lost database had, or `None` if it is not lost.
     pub(super) fn lost_bytes(&self) -> Option<u64> {
         match self.state.lock().gate.life {
             Life::Lost { bytes } => Some(bytes),
@@ -100,7 +108,7 @@ impl StateMonitor {
         matches!(self.state.lock().gate.cluster, ClusterLock::Held(_))
     }
 
-    /// Whether no other node can know of this database.
+    /// Whether no other node can know of this database, because nothing was committed to it or proposed.
     pub(crate) fn is_nowhere_else(&self) -> bool {
         self.state.lock().gate.is_only_here()
     }
@@ -112,18 +120,19 @@ impl StateMonitor {
         !gate.is_written() && gate.locks().pids().into_iter().eq([pid])
     }
 
-    /// Whether an application holds the write lock with exclusive use.
+    /// Whether an application holds the write lock and has the database to itself, as with `locking_mode=EXCLUSIVE`.
     pub(crate) fn has_lone_writer(&self) -> bool {
         let gate = &self.state.lock().gate;
         gate.hold.as_ref().is_some_and(|hold| gate.writes_alone(hold))
     }
 
-    /// Marks the database as deleted if no other node knows of it. The caller then removes its files.
+    /// Marks the database as deleted if no other node knows of it, and returns whether it did. The caller then removes
+    /// its files.
     pub(crate) fn delete_if_only_here(&self) -> bool {
         self.state.lock().gate.delete_if_only_here()
     }
 
-    /// Waits briefly for the end of the replay.
+    /// Waits for the end of the log's replay at the start, but no longer than [`REPLAY_POLL_INTERVAL`].
     pub(crate) fn wait_until_replayed(&self) {
         let mut state = self.state.lock();
         // The wait has a timeout, because nothing notifies it if the database is deleted or lost meanwhile.
@@ -131,13 +140,13 @@ impl StateMonitor {
         let _over = self.replayed.wait_while_for(&mut state, waits, REPLAY_POLL_INTERVAL);
     }
 
-    /// Whether a transaction waits for its verdict, or is indeterminate.
+    /// Whether the writer's transaction is proposed, and the log has neither accepted nor refused it yet.
     pub(crate) fn awaits_verdict(&self) -> bool {
         self.state.lock().gate.hold.as_ref().is_some_and(Hold::is_undecided)
     }
 
-    /// Drops the queue up to a snapshot that has no database of this name. Returns whether the files hold a committed
-    /// database. If they do not, an application here has just created it, and it stays.
+    /// Drops the queued entries up to a snapshot that has no database of this name. Returns whether the files hold a
+    /// committed database. If they do not, an application here has just created it, and it stays.
     pub(crate) fn ends_before(&self, snapshot: EntryId) -> bool {
         loop {
             let mut state = self.state.lock();
@@ -152,7 +161,7 @@ impl StateMonitor {
     }
 
     /// Empties the queue of a lost database, and returns the incarnation to fetch. The caller must then ask for a copy
-    /// that covers all entries so far.
+    /// that covers all entries so far. Returns `None` if the database is not lost.
     pub(crate) fn begin_fetch(&self) -> Option<Incarnation> {
         let mut state = self.state.lock();
         if !matches!(state.gate.life, Life::Lost { .. }) {
@@ -163,16 +172,17 @@ impl StateMonitor {
     }
 
     /// Whether a new reader sees everything up to the entry of this index. A barrier that returned earlier would be
-    /// followed by a stale read (Rule 18).
+    /// followed by a stale read.
     pub fn shows(&self, index: u64) -> bool {
         self.state.lock().gate.shows(index)
     }
 
+    /// Waits until [`Self::shows`] is true.
     pub async fn until_shown(&self, index: u64) {
         self.until(|gate| gate.shows(index)).await;
     }
 
-    /// Waits until no commit is pending.
+    /// Waits until the log has decided all commits that were written to the WAL ahead of it, which are the *tail*.
     pub(super) async fn until_tail_is_decided(&self) {
         self.until(|gate| !matches!(gate.tail, Tail::Pending { .. })).await;
     }

@@ -1,7 +1,12 @@
-//! The uncommitted transaction of the application that holds the write lock.
+//! The uncommitted transaction of the application that holds SQLite's write lock.
 //!
-//! The gate knows who writes and which phase the transaction is in ([`litefs_py_logic::gate::Hold`]). This module has the
-//! transaction's content.
+//! The daemon sees only file operations, so it has to work out from them which pages a transaction changes and which
+//! operation commits it. A *capture* ([`litefs_py_logic::capture`]) does that, for the WAL or for a rollback journal.
+//! [`OpenTransaction`] keeps the capture, with all else that is needed to replicate the transaction. It is created when
+//! the write lock is granted, and lives under the database's mutex.
+//!
+//! Who holds the lock, and in which phase, is kept separately as the [`Hold`]. With a rollback journal, the changed pages
+//! wait in the *overlay*, so that the database file has only committed ones.
 
 use super::commit_stage::CommitStage;
 use super::storage::{Storage, Wal};
@@ -12,29 +17,32 @@ use litefs_py_logic::capture::{JournalCapture, JournalCommit, WalCapture};
 use litefs_py_logic::gate::Hold;
 use litefs_py_store::{self as store, StoreError};
 
+/// What the daemon knows about the transaction that is being written.
 pub struct OpenTransaction {
     /// The lock owner that the kernel reports for writes, if it differs from the lock's owner (open-file locks).
     pub writes_as: Option<Owner>,
-    /// The position that the transaction is based on.
+    /// The position (transaction number and checksum) that the transaction is based on.
     pub base: Position,
     pub follow: Follow,
     pub stage: CommitStage,
-    /// The application has exclusive use of the database, and a wal-index in its own memory.
+    /// The application has the database to itself (`locking_mode=EXCLUSIVE`), and a wal-index in its own memory.
     pub has_own_index: bool,
-    /// An earlier transaction was made under the same hold.
+    /// An earlier transaction was made without releasing the write lock in between.
     pub is_next: bool,
-    /// Set if the transaction decides whether this node stops using the WAL, although the file's header says WAL.
+    /// If the transaction sets this node's journal mode while the file's header says WAL: whether the node does without
+    /// the WAL afterwards. It is `None` for all other transactions.
     pub leaves_wal: Option<bool>,
     /// The handle through which the WAL was last written.
     pub wal_handle: Option<Handle>,
 }
 
-/// Follows the application's writes to find the commit point.
+/// Tracks the application's writes, to find the changed pages and the operation that commits them.
 pub enum Follow {
     Wal(WalCapture),
     Journal(JournalFollow),
 }
 
+/// The state of a [`Follow`] for a transaction with a rollback journal.
 pub struct JournalFollow {
     pub capture: JournalCapture,
     /// Whether the database file was written.
@@ -42,11 +50,11 @@ pub struct JournalFollow {
 }
 
 impl Follow {
-    /// Begins to follow a writer that has locked `file`.
+    /// Begins to track a writer that has locked `file`: the wal-index in WAL mode, and otherwise the database file.
     pub fn begin(storage: &Storage, file: LockFile) -> Result<Self, Errno> {
         Ok(match file {
             LockFile::Shm => {
-                // Rule 4: the tip comes from the current wal-index, never from memory, which would miss a restart of the WAL.
+                // The WAL's end comes from the wal-index, never from memory, which would miss a restart of the WAL.
                 let tip = storage.store().wal_tip().map_err(|error| storage.log().errno(&error))?;
                 Self::Wal(WalCapture::begin(tip))
             }
@@ -57,7 +65,7 @@ impl Follow {
         })
     }
 
-    /// Follows a rollback journal whose transaction has changed pages, starting from the files as they are now.
+    /// Tracks a rollback journal whose transaction has changed pages, starting from the files as they are now.
     pub fn journal(storage: &Storage) -> Self {
         Self::Journal(JournalFollow { capture: Self::journal_capture(storage), dirty: true })
     }
@@ -68,24 +76,26 @@ impl Follow {
         JournalCapture::begin(storage.shape(), &head.unwrap_or_default())
     }
 
-    /// Goes on following a writer that began under the previous daemon.
+    /// Continues to track a writer that began under the previous daemon, by reading what it has put into the files.
     pub fn resume(storage: &Storage, hold: &Hold) -> Result<Follow, Box<dyn std::error::Error>> {
         if hold.has_journal() {
             return Ok(Self::journal(storage));
         }
         let files = storage.store().files()?;
         let wal = Wal(files.wal());
+        // `live` is the header of the wal-index. `committed` is the end and the first frame of the last commit.
         let (live, committed) = storage.store().restart_state().wal_ends()?;
         let is_past_commit = hold.has_committed() || hold.has_pending_commit();
-        let capture = if let Some((tip, first)) = committed.filter(|_| is_past_commit) {
+        let capture = if is_past_commit && let Some((tip, first)) = committed {
             WalCapture::resume_committed(&wal, tip, first)?
         } else {
             let committed = committed.map(|(tip, _)| tip);
-            let old = committed.map(|tip| tip.salts).filter(|old| *old != live.salts);
-            // An application with exclusive use may not have updated the wal-index yet.
-            let untold =
+            // Different salts mean that the WAL has been restarted since the last commit.
+            let old_salts = committed.map(|tip| tip.salts).filter(|old| *old != live.salts);
+            // An application that has the database to itself may not have updated the wal-index yet.
+            let unindexed_tip =
                 committed.filter(|tip| tip.salts == live.salts && tip.frame > live.max_frame);
-            WalCapture::resume(&wal, untold.or(live.tip()), old)?
+            WalCapture::resume(&wal, unindexed_tip.or(live.tip()), old_salts)?
         };
         Ok(Follow::Wal(capture))
     }
@@ -132,6 +142,7 @@ impl OpenTransaction {
     ) -> Result<(), StoreError> {
         let is_written = commit.dirty.first() == Some(&1);
         if store.journal_choice().is_wal_unused() {
+            // This node uses a journal, but the replicated header has to go on saying WAL for the other nodes.
             if is_written {
                 let leaves = store.overlay().keep_versions()?;
                 if leaves && !store.journal_choice().is_wal_left() {
@@ -141,6 +152,7 @@ impl OpenTransaction {
                 self.leaves_wal = Some(leaves);
             }
         } else if self.is_next && changes_anything(store, commit)? {
+            // SQLite increments the counter only once while it keeps its lock, so other nodes would keep stale pages.
             store.overlay().move_counter()?;
             if !is_written {
                 commit.dirty.insert(0, 1);
@@ -150,7 +162,7 @@ impl OpenTransaction {
     }
 }
 
-/// Whether the end of a journal is a commit rather than a ROLLBACK.
+/// Whether the overlay differs from the database file, so that the end of the journal is a commit and not a ROLLBACK.
 pub fn changes_anything(
     store: &store::Database,
     commit: &JournalCommit,

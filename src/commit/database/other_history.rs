@@ -20,7 +20,7 @@ impl Database {
             let is_foreign = contradicts || (lags && state.is_of_other_history(&self.storage));
             state.foreign_head = is_foreign.then(|| self.store.head());
             if is_foreign {
-                // With a cached lock, a reader would never ask again.
+                // A reader with a cached lock would never ask again, and so never be refused.
                 self.recall(state, |_| Some(READ_LOCKS), deferred);
             }
             is_foreign
@@ -36,7 +36,7 @@ mod tests {
     use litefs_py_store::OwnConnection;
 
     #[test]
-    fn rule_112_a_copy_of_another_history_is_neither_opened_nor_locked_nor_read() {
+    fn a_copy_of_another_history_is_neither_opened_nor_locked_nor_read() {
         let (node, database) = TestNode::with_database();
         node.commit(&database.name, "INSERT INTO a VALUES (1)");
         let (fork, _) = TestNode::with_database();

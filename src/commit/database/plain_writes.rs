@@ -1,5 +1,12 @@
-//! The changes that applications make to the files, as far as they cannot be a commit point. They are checked and
-//! performed at once.
+//! Checks and performs those changes of a database's files that cannot complete a transaction.
+//!
+//! Such changes need no answer from the Raft log, so they happen at once: writes and truncations of the database file,
+//! truncations of the WAL and the wal-index, and creating or removing the files beside the database. Each is allowed
+//! only in the situations in which SQLite makes it. Anything else, such as `cp` onto a database, could not be replicated
+//! and is refused. The handlers of the FUSE mount's operations call [`PlainWrites`].
+//!
+//! The *gate* is the state machine with the database's locks, and its `hold` describes the holder of the write lock. An
+//! application *writes alone*, or has *exclusive use*, if it has the database to itself (`locking_mode=EXCLUSIVE`).
 
 use super::monitor::StateMonitor;
 use super::open_transaction::Follow;
@@ -16,10 +23,13 @@ use litefs_py_store::JournalMode;
 #[derive(Debug, PartialEq, Eq)]
 pub enum DatabaseWrite {
     Done,
-    /// Nothing was written. It is the first write of a checkpoint, and the log's mark has to be synced before it.
+    /// Nothing was written, because this is the first write of an application's checkpoint. The Raft log's commit mark
+    /// (its commit index on disk) has to be synced first, so that the file does not get ahead of the log.
     NeedsMark,
 }
 
+/// Performs the changes for one database.
+///
 /// Each call holds the database's mutex from its check to its change, and has released it when it returns. But
 /// `shm_truncate` takes no mutex, and `end_wal` takes it only after its change, because the kernel may call back.
 #[derive(Clone, Copy)]
@@ -33,8 +43,10 @@ impl<'a> PlainWrites<'a> {
         Self { storage, state }
     }
 
-    /// SQLite truncates the WAL in a TRUNCATE checkpoint, while all readers are locked out. It also truncates it behind
-    /// the commit frame, to the size that `journal_size_limit` sets (`walLimitSize`, wal.c).
+    /// Truncates the WAL, unless that would cut off frames that are still needed.
+    ///
+    /// SQLite truncates it in a TRUNCATE checkpoint, while all readers are locked out. It also truncates it behind the
+    /// commit frame, to the size that `journal_size_limit` sets (`walLimitSize`, wal.c).
     pub fn wal_truncate(self, len: u64) -> Result<(), Errno> {
         let mut state = self.state.lock();
         let alone = state.gate.hold.is_some_and(|hold| state.gate.writes_alone(&hold));
@@ -44,7 +56,7 @@ impl<'a> PlainWrites<'a> {
         let phase = state.gate.hold.as_ref().map(|hold| hold.phase);
         let allowed =
             match (phase, state.transaction.as_ref().map(|transaction| &transaction.follow)) {
-                // The frames of pending commits exist nowhere else.
+                // The tail is the commits that the log has not accepted yet, whose frames exist nowhere else.
                 (Some(Phase::Writing), _) => state.gate.tail == Tail::Empty,
                 (Some(Phase::Committed { .. } | Phase::Pending), Some(Follow::Wal(capture))) => {
                     capture.tip().is_some_and(|tip| {
@@ -56,7 +68,7 @@ impl<'a> PlainWrites<'a> {
         if allowed { self.storage.set_len(FileKind::Wal, len) } else { Err(Errno(libc::EPERM)) }
     }
 
-    /// Removes the WAL for the application that has exclusive use. Blocks.
+    /// Removes the WAL for the application that has exclusive use. It blocks the thread.
     pub fn end_wal(self, owner: Owner) -> Result<(), Errno> {
         let has_ended = self
             .storage
@@ -70,7 +82,7 @@ impl<'a> PlainWrites<'a> {
         exclusive_use::continue_after_wal(self.storage, &mut self.state.lock(), owner)
     }
 
-    /// The shm never shrinks (Rule 3), because readers have it mapped. SQLite grows it before it maps a new region.
+    /// Grows the wal-index, as SQLite does before it maps a new region. It never shrinks, because readers have it mapped.
     pub fn shm_truncate(self, len: u64) -> Result<(), Errno> {
         if len < self.storage.len_of(FileKind::Shm)? {
             return Err(Errno(libc::EPERM));
@@ -79,7 +91,7 @@ impl<'a> PlainWrites<'a> {
     }
 
     /// Handles a write to the database file. In WAL mode it belongs to a checkpoint. With a rollback journal it belongs
-    /// to a transaction, and goes to the overlay, so that the file never has uncommitted pages (Rule 8).
+    /// to a transaction, and goes to the *overlay*, a layer above the file, so that the file never has uncommitted pages.
     pub fn database_write(
         self,
         handle: Handle,
@@ -103,6 +115,8 @@ impl<'a> PlainWrites<'a> {
         Ok(DatabaseWrite::Done)
     }
 
+    /// Handles a truncation of the database file, which is allowed as a part of a checkpoint or of a transaction with a
+    /// rollback journal. `handle` is `None` for a truncation by name.
     pub fn database_truncate(self, handle: Option<Handle>, len: u64) -> Result<(), Errno> {
         let mut state = self.state.lock();
         let wal = self.storage.mode() == JournalMode::Wal;
@@ -137,7 +151,8 @@ impl<'a> PlainWrites<'a> {
         }
     }
 
-    /// SQLite creates a journal when it is about to write, and a WAL when it finds none.
+    /// Handles the creation of a file beside the database. SQLite creates a journal when it is about to write, and a WAL
+    /// when it finds none. The daemon has made the WAL and the wal-index already.
     pub fn create_companion(self, kind: FileKind, pid: u32) -> Result<(), Errno> {
         match kind {
             FileKind::Database | FileKind::Shm => Ok(()),
@@ -176,13 +191,13 @@ impl<'a> PlainWrites<'a> {
     }
 
     /// Handles the unlink of a journal that no transaction uses. Returns `None` if one does, so that the unlink may be
-    /// its commit point.
+    /// the operation that commits it.
     pub fn unlink_unused_journal(self, pid: u32) -> Option<Result<(), Errno>> {
         let state = self.state.lock();
         let is_unused = state.gate.hold.is_none();
         // The journal modes TRUNCATE and PERSIST leave one behind, and `rm -r` removes it first.
         let is_left_over = is_unused && !self.storage.journal_is_hot();
-        // Rule 8: the daemon is about to remove the journal of a writer that has gone, and does not read it.
+        // The daemon is about to remove the journal of a writer that has gone in any case, and does not read it.
         let removed = (is_left_over || state.gate.has_hidden_changes())
             .then(|| JournalEnd::Unlink.perform(self.storage));
         drop(state);

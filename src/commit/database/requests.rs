@@ -5,8 +5,10 @@ use std::collections::HashMap;
 use crate::file_api::Reply;
 use litefs_py_logic::gate::{LockRequest, RequestId};
 
+/// The lock requests that are not answered yet, with their replies. The gate refers to them by id.
 #[derive(Default)]
 pub struct Requests {
+    /// The last id that was given out.
     last: u64,
     open: HashMap<RequestId, (LockRequest, Reply<()>)>,
 }

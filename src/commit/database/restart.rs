@@ -1,13 +1,18 @@
-//! A restart of the daemon while applications have the database open.
+//! Resumes a database after a restart of the daemon, while applications have it open and may be in a transaction.
 //!
-//! Before it answers a request, a daemon records the applications' open files and locks, and the writer's phase
-//! ([`super::restart_state`]). So however it ends, even by SIGKILL, the next daemon knows everything that the
-//! applications were told ([`resume`]). The kernel sends the unanswered requests again.
+//! The FUSE mount outlives the daemon. Before it answers a request, a daemon records the applications' open files and
+//! locks, and the writer's phase ([`super::restart_state`]). So however it ends, even by SIGKILL, the next daemon knows
+//! everything that the applications were told, and [`resume`] rebuilds its state from that. The kernel sends the
+//! unanswered requests again.
 //!
-//! Only a COMMIT that was proposed needs more. It must not be proposed twice, and its writer must get the verdict. So
-//! the log is asked first ([`Proposer::settle`](crate::Proposer::settle)). A transaction with a rollback
-//! journal cannot continue unless it is committed, because its changes were in the memory of the previous daemon
-//! (Rule 8).
+//! Only a COMMIT that was proposed to the Raft log needs more. It must not be proposed twice, and its writer must get the
+//! *verdict*, the log's decision to accept or refuse it. So the log is asked first
+//! ([`Proposer::settle`](crate::consensus::propose::Proposer::settle)). A transaction with a rollback journal cannot
+//! continue unless it is committed, because its changes were in the memory of the previous daemon. It is *doomed*: all
+//! its further writes fail.
+//!
+//! A [`Hold`] describes the holder of the write lock. The *tail* of the WAL is the commits that were written before their
+//! verdict, which are called *pending*. The *gate* is the state machine that has the database's locks.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -26,7 +31,8 @@ use litefs_py_logic::cluster::{Refusal, Verdict};
 use litefs_py_logic::gate::{Event, Hold, Phase};
 use litefs_py_store::{Inherited, StoreError, TailStage, WalTail};
 
-/// Resumes serving the applications that opened the database under the previous daemon.
+/// Resumes serving the applications that opened the database under the previous daemon. `left` is what that daemon has
+/// recorded.
 ///
 /// # Errors
 /// The previous daemon's record cannot be read.
@@ -53,11 +59,12 @@ pub fn resume(database: &Arc<Database>, left: &Inherited) -> Result<(), StoreErr
     let tail = database.store.history().tail();
     let writer = writes.as_ref().and_then(Hold::application);
     let is_alone = writer.is_some_and(|owner| users.locks.has_database_alone(owner));
-    let (hold, id) = match writes {
+    // Work out the writer's phase, and whether it waits for the verdict on a proposal.
+    let (hold, undecided_id) = match writes {
         Some(hold) => {
             let head = database.store.head();
             let applied = database.store.applied().index;
-            // With exclusive use it keeps its hold between transactions, and has nothing to lose then.
+            // A writer that has the database to itself keeps the lock between transactions, and loses nothing then.
             let is_idle =
                 hold.phase == Phase::Writing && is_alone && !database.storage.journal_is_hot();
             let hold = Hold { phase: phase_beside(tail, hold.phase, applied), ..hold };
@@ -67,6 +74,7 @@ pub fn resume(database: &Arc<Database>, left: &Inherited) -> Result<(), StoreErr
         }
         None => (None, None),
     };
+    // Rebuild the writer's transaction from what it has written to the files.
     if let Some(hold) = &hold {
         let has_own_index =
             hold.application().is_some_and(|owner| users.locks.has_own_index(owner));
@@ -80,12 +88,13 @@ pub fn resume(database: &Arc<Database>, left: &Inherited) -> Result<(), StoreErr
         transaction.has_own_index = has_own_index;
         transaction.is_next = is_alone;
         transaction.leaves_wal = users.leaves_wal;
-        if id.is_some() {
+        if undecided_id.is_some() {
             transaction.stage = CommitStage::Inherited;
         }
         state.transaction = Some(transaction);
     }
 
+    // Restore the handles and locks. A fenced handle belongs to a replaced instance, and must not write.
     let is_fenced = hold.is_some_and(|hold| users.fenced.contains(&hold.handle));
     database.is_writer_fenced.store(is_fenced, Ordering::SeqCst);
     state.handles =
@@ -94,7 +103,7 @@ pub fn resume(database: &Arc<Database>, left: &Inherited) -> Result<(), StoreErr
     let (tail_frame, mode) = (tail.map(|tail| tail.tip.frame), database.storage.gate_mode());
     state.gate.resume(users.locks.into_owned(), hold, tail_frame, users.cluster, mode);
     if tail.is_some_and(|tail| tail.is_group()) {
-        // The previous daemon may have ended before it told the writer.
+        // The previous daemon may have ended before it told the writer that the tail is a group commit.
         database.store.wal().announce_group(true);
     }
     if state.lock_caches.of_writer(&state.gate).is_some() {
@@ -107,9 +116,9 @@ pub fn resume(database: &Arc<Database>, left: &Inherited) -> Result<(), StoreErr
     state.record_for_restart(&database.storage);
     database.note_use(&mut state);
     drop(state);
-    // A program may be in the middle of a copy.
+    // A program such as `cp` may be in the middle of reading the database file, and must get all transactions.
     database.file_upkeep().complete_main_file()?;
-    if let Some((id, hold)) = id.zip(hold) {
+    if let (Some(id), Some(hold)) = (undecided_id, hold) {
         settle_inherited(database, id, hold.pid);
     }
     Ok(())
@@ -138,7 +147,8 @@ fn settle_inherited(database: &Arc<Database>, id: TransactionId, pid: u32) {
     database.shared.proposer.settle(id, Some(name), limit, on_event);
 }
 
-/// Delivers the verdict on another thread, once the log has applied the entry, which is then in the queue.
+/// Delivers the verdict on another thread. For an accepted transaction, it first waits until this node has applied the
+/// log entry, which is then in the gate's queue.
 fn inherited_verdict(database: &Arc<Database>, verdict: Verdict) {
     let me = Arc::clone(database);
     let mut applied = database.shared.applied.subscribe();
@@ -153,6 +163,7 @@ fn inherited_verdict(database: &Arc<Database>, verdict: Verdict) {
     });
 }
 
+/// Fails the inherited COMMIT without a verdict, because its writer is being killed or the operator's timeout has passed.
 fn inherited_timed_out(database: &Arc<Database>) {
     database.with_state(|state, deferred| {
         let Some(stage) = state.stage().filter(|stage| stage.is_inherited()) else { return };
@@ -168,7 +179,8 @@ fn inherited_timed_out(database: &Arc<Database>) {
     });
 }
 
-/// The tail is recorded before the writer's phase, so the previous daemon may have ended between the two.
+/// Corrects the writer's recorded phase to match the tail. The tail is recorded before the phase, so the previous daemon
+/// may have ended between the two. `applied` is the index of the database's last log entry.
 fn phase_beside(tail: Option<WalTail>, phase: Phase, applied: u64) -> Phase {
     match (tail, phase) {
         (Some(tail), Phase::Writing) if tail.stage == TailStage::Refused => Phase::Doomed,
@@ -180,8 +192,8 @@ fn phase_beside(tail: Option<WalTail>, phase: Phase, applied: u64) -> Phase {
 
 /// Determines the phase of a writer of the previous daemon, and the transaction whose verdict it waits for.
 ///
-/// `base` is the base of its transaction, and `proposal` is that daemon's last proposal. `head` is the last committed
-/// position, and `applied` is the index of its entry.
+/// `base` is the position (transaction number and checksum) on which its transaction builds, and `proposal` is that
+/// daemon's last proposal. `head` is the last committed position, and `applied` is the index of its entry.
 fn inherited_hold(
     mut hold: Hold,
     base: Option<Position>,
@@ -192,8 +204,11 @@ fn inherited_hold(
     // The recorded time is on the previous daemon's clock.
     hold.since = Duration::ZERO;
     // The last proposal may belong to the previous transaction, which is the base of this one.
-    let is_committed = base != Some(head) && proposal.is_some_and(|(_, new)| new == head);
-    let undecided = proposal.filter(|(_, new)| new.txid.0 == head.txid.0 + 1).map(|(id, _)| id);
+    let is_committed = base != Some(head) && proposal.is_some_and(|proposal| proposal.new == head);
+    let undecided = match proposal {
+        Some(Proposal { id, new }) if new.txid.0 == head.txid.0 + 1 => Some(id),
+        _ => None,
+    };
     let unfinished = if hold.has_journal() { Phase::Doomed } else { Phase::Writing };
     hold.phase = match hold.phase {
         Phase::Committing if is_committed => Phase::Committed { index: applied },
@@ -225,15 +240,15 @@ mod tests {
         TransactionId { node: NodeId(1), boot: Boot(1), sequence: number }
     }
 
-    /// The writer of a transaction on the fifth; `proposed`: what the last daemon had proposed last leads there; and
-    /// the last committed one is `head`.
+    /// Calls `inherited_hold` for a writer whose transaction builds on number 5. The last proposal leads to the number
+    /// `proposed`, and the last committed one is `head`.
     fn inherited(phase: Phase, proposed: u64, head: u64) -> (Phase, Option<TransactionId>) {
         let owner = LockOwner::App(Owner(7));
         let handle = Handle(1);
         let since = Duration::from_secs(9);
         let file = LockFile::Shm;
         let hold = Hold { owner, handle, pid: 7, since, file, phase };
-        let proposal = Some((id(proposed), at(proposed)));
+        let proposal = Some(Proposal { id: id(proposed), new: at(proposed) });
         let (hold, undecided) = inherited_hold(hold, Some(at(5)), proposal, at(head), APPLIED);
         (hold.phase, undecided)
     }

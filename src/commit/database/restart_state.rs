@@ -1,7 +1,10 @@
-//! What a daemon records about the applications, so that the next daemon can resume serving them ([`super::restart`]).
+//! The *restart record*: what a daemon stores about the programs that use a database, so that the next daemon can resume
+//! serving them on the same FUSE mount ([`super::restart`]).
 //!
-//! The record changes with every lock, and grows with the number of connections. So the daemon appends only what has
-//! changed, and writes the whole record again when the store takes no further change.
+//! The record has their open handles and locks ([`Users`]), and the last transaction that was proposed to the Raft log
+//! ([`Proposal`]). It is updated before each answer to a program. It changes with every lock, and grows with the number
+//! of connections. So the daemon appends only what has changed, and writes the whole record again when the store takes
+//! no further change. This file encodes and decodes the record, and the store keeps the bytes.
 
 use std::borrow::Cow;
 use std::collections::{BTreeSet, HashMap};
@@ -17,24 +20,30 @@ use litefs_py_base::{Position, TransactionId};
 use litefs_py_logic::gate::{ClusterLock, FileLocks, Hold};
 use litefs_py_store::{self as store, Inherited};
 
+/// The version of the record's format.
 pub const VERSION: u8 = 2;
 
-/// Room for the change of one connection.
+/// The initial capacity for encoding, which has room for the change of one connection.
 const USUAL_BYTES: usize = 256;
 
 /// The open files and locks of the applications, as postcard. The order of the fields is part of the format.
 #[derive(Default, Serialize, Deserialize)]
 pub struct Users<'a> {
     pub locks: Cow<'a, FileLocks>,
+    /// The holder of SQLite's write lock, and the phase of its transaction.
     pub hold: Option<Hold>,
-    /// The base of the transaction under the hold.
+    /// The position (transaction number and checksum) on which that transaction builds.
     pub base: Option<Position>,
+    /// Whether this node has the cluster-wide write lock.
     pub cluster: ClusterLock,
     pub open: Cow<'a, HashMap<Handle, Opened>>,
+    /// The id under which the kernel knows the wal-index for FUSE passthrough.
     pub backing_id: Option<u32>,
-    /// These two are the progress of a change of the journal mode.
+    /// The program that uses the file without the WAL, because it is changing the journal mode.
     pub reads_without_wal: Option<Owner>,
+    /// Whether this node does without the WAL after the open transaction, if that transaction sets the journal mode.
     pub leaves_wal: Option<bool>,
+    /// The handles that must never write again, because a newer instance of their application has taken over.
     pub fenced: Cow<'a, BTreeSet<Handle>>,
     pub version: u8,
 }
@@ -54,7 +63,8 @@ struct Change {
 }
 
 impl Change {
-    fn of(users: &Users<'_>, changed: Changed) -> Self {
+    /// Extracts from `users` the entries of the owners and handles that have changed.
+    fn new(users: &Users<'_>, changed: Changed) -> Self {
         let handles = changed.handles.iter().copied();
         let open = handles.clone().filter_map(|it| Some((it, users.open.get(&it)?.clone())));
         let users = Users {
@@ -66,6 +76,7 @@ impl Change {
         Self { changed, users }
     }
 
+    /// Returns the state after this change.
     fn apply_to(self, earlier: Users<'static>) -> Result<Users<'static>, RecordError> {
         let Self { changed, users: later } = self;
         let Users { mut locks, mut open, mut fenced, .. } = earlier;
@@ -82,6 +93,7 @@ impl Change {
     }
 }
 
+/// Why the previous daemon's record cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum RecordError {
     #[error("the record of its open files is cut off or damaged: {0:?}")]
@@ -117,6 +129,7 @@ impl RestartState {
         }
     }
 
+    /// Updates the record to `users`. A failure is only logged, because it matters only at a restart.
     pub fn record(&mut self, storage: &Storage, users: &Users<'_>, changed: Changed) {
         if let Err(error) = self.try_record(storage, users, changed) {
             tracing::error!(database = %storage.name(), %error, "cannot record the open files for a restart");
@@ -131,13 +144,14 @@ impl RestartState {
     ) -> Result<(), EncodeError> {
         let file = storage.store().restart_state();
         if !users.open.is_empty() {
-            let bytes = encode(&Change::of(users, changed))?;
+            let bytes = encode(&Change::new(users, changed))?;
             let is_written = matches!(&self.written, Written::Change(last) if *last == bytes);
             if is_written || file.append_to_users(&bytes) {
                 self.written = Written::Change(bytes);
                 return Ok(());
             }
         }
+        // The store has no room for another change, or nothing is open, which is stored as an empty record.
         let bytes = if users.open.is_empty() { Vec::new() } else { encode(users)? };
         if !matches!(&self.written, Written::Whole(last) if *last == bytes) {
             file.save_users(&bytes);
@@ -151,6 +165,7 @@ fn encode(value: &impl Serialize) -> Result<Vec<u8>, EncodeError> {
     postcard::serialize_with_flavor(value, Vec::with_capacity(USUAL_BYTES))
 }
 
+/// Decodes a whole record, in the present format or in that of release 0.4.0.
 fn read_whole(bytes: &[u8]) -> Result<Users<'static>, DecodeError> {
     if bytes.is_empty() {
         return Ok(Users::default());
@@ -158,7 +173,7 @@ fn read_whole(bytes: &[u8]) -> Result<Users<'static>, DecodeError> {
     postcard::from_bytes(bytes).or_else(|_| postcard::from_bytes(&old_formats::users(bytes)))
 }
 
-/// The users as the previous daemon knew them last, without its own locks.
+/// Decodes the previous daemon's record with all its appended changes, and leaves out that daemon's own locks.
 pub fn read_users(left: &Inherited) -> Result<Users<'static>, RecordError> {
     let mut whole = read_whole(&left.users)?;
     whole.locks = Cow::Owned(whole.locks.into_owned().of_applications());
@@ -166,11 +181,17 @@ pub fn read_users(left: &Inherited) -> Result<Users<'static>, RecordError> {
     left.changes_of_users.iter().try_fold(whole, apply)
 }
 
-/// A proposed transaction, and the position that it leads to.
-pub type Proposal = (TransactionId, Position);
+/// A transaction that was proposed to the log. The order of the fields is part of the format.
+#[derive(Clone, Copy, Serialize, Deserialize)]
+pub struct Proposal {
+    pub id: TransactionId,
+    /// The position that the transaction leads to.
+    pub new: Position,
+}
 
+/// Stores a proposal before it is sent, so that the next daemon can ask the log what has become of it.
 pub fn record_proposal(store: &store::Database, id: TransactionId, new: Position) {
-    let proposal: Proposal = (id, new);
+    let proposal = Proposal { id, new };
     if let Ok(proposal) = postcard::to_vec(&proposal) {
         store.restart_state().save_proposal(&proposal);
     }
@@ -246,8 +267,11 @@ mod tests {
                 lock(&database, 1, READ0, kind);
                 let now = saved(&database);
                 let is_appended = now.changes_of_users.len() > last.changes_of_users.len();
-                bytes +=
-                    now.changes_of_users.last().filter(|_| is_appended).unwrap_or(&now.users).len();
+                let written = match now.changes_of_users.last() {
+                    Some(change) if is_appended => change,
+                    _ => &now.users,
+                };
+                bytes += written.len();
                 last = now;
             }
             bytes

@@ -1,4 +1,14 @@
-//! What all databases of a node share.
+//! [`Shared`], the context that all databases of a node have in common: its access to the Raft cluster, its settings
+//! and counters, and what it knows from the applied log. The node creates one at its start.
+//!
+//! Its methods answer whether this node may write, whether a quorum is reachable, and wait for earlier changes that a
+//! new one must not overtake. They use these terms:
+//!
+//! - A *grant* is the right of one node to run an application, and to write in that application's directory.
+//! - A *verdict* is the log's decision to accept or refuse a proposal.
+//! - A *pending* commit has returned to its application before its verdict, as it does with write-behind.
+//! - A *record* is one change of ordinary files in an application's directory. The log carries records in *batches*, and
+//!   readers see them on top of the *tree*, the internal database of directories and files.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -39,7 +49,7 @@ const RECORDS_TIMEOUT: Duration = Duration::from_secs(10);
 /// Looks up the name of a node.
 pub type Names = Box<dyn Fn(NodeId) -> Option<String> + Send + Sync>;
 
-/// Says whether a process works under a lock of a file that another node may have by now.
+/// Says whether a process has *lost* a lock on an ordinary file: its lease has run out, so another node may have it.
 pub type LostLocks = Box<dyn Fn(u32) -> bool + Send + Sync>;
 
 /// Why the changes of such a process are refused.
@@ -48,44 +58,52 @@ pub const LOST_LOCK: &str = "the program's lock could not be renewed, and anothe
 
 /// The node's connection to the cluster, its settings and its counters, as every database needs them.
 pub struct Shared {
+    /// The Raft group of the cluster.
     pub group: SharedGroup,
     pub(crate) runtime: Runtime,
     pub settings: LiveSettings,
+    /// Puts this node's transactions into the log, and waits for their verdicts.
     pub proposer: Arc<Proposer>,
+    /// Grants the cluster-wide write locks while this node leads.
     pub arbiter: RwLock<Weak<Arbiter>>,
-    /// The directory in which large transactions are staged.
+    /// The directory for the files of transactions that are too large for a log entry.
     pub staged: std::path::PathBuf,
     pub counters: Counters,
+    /// The imports and large transactions that are under way, with their progress.
     pub work: LongWork,
+    /// Finds out whether a process that waits for a quorum has been killed.
     pub(crate) callers: Callers,
     names: OnceLock<Names>,
     lost_locks: OnceLock<LostLocks>,
     /// Pages that reads have found corrupt.
     pub corrupt: CorruptPages,
-    /// The gates count time from this instant.
+    /// The origin of [`Self::now`].
     pub(crate) started: Instant,
     /// The number of the next ticket for a cluster write lock. All databases share the counter, so that a database that
     /// was deleted and created again asks with a higher number than before.
     pub(crate) tickets: AtomicU64,
     /// How many other members there were when this node last asked for a write lock.
     pub(crate) other_nodes: AtomicUsize,
+    /// Whether new write transactions may begin.
     pub(crate) admission: Admission,
     /// The node has stopped, and applies nothing more.
     pub stopped: AtomicBool,
     /// The last entry of the log that this node has applied. The databases' files may lag behind it.
     pub applied: watch::Sender<EntryId>,
-    /// The grants of applications. They are updated before any database shows a later entry of the log, so that an old
-    /// instance cannot write on top of it (Rule 55).
+    /// The applications with their grants. They are updated before readers of any database see a later entry of the log,
+    /// so that an old instance cannot write on top of that entry.
     pub applications: watch::Sender<Arc<Applications>>,
-    /// The changes of files that the log has as records.
+    /// The changes of ordinary files that the log has as records.
     pub(crate) batches: SharedBatches,
+    /// The commits and records that have returned to their applications, and that no quorum has yet.
     pub pending: AllPending,
-    /// Rule 87: until then the kernel may have names that other nodes can change now.
-    pub(crate) cached_until: parking_lot::Mutex<Option<std::time::Instant>>,
+    /// Until then, the kernel may have cached names that other nodes can change ([`crate::own_epochs`]).
+    pub(crate) cached_until: Mutex<Option<std::time::Instant>>,
 }
 
 impl Shared {
-    /// `staged` is the directory for large transactions, and `socket` is that of the API.
+    /// Creates the context. `boot` numbers this start of the daemon, `staged` is the directory for large transactions,
+    /// and `socket` is the path of the API's socket.
     pub fn new(
         group: SharedGroup,
         runtime: Runtime,
@@ -131,22 +149,23 @@ impl Shared {
             applications,
             batches: SharedBatches::default(),
             pending: AllPending::new(surroundings, socket),
-            cached_until: parking_lot::Mutex::default(),
+            cached_until: Mutex::default(),
         })
     }
 
-    /// Rule 53: whether the grants of applications let this node change the database. An instance that has lost its grant
-    /// must not commit.
+    /// Whether the grants of applications let this node change the database. An instance that has lost its grant must
+    /// not commit.
     pub fn is_granted(&self, name: &DatabaseName) -> bool {
         self.applications.borrow().may_write(self.group.me(), name.as_str().as_bytes())
     }
 
-    /// Call it once, before anything is served.
-    pub(crate) fn find_lost_locks_by(&self, lost_locks: LostLocks) {
+    /// Sets the function behind [`Self::has_lost_lock`]. Call it once, before anything is served.
+    pub(crate) fn set_lost_lock_check(&self, lost_locks: LostLocks) {
         let _ = self.lost_locks.set(lost_locks);
     }
 
-    /// Rule 142: such a process must not commit, because the next holder of its lock may do the same work.
+    /// Whether the process has lost a lock on an ordinary file. It must not commit then, because the next holder of that
+    /// lock may do the same work.
     pub(crate) fn has_lost_lock(&self, pid: u32) -> bool {
         self.lost_locks.get().is_some_and(|has_lost_lock| has_lost_lock(pid))
     }
@@ -157,6 +176,7 @@ impl Shared {
         async move { _ = callers.until_interrupted(caller, Interruption::Death).await }.boxed()
     }
 
+    /// Whether the mount is read-only, or the database belongs to an application that another node runs.
     pub fn is_read_only_for(&self, name: &DatabaseName) -> bool {
         self.is_read_only() || !self.is_granted(name)
     }
@@ -189,6 +209,7 @@ impl Shared {
     }
 
     /// Whether a quorum has answered so recently that a change of the files may be tried.
+    // RENAME hears_majority -> has_recent_quorum
     pub fn hears_majority(&self) -> bool {
         self.contact().is_heard()
     }
@@ -197,13 +218,14 @@ impl Shared {
         &self.proposer.contact
     }
 
-    /// Rule 145: finds out whether a quorum answers now, and returns `None` if one has just answered.
+    /// Returns a future that finds out whether a quorum answers now, or `None` if one has just answered. A call that
+    /// keeps a directory locked asks this before it proposes, so that it can still fail at once during an outage.
     pub(crate) fn confirmation(self: &Arc<Self>) -> Option<BoxFuture<'static, bool>> {
         let me = Arc::clone(self);
         (!self.contact().is_fresh()).then(|| async move { me.contact().confirm().await }.boxed())
     }
 
-    /// Rule 145: fails unless a quorum answers now. Works with any executor.
+    /// Fails unless a quorum answers now. It can be awaited on any executor.
     pub async fn confirm_quorum(self: &Arc<Self>) -> Result<(), TransferError> {
         let Some(confirmation) = self.confirmation() else { return Ok(()) };
         match self.runtime.spawn(confirmation).await {
@@ -212,7 +234,7 @@ impl Shared {
         }
     }
 
-    /// Runs a task on the node's runtime, which may end before this thread does.
+    /// Runs a task on the node's tokio runtime, and blocks until it is done. It fails if the runtime ends first.
     pub(crate) fn wait_for<T: Send + 'static>(
         &self,
         task: impl Future<Output = T> + Send + 'static,
@@ -221,8 +243,8 @@ impl Shared {
             .map_err(|_| unavailable("the node is stopping"))
     }
 
-    /// Waits for the verdict on the pending commits that a change at this path must not overtake, and returns whether they
-    /// were committed. Works with any executor.
+    /// Waits for the verdict on the pending commits that a change at this path must not overtake, and returns whether
+    /// they were committed. It can be awaited on any executor.
     ///
     /// # Errors
     /// No quorum answers, or it has not decided within `timeout`.
@@ -235,7 +257,8 @@ impl Shared {
         self.while_quorum_answers(committed, timeout).await
     }
 
-    /// Sends these records, and returns whether all of them are committed or set aside. Works with any executor.
+    /// Sends these records, and returns whether all of them are decided: committed, or set aside because their grant has
+    /// ended. It can be awaited on any executor.
     ///
     /// # Errors
     /// No quorum answers, or it has not decided in time.
@@ -249,6 +272,7 @@ impl Shared {
         self.while_quorum_answers(self.pending.want_records(records), RECORDS_TIMEOUT).await
     }
 
+    /// Waits for `decided`, but fails after `timeout`, or when no quorum has answered for [`SILENCE_MAX`].
     async fn while_quorum_answers(
         &self,
         decided: BoxFuture<'static, bool>,
@@ -272,8 +296,8 @@ impl Shared {
         }
     }
 
-    /// Rule 201: extends the preparation of a proposal about this database, so that it does not overtake a pending commit. If
-    /// that is refused, the log refuses the proposal too.
+    /// Extends the `preparation` of a proposal, the work that must succeed before it is sent, by a wait for the pending
+    /// commits that a change of this database must not overtake. If those are refused, the log refuses the proposal too.
     pub(crate) fn after_pending(
         &self,
         database: &DatabaseName,
@@ -289,7 +313,7 @@ impl Shared {
         }))
     }
 
-    /// The time since the start, which is the gates' clock.
+    /// The time since the node's start, which is the clock for the timeouts of locks.
     pub(crate) fn now(&self) -> Duration {
         self.started.elapsed()
     }
@@ -300,7 +324,7 @@ impl Shared {
         self.proposer.set_arbiter(arbiter);
     }
 
-    /// Call it once, before anything is served.
+    /// Sets the function behind [`Self::name_of`]. Call it once, before anything is served.
     pub(crate) fn name_nodes_by(&self, names: Names) {
         let _ = self.names.set(names);
     }
@@ -314,18 +338,20 @@ impl Shared {
         self.name_of(node).unwrap_or_else(|| node.to_string())
     }
 
+    /// The path of the large transaction's file that has this hash.
     pub fn staged_path(&self, sha256: &[u8; 32]) -> std::path::PathBuf {
         self.staged.join(hex(sha256))
     }
 
     pub fn arbiter(&self) -> Arc<Arbiter> {
         let arbiter = self.arbiter.read();
-        // Set before the first database is served and alive as long as the node.
+        // The arbiter is set before the first database is served, and lives as long as the node.
         arbiter.upgrade().unwrap_or_else(|| stop_to_recover())
     }
 }
 
-/// The log's committed mark, in the form that `store` needs. It keeps the files from getting ahead of the log (Rule 10).
+/// Lets the store sync the log's *commit mark*, its commit index on disk. The store does that before it writes pages
+/// into a database file, so that the file is never ahead of what the log replays after a power loss.
 pub struct LogMark {
     shared: Arc<Shared>,
     /// The mark is durable up to this index.

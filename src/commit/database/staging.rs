@@ -1,5 +1,8 @@
-//! The destination of an LTX file that is being built. A small one goes into memory, and travels in the log entry. A
-//! large one goes into a staged file that is named by its hash (Rule 19).
+//! Stores the LTX file of a transaction, which has its changed pages, and opens it again for applying.
+//!
+//! A small file goes into memory, and travels inside its Raft log entry. A large one is *staged*: it is written to the
+//! staging directory under its SHA-256 hash, the entry has only that hash, and other nodes fetch the file separately.
+//! A [`Payload`] describes either kind. Whoever encodes a transaction writes it to a [`Target`].
 
 use std::fs::File;
 use std::io::{self, BufReader, BufWriter, Cursor, Read, Write};
@@ -11,17 +14,18 @@ use super::shared::Shared;
 use litefs_py_logic::cluster::Payload;
 use litefs_py_store::StoreError;
 
-/// Bytes that are written at once.
+/// The size of the buffer through which a staged file is written.
 const BUFFER_SIZE: usize = 1 << 20;
 
-/// An LTX file that is being made.
+/// The destination of an LTX file that is being built.
 pub(crate) enum Target {
     Memory(Vec<u8>),
     Staged(StagedWriter),
 }
 
 impl Target {
-    /// `bytes` is the approximate size of the pages. `name` must not be in use for another file that is being built.
+    /// Chooses the destination by `bytes`, the approximate size of the pages. `name` is the temporary name of a staged
+    /// file, and must not be in use for another file that is being built.
     ///
     /// # Errors
     /// The file cannot be made.
@@ -33,6 +37,8 @@ impl Target {
         }
     }
 
+    /// Completes the file, and returns what the log entry carries for it.
+    ///
     /// # Errors
     /// The file cannot be made durable.
     pub fn finish(self, shared: &Shared) -> io::Result<Payload> {
@@ -68,7 +74,7 @@ pub(crate) struct StagedWriter {
     making: Making,
 }
 
-/// The temporary name of an unfinished file.
+/// The temporary path of an unfinished file, which is removed on drop unless `kept` is set.
 struct Making {
     path: PathBuf,
     kept: bool,
@@ -91,12 +97,13 @@ impl StagedWriter {
         Ok(Self { file, hash: Sha256::new(), len: 0, making })
     }
 
-    /// Syncs the file before an entry refers to it (Rule 19), so that no entry is left without its pages.
+    /// Syncs the file and renames it to its hash. That precedes the log entry, so that no entry is left without its pages.
     fn finish(self, shared: &Shared) -> io::Result<Payload> {
         let Self { file, hash, len, mut making } = self;
         let sha256: [u8; 32] = hash.finalize().into();
         let file = file.into_inner().map_err(io::IntoInnerError::into_error)?;
         file.sync_all()?;
+        // Staged files that no entry refers to are removed after a while, and this one has no entry yet.
         shared.group.keep_staged(sha256, len);
         std::fs::rename(&making.path, shared.staged_path(&sha256))?;
         making.kept = true;

@@ -1,4 +1,12 @@
-//! Everything that the mutex of a database guards, and the changes that concern several of its parts.
+//! [`State`], everything that the mutex of one database guards, with the operations that concern several of its parts.
+//!
+//! The main part is the *gate*, the state machine that has SQLite's lock tables and decides who may use the files next.
+//! Its `hold` describes the holder of the write lock. The methods here fall into three subjects:
+//!
+//! - They write the record of open files and locks from which a restarted daemon continues.
+//! - They *suspend* the WAL while a program changes the journal mode, and so uses the file without the WAL although the
+//!   header says WAL ([`super::journal_mode`]).
+//! - They refuse access to files that are damaged, not caught up yet, or at odds with the Raft log.
 
 use std::borrow::Cow;
 
@@ -19,29 +27,34 @@ use litefs_py_base::{EntryId, Position};
 use litefs_py_logic::gate::{Gate, Hold, Life, Phase};
 use litefs_py_store::{JournalMode, StoreError};
 
+/// The mutable state of one database.
 pub(crate) struct State {
     pub gate: Gate,
     /// The transaction of the holder of the write lock.
     pub transaction: Option<OpenTransaction>,
+    /// The commits that share one log entry, and the reads that wait for them.
     pub group: Group,
     /// No writer may begin, because a checkpoint is about to restart the WAL.
     pub are_writers_paused: bool,
+    /// The lock requests that wait for the gate's answer.
     pub requests: Requests,
     pub handles: Handles,
+    /// The locks that programs keep between their transactions.
     pub lock_caches: LockCaches,
     pub journal_choice: JournalChoice,
+    /// Which program holds the write lock, for the status and for warnings.
     pub holders: HolderTracker,
     pub silent_leader: SilentLeader,
     pub idle: IdleTimer,
-    /// The position at which the files were found to be of another history than the log.
+    /// The position at which the files were found to be of another history than the log, as after a fork.
     pub foreign_head: Option<Position>,
     restart: RestartState,
     /// The database is deleted, and its files are removed or set aside.
     is_gone: bool,
-    /// The database is listed in [`super::unshown::Unshown`].
+    /// The database is listed in [`crate::visibility::Unshown`].
     is_unshown: bool,
-    /// The log's mark was synced when the database was at this entry. Rule 10: an application's checkpoint must not put
-    /// the file ahead of what the log replays.
+    /// The log's commit mark (its commit index on disk) was synced when the database was at this entry. An application's
+    /// checkpoint needs that, or it could put the file ahead of what the log replays after a power loss.
     marked_at: Option<EntryId>,
 }
 
@@ -77,7 +90,7 @@ impl State {
         self.handles.is_empty() && self.gate.is_idle()
     }
 
-    /// Call it after the files were deleted or set aside.
+    /// Notes that the files were deleted or set aside.
     pub fn note_gone(&mut self) {
         self.is_gone = true;
     }
@@ -89,7 +102,8 @@ impl State {
         }
     }
 
-    /// Whether new readers lack an entry that the log has applied. Returns `None` if that is as at the last call.
+    /// Returns whether new readers lack an entry that the log has applied, or `None` if that has not changed since the
+    /// last call.
     pub fn take_change_of_unshown(&mut self) -> Option<bool> {
         let is_unshown = !self.gate.shows(u64::MAX);
         (std::mem::replace(&mut self.is_unshown, is_unshown) != is_unshown).then_some(is_unshown)
@@ -100,9 +114,8 @@ impl State {
         self.marked_at = entry;
     }
 
-    /// Rule 10: whether the log's mark covers what an application's checkpoint copies, so that the file does not get ahead
-    /// of the log. With exclusive use, no lock
-    /// announces a checkpoint, so the mark must be that of the current entry.
+    /// Whether the synced commit mark covers what an application's checkpoint copies. If an application has the database
+    /// to itself, no lock announces its checkpoints, so the mark must be that of the current entry.
     pub fn is_marked(&self, storage: &Storage) -> bool {
         let is_alone = self.gate.locks().exclusive_user().is_some();
         self.marked_at.is_some_and(|entry| !is_alone || entry == storage.store().applied())
@@ -143,18 +156,19 @@ impl State {
         reader: Option<Owner>,
     ) -> Result<(), StoreError> {
         self.journal_choice.set_reader_without_wal(storage, reader)?;
-        // Rule 3: SQLite truncates a wal-index that nobody else has open.
+        // The daemon keeps its own locks while there is a WAL: SQLite truncates a wal-index that nobody else has open.
         self.gate.keep_wal(storage.gate_mode());
         self.record_for_restart(storage);
         Ok(())
     }
 
-    /// Call it after a commit with a rollback journal, whose application still reads the file without the WAL.
+    /// Updates the suspension after a commit with a rollback journal. If the header says WAL afterwards, the writer
+    /// still reads the file without the WAL, which is therefore suspended for it.
     pub fn read_on_without_wal(&mut self, storage: &Storage) -> Result<(), StoreError> {
         let has_wal = !storage.store().journal_choice().is_wal_left()
             && storage.store().handles().mode_in_file()? == JournalMode::Wal;
         let writer = self.gate.hold.as_ref().and_then(Hold::application);
-        self.suspend_wal(storage, writer.filter(|_| has_wal))
+        self.suspend_wal(storage, if has_wal { writer } else { None })
     }
 
     /// Ends the suspension of the WAL. That is also needed when another connection of the same process opens the WAL,
@@ -197,12 +211,13 @@ impl State {
         !matches!(hold.phase, Phase::Committed { .. }) && (dirty || storage.journal_is_hot())
     }
 
-    /// A snapshot that replaces the files ends this.
+    /// Whether the files are still at the position at which they contradicted the log. A snapshot that replaces them
+    /// ends this.
     pub fn is_of_other_history(&self, storage: &Storage) -> bool {
         self.foreign_head.is_some_and(|head| head == storage.store().head())
     }
 
-    /// Rule 112: refuses access to rows that the cluster does not have.
+    /// Fails with `EIO` if the files are of another history, so that nobody reads rows that the cluster does not have.
     pub fn refuse_other_history(&self, storage: &Storage) -> Result<(), Errno> {
         if !self.is_of_other_history(storage) {
             return Ok(());
@@ -212,7 +227,7 @@ impl State {
         Err(Errno(libc::EIO))
     }
 
-    /// Refuses access until the files match the log (Rule 13), so that no damaged page is served.
+    /// Fails with `EIO` until the files are known to match the log, so that no damaged or outdated page is served.
     pub fn refuse_if_closed(&self, storage: &Storage) -> Result<(), Errno> {
         let why = match self.gate.life {
             Life::Serving | Life::Deleted => return self.refuse_other_history(storage),

@@ -1,4 +1,16 @@
-//! Passes events to the gate of a database, and carries out the effects that it returns.
+//! Drives the gate of a database: passes each event to it, and carries out the effects that it returns.
+//!
+//! The *gate* ([`litefs_py_logic::gate`]) is a pure state machine. It has SQLite's lock tables, and decides whether a
+//! local writer or the queued transactions of other nodes use the files next. It does no I/O, so everything that it
+//! decides happens here: answering lock requests, beginning and ending a write transaction, asking the Raft leader for
+//! the cluster-wide write lock, and starting background work. The result of such work is the next event.
+//!
+//! A step runs under the database's mutex. Answers and blocking work go into a [`Deferred`], and run when the mutex is
+//! released.
+//!
+//! The WAL's *tail* is the *pending* commits, which were written before the log had accepted them. A *lock cache* is
+//! shared memory in which a program keeps idle locks between transactions, and to *recall* such a lock is to take it back
+//! ([`super::lock_caches`]).
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -12,7 +24,6 @@ use super::lock_holder::LockHolder;
 use super::open_transaction::OpenTransaction;
 use super::state::State;
 use super::storage::Storage;
-use super::write_end;
 use crate::consensus::group::Leadership;
 use crate::consensus::rpc::LockAnswer;
 use crate::counters::count;
@@ -40,6 +51,7 @@ impl Database {
         event: Event,
         deferred: &mut Deferred,
     ) {
+        // The WAL is suspended while a program changes the journal mode, which ends when it releases SHARED.
         if let Event::Unlock(request) = &event
             && state.journal_choice.is_ended_by(*request)
         {
@@ -49,6 +61,7 @@ impl Database {
         for effect in state.gate.step(&conditions, event) {
             self.carry_out(state, effect, deferred);
         }
+        // The rest brings everything up to date that follows from the gate's new state.
         if let Some(is_unshown) = state.take_change_of_unshown() {
             if is_unshown {
                 self.unshown.add(self.slot, self);
@@ -58,7 +71,7 @@ impl Database {
         }
         state.lock_caches.share_txids(&self.store, state.gate.life);
         state.record_for_restart(&self.storage);
-        // Requests for pending frames wait for a verdict, which is no step of the gate alone.
+        // Reads of a group commit's frames may have become answerable. While it is pending, only the log can end that.
         if !matches!(state.gate.tail, Tail::Pending { .. }) {
             self.answer_group_requests(state, deferred);
         }
@@ -72,7 +85,7 @@ impl Database {
             Effect::BeginWrite { id } => self.begin_write(state, id, deferred),
             Effect::EndWrite { pid, committed } => {
                 deferred.checkpoint |=
-                    write_end::publish(&self.storage, &self.checkpointer, state, pid, committed);
+                    publish_commit(&self.storage, &self.checkpointer, state, pid, committed);
             }
             Effect::HideChanges => deferred.task(self, Self::hide_changes),
             Effect::RemoveChanges => deferred.task(self, Self::remove_changes),
@@ -84,7 +97,7 @@ impl Database {
                      transaction will fail and can be repeated"
                 );
             }
-            // Each checkpoint waits for the pending commits, so they would no longer overlap.
+            // A checkpoint would gain nothing, and would have to wait for the pending commits, so that they could not overlap.
             Effect::Checkpoint { id }
                 if state.gate.tail != Tail::Empty && self.checkpointer.is_futile(&self.storage) =>
             {
@@ -94,6 +107,7 @@ impl Database {
                 deferred.task(self, move |database| database.checkpoint_for(id));
             }
             Effect::SendTail => {
+                // The call alone sends the pending commits now, so its future is not needed.
                 drop(self.shared.pending.commit_before(self.name.as_str().as_bytes()));
             }
             Effect::UndoTail => deferred.task(self, Self::undo_tail),
@@ -116,6 +130,7 @@ impl Database {
         }
     }
 
+    /// Gives the gate's answer to the lock request `id`.
     fn answer(
         self: &Arc<Self>,
         state: &mut State,
@@ -144,15 +159,16 @@ impl Database {
             }
             Answer::Deleted => libc::EIO,
         };
-        self.answer_in_turn(state, request, (reply, Err(Errno(errno))), deferred);
+        self.answer_in_turn(state, request, reply, Err(Errno(errno)), deferred);
     }
 
-    /// Answers an unlock or refuses a lock, as soon as the gate lets the program go on.
+    /// Answers an unlock or refuses a lock. The gate may delay the answer, to spread the retries of competing programs.
     pub(super) fn answer_in_turn(
         &self,
         state: &mut State,
         request: LockRequest,
-        (reply, result): (Reply<()>, Result<(), Errno>),
+        reply: Reply<()>,
+        result: Result<(), Errno>,
         deferred: &mut Deferred,
     ) {
         let delay = state.gate.delay_of_answer(request, self.shared.now());
@@ -163,9 +179,10 @@ impl Database {
         }
     }
 
+    /// Begins to track the transaction of the program that the gate has given the write lock, and answers its request.
     fn begin_write(self: &Arc<Self>, state: &mut State, id: RequestId, deferred: &mut Deferred) {
         let Some((request, reply)) = state.requests.take(id) else { return };
-        // The request may have waited for the cluster's lock since before the restart began.
+        // A restart of the daemon may have begun while the request waited for the cluster's lock. The next one answers it.
         if self.shared.admission.leaves(request) {
             self.step_in(state, Event::WriteFailed(request), deferred);
             return self.shared.admission.leave(reply);
@@ -176,8 +193,8 @@ impl Database {
         let has_group = self.group_tail().is_some();
         let begun = OpenTransaction::begin(&self.storage, file, has_own_index).and_then(|begun| {
             if file == LockFile::Shm {
-                let told = self.store.wal().begin_writer(has_group);
-                told.map_err(|error| self.storage.log().errno(&error))?;
+                let announced = self.store.wal().begin_writer(has_group);
+                announced.map_err(|error| self.storage.log().errno(&error))?;
             }
             Ok(begun)
         });
@@ -196,9 +213,13 @@ impl Database {
         }
     }
 
-    /// Rule 138: the mount cannot tell which requests for attributes come from a process in another PID namespace. So
-    /// the kernel drops the first page before the answer, and the read of it is refused instead. Rule 16: that must not
-    /// happen on a FUSE worker, or the kernel and the worker wait for each other.
+    /// Answers a granted SHARED lock on the database file.
+    ///
+    /// In WAL mode, a process must not read until it has proven that it sees the database's directory, or it might use a
+    /// WAL of its own. The mount normally refuses it the file's attributes. But it cannot tell which of those requests
+    /// come from a process in another PID namespace, whose id is 0. For such a process, the kernel drops the first page
+    /// before this answer, and the read of that page is refused instead. The drop must not happen on a FUSE worker, or
+    /// the kernel and the worker wait for each other.
     fn answer_reader(
         self: &Arc<Self>,
         state: &mut State,
@@ -218,8 +239,8 @@ impl Database {
         });
     }
 
-    /// Hides the changes of a writer with a rollback journal that has unlocked or died after an indeterminate COMMIT
-    /// (invisible-until-committed). If the transaction is committed after all, it is applied from the log.
+    /// Hides the changes of a writer with a rollback journal that has unlocked or died while the outcome of its COMMIT is
+    /// open, so that nobody reads them. If the transaction is committed after all, it is applied from the log.
     fn hide_changes(self: &Arc<Self>) {
         if self.state.lock().gate.has_hidden_changes() {
             self.storage.drop_uncommitted();
@@ -236,6 +257,7 @@ impl Database {
         });
     }
 
+    /// Releases all locks of an owner on one file, as closing the file does.
     pub(super) fn unlock_all(self: &Arc<Self>, file: LockFile, handle: Handle, owner: Owner) {
         let request =
             LockRequest::unlock(handle, owner, file, ByteRange { start: 0, end: u64::MAX });
@@ -246,6 +268,7 @@ impl Database {
         });
     }
 
+    /// Removes the lock caches for which `ends` is true, and recalls their locks.
     pub(super) fn end_lock_caches(self: &Arc<Self>, ends: impl Fn(&LockCache) -> bool) {
         self.with_state(|state, deferred| {
             if state.lock_caches.of_writer(&state.gate).is_some_and(&ends) {
@@ -276,6 +299,7 @@ impl Database {
         }
     }
 
+    /// Recalls the read locks within `bytes` from one cache, and gives the gate an unlock for each that was idle.
     fn recall_from(
         self: &Arc<Self>,
         state: &mut State,
@@ -302,6 +326,8 @@ impl Database {
         let calls = LeaderCalls::new(&self.shared, &self.name);
         let answer = match now.leader {
             Some(leader) => {
+                // If the previous leader never answered, the new one is told first, so that it reserves the lock for a
+                // program on that node, which may still hold it.
                 let silent = self.state.lock().silent_leader.other_than(leader);
                 if let Some(silent) = silent
                     && !calls.report_silent_leader(now.term, leader, silent).await

@@ -1,6 +1,12 @@
-//! The four files of one database, as the mount reads and writes them.
+//! Reads and writes the four files of one database for the FUSE mount: the database file, the rollback journal, the WAL
+//! and the wal-index (`-shm`).
 //!
-//! Nothing here knows about locks. The caller has checked that an operation is allowed.
+//! [`Storage`] wraps the store's files on disk. It logs their errors and turns them into errnos, knows the journal mode,
+//! and checks the pages that are read against their checksums. Nothing here knows about locks: the caller has checked
+//! that an operation is allowed.
+//!
+//! The database file on disk has only committed pages. A transaction with a rollback journal writes to the *overlay*, a
+//! layer in the daemon through which the file is read.
 
 use std::fs::File;
 use std::io;
@@ -22,16 +28,18 @@ use litefs_py_logic::capture::{DatabaseShape, ReadAt};
 use litefs_py_logic::gate::Mode;
 use litefs_py_store::{self as store, JournalMode, OpenFiles};
 
-/// How long a read waits for the repair of a corrupt page (bounded-answer).
+/// How long a read waits for the repair of a corrupt page before it fails.
 const REPAIR_TIMEOUT: Duration = Duration::from_secs(3);
 const REPAIR_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
+/// The files of one database, with what is needed to use them without the database's mutex.
 pub struct Storage {
     name: DatabaseName,
     store: Arc<store::Database>,
     shared: Arc<Shared>,
     log: ErrorLog,
     last_commit: LastCommit,
+    /// Invalidates the kernel's page cache of the database file.
     cache: RwLock<Arc<dyn KernelCache>>,
     /// The daemon must not switch the database to WAL mode, as far as its last commit on this node has shown.
     keeps_journal: AtomicBool,
@@ -70,6 +78,7 @@ impl Storage {
         &self.last_commit
     }
 
+    /// The journal mode that programs on this node find.
     pub(super) fn mode(&self) -> JournalMode {
         if self.store.journal_choice().is_wal_shown() {
             JournalMode::Wal
@@ -88,13 +97,15 @@ impl Storage {
         Ok(())
     }
 
+    /// The journal mode for the *gate*, the state machine that has the database's locks. `New` is a database with a
+    /// rollback journal that the daemon will switch to WAL mode when nobody uses it.
     pub(super) fn gate_mode(&self) -> Mode {
         match self.mode() {
             JournalMode::Wal => Mode::Wal,
             JournalMode::Rollback if self.store.pages() == 0 => Mode::Empty,
             // Programs have chosen the rollback journal.
             JournalMode::Rollback if self.store.journal_choice().is_wal_unused() => Mode::Rollback,
-            // It was copied in as a file, and reading a file must not change its bytes.
+            // The database was copied in as a file, and reading a file must not change its bytes.
             JournalMode::Rollback
                 if self.last_commit.get(&self.store).is_some_and(|time| time.is_copy) =>
             {
@@ -106,14 +117,16 @@ impl Storage {
         }
     }
 
-    /// A program that keeps its journal has chosen TRUNCATE or PERSIST. Each of its connections would have to leave WAL
-    /// mode again, which fails while another one is open.
+    /// Records whether the last commit has left its journal in place, as the modes TRUNCATE and PERSIST do. The daemon
+    /// does not switch such a database to WAL mode. Each connection of its program would have to leave WAL mode again,
+    /// which fails while another one is open.
     pub(super) fn note_journal_commit(&self, keeps_journal: bool) {
         self.keeps_journal.store(keeps_journal, Ordering::Relaxed);
     }
 
-    /// Whether an extension keeps bytes at the end of each page, such as a checksum, which a change by the daemon would
-    /// not fit (SQLite file format, 1.3.4). Only its programs switch such a database to WAL mode.
+    /// Returns whether an extension keeps bytes at the end of each page, such as a checksum (SQLite file format, 1.3.4),
+    /// and records the result. A change by the daemon would invalidate those bytes, so only its programs switch such a
+    /// database to WAL mode.
     pub(super) fn find_sealed_pages(&self) -> bool {
         let header = self.store.handles().header().ok().flatten();
         let is_sealed = header.is_some_and(|header| header.reserved > 0);
@@ -128,6 +141,7 @@ impl Storage {
         self.is_wal() && !self.store.handles().has_closed_files() && !is_copied()
     }
 
+    /// The page size and the number of pages of the committed database.
     pub(super) fn shape(&self) -> DatabaseShape {
         let page_size = Some(self.store.page_size()).filter(|size| *size != 0);
         DatabaseShape { page_size, pages: self.store.pages() }
@@ -141,7 +155,8 @@ impl Storage {
         *self.cache.write() = cache;
     }
 
-    /// Fails with `EUCLEAN` if the range has a corrupt page that is being repaired.
+    /// Reads `len` bytes, or fewer at the end of the file. It fails with `EUCLEAN` if the range has a corrupt page that is
+    /// being repaired.
     pub(super) fn read_bytes(
         &self,
         kind: FileKind,
@@ -165,7 +180,8 @@ impl Storage {
     fn read_database(&self, offset: u64, mut bytes: Vec<u8>) -> Result<Vec<u8>, Errno> {
         let len = bytes.len() as u32;
         let files = self.files()?;
-        // A checkpoint must not take a frame away between the two reads.
+        // While no program holds a lock, the WAL's frames may be laid over the file, so that a plain copy of it is
+        // complete. A checkpoint must not take a frame away between the two reads.
         let shown = files.shown_frames();
         let read = self.store.overlay().read(offset, &mut bytes);
         bytes.truncate(read.map_err(|error| self.log.errno(&error))?);
@@ -173,12 +189,14 @@ impl Storage {
         drop(shown);
         self.check_for_corruption(offset, &bytes)?;
         if self.mode() == JournalMode::Rollback {
+            // This node may use a journal although the stored header says WAL, so its programs get an adjusted header.
             let shown = self.store.journal_choice().show_header(offset, &mut bytes);
             shown.map_err(|error| self.log.errno(&error))?;
         }
         Ok(bytes)
     }
 
+    /// Writes to a file on disk. For the database file, only a checkpoint may do that.
     pub(super) fn write_bytes(
         &self,
         kind: FileKind,
@@ -217,7 +235,7 @@ impl Storage {
     }
 
     pub(super) fn len_of(&self, kind: FileKind) -> Result<u64, Errno> {
-        let of = |file: &File| self.log.io(file.metadata().map(|metadata| metadata.len()));
+        let file_len = |file: &File| self.log.io(file.metadata().map(|metadata| metadata.len()));
         match kind {
             FileKind::Database => {
                 let shown_bytes = self.store.handles().shown_len();
@@ -227,7 +245,7 @@ impl Storage {
             FileKind::Wal => self.store.handles().wal_len().map_err(|error| self.log.errno(&error)),
             FileKind::Shm => self.store.handles().shm_len().map_err(|error| self.log.errno(&error)),
             FileKind::Journal => match self.journal_file() {
-                Some(journal) => of(&journal),
+                Some(journal) => file_len(&journal),
                 None => Err(Errno(libc::ENOENT)),
             },
         }
@@ -251,8 +269,8 @@ impl Storage {
             .is_ok_and(|head| head.first().is_some_and(|byte| *byte != 0))
     }
 
-    /// Rule 8: drops the overlay and the kernel's cache of it, and removes the journal so that nobody plays it back.
-    /// Rule 16: never call it on a FUSE worker, or the kernel and the worker wait for each other.
+    /// Drops the overlay and the kernel's cache of it, and removes the journal so that nobody plays it back over later
+    /// commits. Never call it on a FUSE worker, or the kernel and the worker wait for each other.
     pub(super) fn drop_uncommitted(&self) {
         self.store.overlay().discard();
         self.kernel_cache().invalidate(0, 0);
@@ -278,18 +296,18 @@ impl Storage {
     /// Queues a corrupt page for repair. Returns false if a repair has failed recently.
     pub(crate) fn report_corrupt_page(&self, pgno: u32) -> bool {
         let incarnation = self.store.incarnation().unwrap_or_default();
-        let (new, is_repairing) = self.shared.corrupt.add((self.name.clone(), incarnation, pgno));
-        if new {
+        let reported = self.shared.corrupt.add((self.name.clone(), incarnation, pgno));
+        if reported.is_new {
             count(&self.shared.counters.rotten);
             tracing::error!(
                 database = %self.name, pgno,
                 "a page that is read is not what was written: the disk changed it; asking the other nodes"
             );
         }
-        is_repairing
+        reported.is_repairing
     }
 
-    /// Retries a read of the database file until its corrupt pages are repaired, or fails with `EIO`. Blocks.
+    /// Retries a read of the database file until its corrupt pages are repaired, or fails with `EIO`. It blocks the thread.
     pub(super) fn read_when_repaired(&self, offset: u64, len: u32) -> Result<Vec<u8>, Errno> {
         let deadline = std::time::Instant::now() + REPAIR_TIMEOUT;
         loop {
@@ -318,7 +336,7 @@ fn read_full(file: &File, offset: u64, buffer: &mut [u8]) -> io::Result<usize> {
     Ok(done)
 }
 
-/// The WAL file, in the form in which `capture` reads it.
+/// The WAL file, in the form in which [`litefs_py_logic::capture`] reads it to follow a transaction.
 pub struct Wal<'a>(pub &'a File);
 
 impl ReadAt for Wal<'_> {

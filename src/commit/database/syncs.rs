@@ -1,5 +1,15 @@
-//! An application's `fsync`. It syncs no file, because only the daemon's own syncs count (Rule 12). But it waits for
-//! the pending commits, and SQLite reports its result as that of the COMMIT.
+//! Handles an application's `fsync` of the WAL or the database file.
+//!
+//! It syncs no file, because durability comes from the Raft log and the daemon's own syncs. But SQLite reports the result
+//! of a sync as that of its COMMIT, so a sync is a place where a COMMIT can wait or fail.
+//!
+//! That matters with write-behind, where a commit is *pending*: it is written to the WAL before the log has accepted or
+//! refused it, which is the *verdict*. The frames of the pending commits are the *tail* of the WAL. The `hold` of the
+//! *gate*, the state machine with the database's locks, describes the holder of the write lock.
+//!
+//! # Rules
+//! - **A sync of the WAL waits for the verdict** on the writer's commit, and fails if that is refused. Without this, a
+//!   COMMIT with `synchronous=FULL` returns, and is lost with its machine.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -14,16 +24,18 @@ use crate::file_api::{Errno, Handle, Reply};
 use litefs_py_logic::capture::JournalEvent;
 use litefs_py_logic::gate::{Event, Phase, Tail};
 
-/// Rule 210: with `synchronous=FULL`, SQLite syncs the WAL before it makes the transaction visible (`walFrames`, wal.c). So a
-/// pending COMMIT that waits here keeps the promises of any other.
+/// Handles a sync of the WAL. With `synchronous=FULL`, SQLite syncs before it makes the transaction visible (`walFrames`,
+/// wal.c). So a pending COMMIT that waits here is as safe as any other.
 pub fn wal_sync(database: &Arc<Database>, handle: Handle, reply: Reply<()>) {
     database.with_state(|state, deferred| {
         if let Err(errno) = check_recognised(&database.storage, state, handle) {
             return deferred.answer(reply, Err(errno));
         }
-        if has_group(database) {
+        // No COMMIT of a group commit has returned yet, so a sync has nothing to wait for.
+        if database.group_tail().is_some() {
             return deferred.answer(reply, Ok(()));
         }
+        // The sync may also come from another connection, which is about to checkpoint.
         let is_writer = |it: &OpenTransaction| it.wal_handle.is_none_or(|own| own == handle);
         let writer = state.gate.hold.filter(|hold| {
             hold.has_pending_commit() && state.transaction.as_ref().is_some_and(is_writer)
@@ -31,29 +43,27 @@ pub fn wal_sync(database: &Arc<Database>, handle: Handle, reply: Reply<()>) {
         if writer.is_some() && !state.gate.tail.is_refused() {
             database.step_in(state, Event::WriterSyncs, deferred);
         }
-        wait_for_tail(database, state, (writer.map_or(0, |hold| hold.pid), reply), deferred);
+        wait_for_tail(database, state, writer.map_or(0, |hold| hold.pid), reply, deferred);
     });
 }
 
-/// No COMMIT of a group has returned, so a sync has nothing to wait for.
-fn has_group(database: &Database) -> bool {
-    database.store.history().tail().is_some_and(|tail| tail.is_group())
-}
-
-/// Answers when the pending commits are committed. `pid` is 0 if the daemon cannot see whether the caller is killed.
+/// Answers when the pending commits of write-behind are committed, or with `EIO` if they are refused or the wait is cut
+/// short. `pid` is the caller, or 0 if the daemon cannot see whether the caller is killed.
 fn wait_for_tail(
     database: &Arc<Database>,
     state: &State,
-    (pid, reply): (u32, Reply<()>),
+    pid: u32,
+    reply: Reply<()>,
     deferred: &mut Deferred,
 ) {
-    if state.gate.tail == Tail::Empty || has_group(database) {
+    if state.gate.tail == Tail::Empty || database.group_tail().is_some() {
         return deferred.answer(reply, Ok(()));
     }
     let shared = &database.shared;
     let committed = shared.pending.commit_before(database.name.as_str().as_bytes());
-    let Some(committed) = committed.filter(|_| !state.gate.tail.is_refused()) else {
-        return deferred.answer(reply, Err(Errno(libc::EIO)));
+    let committed = match committed {
+        Some(committed) if !state.gate.tail.is_refused() => committed,
+        _ => return deferred.answer(reply, Err(Errno(libc::EIO))),
     };
     let settings = shared.settings.now();
     let limit = match pid {
@@ -79,8 +89,8 @@ fn wait_for_tail(
     });
 }
 
-/// no-lost-ack: fails if the writer has put a commit into the WAL that was not recognised as one. SQLite syncs before it
-/// updates the wal-index (`walFrames`, wal.c), so its COMMIT then fails and nobody sees the transaction.
+/// Fails if the writer has put a commit into the WAL that the daemon did not recognise as one, and so never replicated.
+/// SQLite syncs before it updates the wal-index (`walFrames`, wal.c), so its COMMIT then fails and nobody sees it.
 fn check_recognised(storage: &Storage, state: &mut State, handle: Handle) -> Result<(), Errno> {
     // Another connection syncs for its checkpoint at any moment, also in the middle of the writer's frame.
     let Some(OpenTransaction { follow: Follow::Wal(capture), .. }) =
@@ -105,17 +115,19 @@ fn check_recognised(storage: &Storage, state: &mut State, handle: Handle) -> Res
     Err(Errno(libc::EIO))
 }
 
-/// Rule 145: a COMMIT with a rollback journal waits for a quorum here, and not in the removal of its journal, which would
-/// keep the directory locked. The answer is always yes, because the commit point decides.
+/// Handles a sync of the database file. In WAL mode, it waits for the pending commits.
+///
+/// A COMMIT with a rollback journal waits here until a quorum answers. Otherwise it would wait in the unlink of its
+/// journal, which keeps the directory locked. The sync always succeeds then, because that unlink decides the outcome.
 pub fn database_sync(database: &Arc<Database>, handle: Handle, reply: Reply<()>) {
     if database.is_wal() {
         return database.with_state(|state, deferred| {
-            wait_for_tail(database, state, (0, reply), deferred);
+            wait_for_tail(database, state, 0, reply, deferred);
         });
     }
     let shared = &database.shared;
     let may_wait = shared.settings.now().commit_timeout.is_none() && !shared.contact().is_fresh();
-    let writer = may_wait.then(|| committing_process(database, handle)).flatten();
+    let writer = if may_wait { committing_process(database, handle) } else { None };
     let Some(pid) = writer else { return reply(Ok(())) };
     let limit = database.wait_limit(pid, None);
     let waiting = Arc::clone(shared);

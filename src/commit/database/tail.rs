@@ -1,5 +1,19 @@
-//! The pending commits of one database, from their early answer to their verdict. They come from write-behind, or belong to a
-//! [group](super::group_commits).
+//! Handles the *pending* commits of one database: those that are written to the WAL before their *verdict*, the Raft
+//! log's decision to accept or refuse them. Their frames are the *tail* of the WAL.
+//!
+//! Commits become pending if their application runs with write-behind, or if they join a
+//! [group commit](super::group_commits). This file adds a commit to the tail, records that a part of the tail is
+//! committed, and undoes a refused tail. Each time it tells the *gate*, the state machine with the database's locks.
+//!
+//! With write-behind, one queue ([`PendingChanges`]) sends the commits of all databases of an application together, as a
+//! *bundle*, and calls back through [`PendingDatabase`]. There is one queue for each *epoch*, which is one period in
+//! which this node has the right to run the application.
+//!
+//! # Rules
+//! - **A refused bundle ends the application's instance.** The node *fences* every handle that can have seen the tail, so
+//!   that it never writes again. It sets the tail aside, and undoes it before it applies anything else. The output gate,
+//!   which holds the application's answers until a quorum has its changes, closes the waiting connections unanswered.
+//!   Without this, a reader keeps rows that never existed.
 
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
@@ -21,15 +35,23 @@ use litefs_py_logic::pending::Frames;
 use litefs_py_logic::sqlite::WalTip;
 use litefs_py_store::{Preview, StoreError, TailStage, WalTail};
 
+/// An application's write to the WAL that completes a transaction, and has not been performed yet.
+#[derive(Clone, Copy)]
+pub struct CommitFrameWrite<'a> {
+    pub transaction: &'a WalTransaction,
+    pub offset: u64,
+    pub data: &'a [u8],
+}
+
 impl Database {
-    /// Where the transaction that a write completes goes, if it may be pending. Otherwise its COMMIT waits for the verdict,
-    /// and reports whatever is wrong with it.
+    /// Returns the write-behind queue that takes this transaction, if it may be pending. Otherwise its COMMIT waits for
+    /// the verdict, and reports whatever is wrong with it.
     pub(super) fn admitting(
         &self,
         state: &State,
-        transaction: &WalTransaction,
-        (offset, data): (u64, &[u8]),
+        write: CommitFrameWrite<'_>,
     ) -> Option<Arc<PendingChanges>> {
+        let CommitFrameWrite { transaction, offset, data } = write;
         let epoch = self.shared.own_epoch(self.name.as_str().as_bytes())?;
         let bytes = transaction.latest.len() as u64 * u64::from(transaction.page_size);
         let changes = self.shared.pending.admitting(epoch, &self.name, bytes)?;
@@ -42,7 +64,8 @@ impl Database {
 
     /// Whether the writer's transaction may be added to the WAL's tail.
     pub(super) fn may_pend(&self, state: &State, transaction: &WalTransaction) -> bool {
-        // The store remembers one withdrawn group, which readers may need until the WAL is restarted.
+        // A withdrawn group is a group commit that was undone. The store remembers only one, which readers may need until
+        // the WAL is restarted and gets new salts. So no new tail begins before that.
         let withdrawn = self.store.history().withdrawn_group();
         !transaction.latest.is_empty()
             && state.gate.may_pend()
@@ -51,20 +74,22 @@ impl Database {
             && !state.gate.hold.is_some_and(|hold| locking::has_lost_lock(&self.storage, hold.pid))
     }
 
-    /// Performs the write that completes a transaction of an application with write-behind.
+    /// Performs the write that completes a transaction of an application with write-behind, and adds the commit to the
+    /// queue `changes`. Returns the number of bytes written.
     pub(super) fn pend(
         self: &Arc<Self>,
         state: &mut State,
         changes: &Arc<PendingChanges>,
-        transaction: &WalTransaction,
-        write: (u64, &[u8]),
+        write: CommitFrameWrite<'_>,
         deferred: &mut Deferred,
     ) -> Result<u32, Errno> {
         if let Some(cache) = state.lock_caches.of_writer(&state.gate) {
+            // The writer's native library has to pass its syncs on from now on, because they wait for the verdict.
             cache.demand_syncs();
         }
-        let written = self.add_to_tail(state, changes.epoch(), transaction, write, deferred)?;
-        if !changes.add_commit(&self.name, Weak::clone(&self.me) as _, Frames::of(transaction)) {
+        let written = self.add_to_tail(state, changes.epoch(), write, deferred)?;
+        let frames = Frames::of(write.transaction);
+        if !changes.add_commit(&self.name, Weak::clone(&self.me) as _, frames) {
             self.refuse_in(state, deferred);
             return Err(Errno(libc::EIO));
         }
@@ -76,12 +101,12 @@ impl Database {
         self: &Arc<Self>,
         state: &mut State,
         epoch: u64,
-        transaction: &WalTransaction,
-        (offset, data): (u64, &[u8]),
+        write: CommitFrameWrite<'_>,
         deferred: &mut Deferred,
     ) -> Result<u32, Errno> {
+        let CommitFrameWrite { transaction, offset, data } = write;
         let WalTransaction { page_size, pages, first_frame, last_frame, tip, .. } = *transaction;
-        // Rule 7: the daemon may have to make the transaction visible, and that must not fail.
+        // The space is reserved now, because the daemon may have to make the transaction visible, and that must not fail.
         let reserved = self.store.reserve(page_size, pages, last_frame - first_frame + 1);
         let written = reserved
             .map_err(|error| self.storage.log().errno(&error))
@@ -96,7 +121,7 @@ impl Database {
         Ok(data.len() as u32)
     }
 
-    /// Records that this entry has committed the pending commits up to `tip`.
+    /// Records that this log entry has committed the pending commits up to `tip`. `change` is what they do to the database.
     pub(super) fn accept_tail(
         self: &Arc<Self>,
         state: &mut State,
@@ -116,7 +141,7 @@ impl Database {
         self.step_in(state, event, deferred);
     }
 
-    /// Until the result is dropped, no further commit becomes pending.
+    /// Keeps further commits from becoming pending, until the result is dropped.
     pub(crate) fn suspend_pending(&self) -> Suspension {
         let suspension = self.shared.pending.suspend(Some(&self.name));
         // A commit that was admitted just before has the mutex until it is pending.
@@ -124,12 +149,12 @@ impl Database {
         suspension
     }
 
-    /// Like [`Self::suspend_pending`], and waits a while for the end of the tail. Blocks.
+    /// Like [`Self::suspend_pending`], and blocks for a while until the tail has ended.
     pub(crate) fn without_tail(&self) -> Suspension {
         self.file_upkeep().without_tail()
     }
 
-    /// Rule 205: the programs that can have seen the tail never write again.
+    /// Marks the tail as refused, and fences the programs that can have seen it. The caller holds the mutex.
     fn refuse_in(self: &Arc<Self>, state: &mut State, deferred: &mut Deferred) {
         count(&self.shared.counters.refused);
         state.handles.fence_all();
@@ -138,7 +163,7 @@ impl Database {
         self.step_in(state, Event::TailRefused, deferred);
     }
 
-    /// Rule 205: goes back to the log's state. The gate has locked out all writers.
+    /// Undoes a refused tail with further frames that restore the committed pages. The gate has locked out all writers.
     pub(super) fn undo_tail(self: &Arc<Self>) {
         // No COMMIT of a group has returned, so nothing of it needs to be kept.
         if self.group_tail().is_none() {
@@ -157,6 +182,7 @@ impl Database {
         });
     }
 
+    /// Saves a copy of the refused commits for the operator, because the application was told that they had succeeded.
     fn set_tail_aside(&self) {
         match self.store.tail().set_aside(SystemTime::now()) {
             Ok(None) => {}
@@ -174,13 +200,15 @@ impl Database {
         }
     }
 
+    /// Removes the marker that [`PendingDatabase::sync_to_disk`] has written, now that the tail has ended.
     fn forget_kept_tail(&self) {
         if self.is_tail_kept.swap(false, Ordering::SeqCst) {
             self.store.tail().forget_kept();
         }
     }
 
-    /// The commits of write-behind that the previous daemon has left pending, with their epoch. Refused ones are undone.
+    /// The commits of write-behind that the previous daemon has left pending, with their epoch. Returns `None` if there
+    /// are none, or if they were refused, in which case they are undone.
     pub(crate) fn inherited_tail(self: &Arc<Self>) -> Result<Option<(u64, Inherited)>, StoreError> {
         let tail = self.store.history().tail().filter(|tail| !tail.is_group());
         let Some(WalTail { epoch, base_frame, tip, stage, .. }) = tail else { return Ok(None) };

@@ -5,11 +5,14 @@ use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
 
+/// Lists the databases whose readers do not yet see all that the log has applied, so that a barrier need not look at
+/// thousands of others.
+///
 /// `D` is the database, which lists itself here while it holds its own mutex. So nothing here calls a database.
 pub struct Unshown<D> {
-    /// Rule 18: barriers wait for these, so that no read after a barrier misses a commit. The key is the slot.
+    /// The lagging databases, by their slot, which is their number in the store.
     databases: Mutex<HashMap<u64, Arc<D>>>,
-    /// Rule 73: the other databases wait for this one, so that no row appears before its file.
+    /// The tree, for which the other databases wait so that no row appears before its file.
     tree: Mutex<Weak<D>>,
 }
 

@@ -10,6 +10,7 @@ use super::storage::Storage;
 use litefs_py_logic::capture::JournalCommit;
 use litefs_py_store::{self as store, StoreError};
 
+/// The daemon's own transaction that switches a new database to WAL mode.
 #[derive(Default)]
 pub struct WalSwitch {
     is_running: AtomicBool,
@@ -21,7 +22,7 @@ impl WalSwitch {
         self.is_running.load(Ordering::Acquire)
     }
 
-    /// Writes the new header to the overlay, and returns what has to be committed.
+    /// Writes the new header to the overlay, where uncommitted pages wait, and returns what has to be committed.
     pub fn begin(&self, store: &store::Database) -> Result<JournalCommit, StoreError> {
         write_wal_version(store)?;
         let commit = JournalCommit {
@@ -34,13 +35,14 @@ impl WalSwitch {
         Ok(commit)
     }
 
+    /// Cleans up after the transaction, whether or not the Raft log has accepted it.
     pub fn end(&self, storage: &Storage, is_committed: bool) {
         self.is_running.store(false, Ordering::Release);
         if !is_committed {
             // The first page in the overlay says WAL, but the database is not in WAL mode, or not yet.
             storage.store().overlay().discard();
         }
-        // Rule 16: the kernel drops the old first page before anybody may lock again.
+        // The kernel has to drop the old first page before anybody may lock again, or a reader would get it.
         storage.kernel_cache().invalidate(0, 0);
     }
 }

@@ -1,10 +1,23 @@
-//! The operation that ends a transaction, which waits for the verdict.
+//! The file operation that completes a transaction, and the stages through which its COMMIT passes.
+//!
+//! SQLite commits with one last operation, the *commit point*: the write of the commit frame in WAL mode, or the end of
+//! the rollback journal. The daemon neither performs nor answers it until the Raft log has accepted or refused the
+//! transaction, which is the *verdict*. So the application's thread waits in the kernel, and nobody reads a transaction
+//! before it is committed. [`Withheld`] stores the operation meanwhile, and [`super::committing`] moves it through
+//! these [`CommitStage`]s:
+//!
+//! ```text
+//! Writing -> (BehindTail) -> (Building) -> Proposed -> Answered
+//!
+//! After a restart of the daemon:
+//! Inherited -> Resent or Decided -> Answered, or Proposed if the previous daemon's proposal was abandoned
+//! ```
 
 use super::storage::Storage;
 use crate::file_api::{Errno, FileKind, Reply};
 use litefs_py_logic::capture::{JournalCommit, WalTransaction};
 
-/// The operation that completes a transaction. It is not performed before the verdict (invisible-until-committed).
+/// The operation that completes a transaction, with the reply for which the application waits.
 pub enum Withheld {
     /// The write to the WAL that completes the commit frame.
     WalWrite { offset: u64, data: Vec<u8>, transaction: WalTransaction, reply: Reply<u32> },
@@ -13,8 +26,8 @@ pub enum Withheld {
 }
 
 impl Withheld {
-    /// Takes the answer out, if SQLite repeats the operation after `EINTR`. It does so for a write and a truncation
-    /// (`seekAndWriteFd` and `robust_ftruncate`, `os_unix.c`), but not for an unlink.
+    /// Takes the reply out so that it can be answered with `EINTR`, if SQLite then repeats the operation. It does so for
+    /// a write and a truncation (`seekAndWriteFd` and `robust_ftruncate`, `os_unix.c`), but not for an unlink.
     pub fn take_repeatable_answer(&mut self) -> Option<JournalAnswer> {
         match self {
             Self::WalWrite { reply, .. } => {
@@ -42,6 +55,7 @@ pub enum JournalEnd {
 }
 
 impl JournalEnd {
+    /// Performs the operation on the journal file.
     pub fn perform(&self, storage: &Storage) -> Result<(), Errno> {
         match self {
             Self::Unlink => storage
@@ -63,6 +77,7 @@ pub enum JournalAnswer {
 }
 
 impl JournalAnswer {
+    /// Sends the reply.
     pub fn give(self, result: Result<(), Errno>) {
         match self {
             JournalAnswer::Done(reply) => reply(result),

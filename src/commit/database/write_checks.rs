@@ -1,6 +1,15 @@
-//! Decides whether an application's write or truncation is allowed, and passes it to the capture of its transaction.
+//! Decides whether an application may make a write or a truncation, and passes it on to its transaction's capture.
 //!
-//! The caller holds the database's mutex. Nothing here answers a request or proposes a transaction.
+//! The daemon can replicate only what SQLite writes under its locks, so any other write is refused with `EPERM` or
+//! `EACCES`. The *capture* ([`litefs_py_logic::capture`]) follows the allowed writes, and finds the changed pages and
+//! the *commit point*, the operation that completes the transaction. A writer whose writes make no sense is *doomed*: it
+//! gets `EIO` until it releases the lock.
+//!
+//! The *gate* is the state machine with the database's locks, and its `hold` describes the holder of the write lock. An
+//! application *writes alone* if it has the database to itself (`locking_mode=EXCLUSIVE`).
+//!
+//! The handlers of writes call these functions with the database's mutex held. Nothing here answers a request or proposes
+//! a transaction.
 
 use super::exclusive_use;
 use super::open_transaction::{Follow, OpenTransaction};
@@ -38,12 +47,13 @@ pub fn follow_wal(
         return Err(Errno(libc::EIO));
     };
     let has_own_index = *has_own_index;
+    // This says whether a transaction has already been committed under the same lock.
     let committed = match phase {
         Some(Phase::Writing) => false,
         // The previous daemon had withheld this write, and the kernel sends it again.
         Some(Phase::Committing) if stage.is_inherited() => false,
         Some(Phase::Committed { .. } | Phase::Pending) => true,
-        // The verdict is sticky for as long as the lock is held.
+        // A writer whose transaction is undecided or has failed gets errors until it releases the lock.
         _ => return Err(Errno(libc::EIO)),
     };
     let files = storage.store().files().map_err(|error| storage.log().errno(&error))?;
@@ -52,6 +62,7 @@ pub fn follow_wal(
         capture.writer_is_alone();
     }
     match capture.write(&wal, offset, data) {
+        // A writer that is alone keeps its lock, so this write is the only sign that its next transaction has begun.
         Err(CaptureError::SecondTransaction { .. }) if committed && alone.is_some() => {
             exclusive_use::begin_next(storage, state, LockFile::Shm)?;
             follow_wal(storage, state, writer, offset, data)
@@ -62,7 +73,7 @@ pub fn follow_wal(
             indexed.map(|()| event).map_err(|error| storage.log().errno(&error))
         }
         Ok(WalEvent::CommitPoint(_)) if committed => {
-            // Rule 20: at most one transaction per hold of the write lock, or the log would not know its base.
+            // Others make at most one transaction under one lock, or the log would not know what the second is based on.
             tracing::warn!(
                 database = %storage.name(),
                 "a second transaction under one write lock is refused"
@@ -86,6 +97,8 @@ pub fn follow_wal(
 fn wal_writer(state: &mut State, writer: Writer<'_>) -> Option<u32> {
     let hold = state.gate.hold.as_ref().filter(|hold| !hold.has_journal())?;
     let transaction = state.transaction.as_mut()?;
+    // If one of the two owners is unknown, they cannot be compared. The write is then refused only if it names an owner
+    // while the daemon itself holds the lock.
     let (Some(holder), Some(owner)) = (hold.application(), writer.owner) else {
         let is_same = hold.application().is_some() || writer.owner.is_none();
         return is_same.then_some(hold.pid);
@@ -100,7 +113,8 @@ fn wal_writer(state: &mut State, writer: Writer<'_>) -> Option<u32> {
     is_same.then_some(hold.pid)
 }
 
-/// Passes an operation on the rollback journal to the capture. Returns what it means, and the writer's process id.
+/// Passes an operation on the rollback journal to the capture, by calling `event`. Returns what the operation means, and
+/// the writer's process id. `end` describes any write as `Zero`.
 pub fn follow_journal(
     storage: &Storage,
     state: &mut State,
@@ -140,8 +154,8 @@ pub fn follow_database(
     Ok(())
 }
 
-/// Rule 1: after a refusal, no further write of this writer is accepted, because it would be based on pages that
-/// no other node has. `pid` is logged if nobody holds the lock.
+/// Logs why the capture has refused an operation, dooms the writer and returns `EIO`. Any further write would be based on
+/// pages that no other node has. `pid` is logged if nobody holds the lock.
 pub fn refuse_writer(storage: &Storage, state: &mut State, pid: u32, reason: &Refusal) -> Errno {
     let holder = state.gate.hold.as_ref().map(|hold| hold.pid);
     let kind = if holder.is_some() { "rollback journal" } else { "journal" };
@@ -151,7 +165,7 @@ pub fn refuse_writer(storage: &Storage, state: &mut State, pid: u32, reason: &Re
     Errno(libc::EIO)
 }
 
-/// Performs a write of an application's checkpoint (under byte 121), which is not a transaction.
+/// Performs a write to the database file in WAL mode, if the application holds SQLite's checkpoint lock (byte 121).
 pub fn checkpoint_write(
     storage: &Storage,
     state: &State,
@@ -171,6 +185,8 @@ pub fn checkpoint_write(
     storage.write_bytes(FileKind::Database, offset, data)
 }
 
+/// Fails an application's checkpoint while the daemon reads the files without locks, which it has to do beside an
+/// application that has the database to itself.
 fn refuse_if_read_beside(storage: &Storage, state: &State) -> Result<(), Errno> {
     if !state.gate.locks().is_read_beside() {
         return Ok(());
@@ -184,14 +200,15 @@ fn refuse_if_read_beside(storage: &Storage, state: &State) -> Result<(), Errno> 
     Err(Errno(libc::EIO))
 }
 
-/// SQLite sets the file's size once it has copied the whole WAL (`walCheckpoint`).
+/// Performs the truncation with which SQLite sets the file's size once it has copied the whole WAL (`walCheckpoint`).
 pub fn checkpoint_truncate(storage: &Storage, state: &State, len: u64) -> Result<(), Errno> {
     refuse_if_read_beside(storage, state)?;
     storage.set_len(FileKind::Database, len)?;
     let has_own_index =
         state.transaction.as_ref().is_some_and(|transaction| transaction.has_own_index);
-    let told = if has_own_index { storage.store().exclusive_use().all_is_copied() } else { Ok(()) };
-    told.map_err(|error| storage.log().errno(&error))
+    // An application with a wal-index in its own memory does not update the shared one.
+    let indexed = if has_own_index { storage.store().exclusive_use().all_is_copied() } else { Ok(()) };
+    indexed.map_err(|error| storage.log().errno(&error))
 }
 
 /// Checks that this handle may write to the database file with a rollback journal, and returns its transaction's phase.

@@ -8,9 +8,11 @@ use crate::stop::stop_to_recover;
 use litefs_py_logic::capture::WalCapture;
 use litefs_py_logic::gate;
 
-/// Rule 2: makes the committed transaction visible, if its writer did not, so that the next writer does not overwrite
-/// it. Returns whether a checkpoint is due.
-pub fn publish(
+/// Ends a transaction in WAL mode when its write lock is released, and returns whether a checkpoint is due.
+///
+/// If the writer was killed before it updated the wal-index, the daemon does that here. Otherwise the committed
+/// transaction would stay invisible, and the next writer would overwrite it.
+pub fn publish_commit(
     storage: &Storage,
     checkpointer: &Checkpointer,
     state: &mut State,
@@ -23,7 +25,7 @@ pub fn publish(
         // Its files may be closed, and nobody reads it any more.
         return false;
     }
-    // Also repairs a header that a dying writer left half-written (Rule 3).
+    // This also repairs a header of the wal-index that a dying writer left half-written.
     let published = if transaction.has_own_index {
         storage.store().exclusive_use().index_for_application(capture.tip())
     } else {
@@ -41,9 +43,9 @@ pub fn publish(
     is_checkpoint_due
 }
 
-/// invisible-until-committed: stops the process if the writer has put a transaction into the wal-index that was not
-/// committed. Otherwise the writer would rely on a transaction that no other node will ever have. It is too late to
-/// fail its COMMIT, which only [`super::syncs::wal_sync`] can do.
+/// Stops the process if the writer has put a transaction into the wal-index that was not committed. Otherwise the writer
+/// would rely on a transaction that no other node will ever have. It is too late to fail its COMMIT, which only
+/// [`super::syncs::wal_sync`] can do.
 fn stop_if_uncommitted_is_visible(storage: &Storage, pid: u32, capture: &WalCapture) {
     let missed = storage.store().wal_tip().map(|live| capture.missed(live));
     if !matches!(missed, Ok(false)) {

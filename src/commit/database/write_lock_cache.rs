@@ -18,22 +18,27 @@ use litefs_py_logic::locks::{CachedLock, common};
 use litefs_py_logic::sqlite::WalTip;
 use litefs_py_logic::sqlite::locks::{CKPT, WRITE};
 
+/// How long a program may keep the write lock cached.
 const KEEP_TIME: Duration = Duration::from_millis(10);
 
+/// The byte of the wal-index that is SQLite's write lock.
 const WRITE_LOCK: ByteRange = ByteRange { start: WRITE, end: WRITE };
 
 impl Database {
-    /// Lets the program keep the write lock that it is about to get.
+    /// Lets the program keep the write lock that it is about to get, if only this node may write in its directory.
     pub(super) fn offer_write_lock(&self, state: &mut State) {
         let Some(cache) = state.lock_caches.of_writer(&state.gate) else { return };
         cache.note_new_hold();
         let shares_wal = state.gate.hold.is_some_and(|hold| !state.gate.writes_alone(&hold));
         if shares_wal && self.shared.own_epoch(self.name.as_str().as_bytes()).is_some() {
-            cache.write_lock().map(CachedLock).into_iter().for_each(CachedLock::grant);
+            if let Some(word) = cache.write_lock() {
+                CachedLock(word).grant();
+            }
             self.recall_write_lock_soon(state);
         }
     }
 
+    /// Schedules the recall of the write lock after [`KEEP_TIME`], unless one is scheduled.
     pub(super) fn recall_write_lock_soon(&self, state: &mut State) {
         if !std::mem::replace(&mut state.lock_caches.is_recall_scheduled, true) {
             self.after(KEEP_TIME, |database| {
@@ -52,7 +57,8 @@ impl Database {
         }
     }
 
-    /// Tells the gate what the library has left out, as far as this lock request depends on it.
+    /// Tells the gate of the lock and unlock calls that the writer's library has left out, as far as this request
+    /// depends on them.
     pub(super) fn update_hold_for(
         self: &Arc<Self>,
         state: &mut State,
@@ -66,8 +72,8 @@ impl Database {
         }
     }
 
-    /// Ends the writer's last transaction, if it has taken the lock from its cache since. That has to precede its first write,
-    /// and the locks with which it restarts the WAL.
+    /// Begins a new transaction, if the writer has taken the write lock from its cache since the last one. That has to
+    /// precede its first write, and the locks with which it restarts the WAL.
     pub(super) fn notice_next_transaction(
         self: &Arc<Self>,
         state: &mut State,
@@ -85,7 +91,7 @@ impl Database {
         cache.note_new_hold();
     }
 
-    /// Releases the lock if it is idle. Otherwise the library sends its next unlock.
+    /// Releases the cached write lock if it is idle. Otherwise the library sends its next unlock to the daemon.
     pub(super) fn recall_write_lock(self: &Arc<Self>, state: &mut State, deferred: &mut Deferred) {
         let Some(cache) = state.lock_caches.of_writer(&state.gate).cloned() else { return };
         let Some(lock) = cache.write_lock().map(CachedLock).filter(|lock| lock.recall()) else {

@@ -1,4 +1,19 @@
-//! The pending changes of all applications on this node.
+//! [`AllPending`], the registry of the queues with this node's changes that no quorum has yet.
+//!
+//! There is one queue ([`PendingChanges`]) for each *epoch*, which is one period in which this node has the right (the
+//! *grant*) to run an application. A queue has two kinds of changes: *pending* commits, which write-behind has answered
+//! before the Raft log has accepted them, and *records*, which describe changes of ordinary files. With write-behind, the
+//! queue also counts its changes in a shared file. The application's supervisor, the *guard*, reads those counters for its
+//! *output gate*, which holds the application's network output until a quorum has the changes before it.
+//!
+//! Whoever is about to commit or sync something asks this registry which earlier changes have to go first.
+//!
+//! # Rules
+//! - **An application's changes keep their order.** Its pending commits and its records are one ordered history, which no
+//!   other change of its node overtakes. So a sync and a COMMIT wait for the earlier records of all processes, and a COMMIT
+//!   and the batch of records that it takes along are one log entry, which is accepted or refused as a whole. Without this,
+//!   one process renames a file, another commits its row, and only the row survives the machine. Or a file survives without
+//!   the row before it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -22,7 +37,7 @@ use litefs_py_mesh::output_gate::{CountersFile, counters_path, find_counters};
 /// Each suspension names its database, or `None` for all of them.
 type Suspensions = Arc<Mutex<Vec<Option<DatabaseName>>>>;
 
-/// While it exists, new commits wait for their verdict, so the pending ones come to an end.
+/// A guard that suspends write-behind. While it exists, new commits wait for the log, so the pending ones come to an end.
 pub struct Suspension {
     all: Suspensions,
     database: Option<DatabaseName>,
@@ -37,6 +52,7 @@ impl Drop for Suspension {
     }
 }
 
+/// The queues of all applications on this node.
 pub struct AllPending {
     pub(crate) node: Arc<Surroundings>,
     /// The API's socket, beside which the guards find their counters.
@@ -48,6 +64,7 @@ pub struct AllPending {
 }
 
 impl AllPending {
+    /// Creates the registry, with a queue for each file of counters that the previous daemon has left.
     pub(crate) fn new(node: Surroundings, socket: PathBuf) -> Self {
         let node = Arc::new(node);
         let resume = |(epoch, file)| (epoch, PendingChanges::new(epoch, &node, Some(file)));
@@ -61,7 +78,8 @@ impl AllPending {
         self.by_epoch.lock().values().cloned().collect()
     }
 
-    /// The queue of an epoch whose changes are counted for an output gate.
+    /// The queue of an epoch whose changes are counted for an output gate, or `None` if the epoch has no such queue.
+    // RENAME of -> counted_queue
     pub fn of(&self, epoch: u64) -> Option<Arc<PendingChanges>> {
         let changes = self.by_epoch.lock().get(&epoch).cloned();
         changes.filter(|changes| changes.is_counted())
@@ -73,7 +91,7 @@ impl AllPending {
         Arc::clone(self.by_epoch.lock().entry(epoch).or_insert_with(new))
     }
 
-    /// Begins to count the changes of an epoch, for the output gate.
+    /// Begins to count the changes of an epoch in a shared file, for the output gate, and returns its queue.
     ///
     /// # Errors
     /// The file of the counters cannot be made.
@@ -88,7 +106,9 @@ impl AllPending {
         Ok(Arc::clone(changes))
     }
 
-    /// Like [`Self::of`], for an epoch whose counters may have been removed beneath its guard.
+    /// Like [`Self::counted_queue`], for an epoch whose file of counters may have been removed beneath its guard. The queue
+    /// is then created, and counts in memory.
+    // RENAME of_any -> ensure_counted_queue
     pub fn of_any(&self, epoch: u64) -> Arc<PendingChanges> {
         let changes = self.queue(epoch);
         changes.begin_counting(None);
@@ -100,22 +120,24 @@ impl AllPending {
         self.inherited_epochs.contains(&epoch)
     }
 
+    /// Whether the applied log has a grant of this epoch.
     pub fn is_granted(&self, epoch: u64) -> bool {
         self.node.is_granted(epoch)
     }
 
+    /// Whether the applied log has ended the grant of this epoch.
     pub fn has_ended(&self, epoch: u64) -> bool {
         self.node.has_ended(epoch)
     }
 
-    /// Blocks.
+    /// Takes over the pending commits that the previous daemon has left in the databases. It blocks the thread.
     pub(crate) fn inherit(&self, by_epoch: &BTreeMap<u64, Vec<Inherited>>) {
         for (epoch, inherited) in by_epoch {
             self.of_any(*epoch).inherit(inherited);
         }
     }
 
-    /// Drops what belongs to epochs that have ended.
+    /// Drops the queues of ended epochs that have no pending commit left.
     pub(crate) fn forget_ended(&self) {
         for changes in self.all() {
             if self.has_ended(changes.epoch()) && changes.age().is_none() {
@@ -125,7 +147,7 @@ impl AllPending {
         }
     }
 
-    /// Where a commit of this size goes, if it may be pending.
+    /// The queue that takes a commit of this size, or `None` if the commit must wait for the log itself.
     pub(crate) fn admitting(
         &self,
         epoch: u64,
@@ -141,14 +163,15 @@ impl AllPending {
         self.suspensions.lock().iter().any(|one| one.as_ref().is_none_or(|it| it == database))
     }
 
-    /// `None` stands for all databases.
+    /// Keeps the commits of a database from becoming pending until the result is dropped. `None` stands for all databases.
     pub fn suspend(&self, database: Option<&DatabaseName>) -> Suspension {
         self.suspensions.lock().push(database.cloned());
         Suspension { all: Arc::clone(&self.suspensions), database: database.cloned() }
     }
 
-    /// Sends the commits that a change at this path must not overtake (Rule 201). In the directory of an application these
-    /// are its own, and elsewhere all. The future says whether they were committed. Returns `None` if there are none.
+    /// Sends the pending commits that a change at this path must not overtake. In the directory of an application these are
+    /// its own, and elsewhere all. They are sent even if the future is dropped, which says whether they were committed.
+    /// Returns `None` if there are none.
     pub fn commit_before(&self, path: &[u8]) -> Option<BoxFuture<'static, bool>> {
         let mut all = self.all();
         if all.is_empty() {
@@ -157,8 +180,8 @@ impl AllPending {
         let applications = Arc::clone(&self.node.applications.borrow());
         if let Some((_, owner)) = applications.owner_of(path) {
             let directory = owner.options.directory.as_bytes();
-            all.retain(|it| {
-                it.has_commit_in(|name| is_within(name.as_str().as_bytes(), directory))
+            all.retain(|changes| {
+                changes.has_commit_in(|name| is_within(name.as_str().as_bytes(), directory))
             });
         }
         let waits: Vec<_> =
@@ -166,7 +189,7 @@ impl AllPending {
         (!waits.is_empty()).then(|| join_all(waits).map(|all| !all.contains(&false)).boxed())
     }
 
-    /// The uncommitted records that a change at this path must not overtake (Rule 134), each with its directory. In the
+    /// The uncommitted records that a change at this path must not overtake, each with its application's directory. In the
     /// directory of an application these are its own, and elsewhere all.
     fn records_with_directories(&self, path: &[u8]) -> Vec<(String, UncommittedRecords)> {
         let mut all = self.node.records().map_or_default(|store| store.uncommitted());
@@ -181,14 +204,17 @@ impl AllPending {
         self.records_with_directories(path).into_iter().map(|(_, records)| records).collect()
     }
 
-    /// Whether a call has returned whose record a COMMIT of this database must not overtake.
+    /// Whether a call has returned whose record a COMMIT of this database must not overtake. Only such records have an age.
     pub(crate) fn has_records_before(&self, database: &DatabaseName) -> bool {
         self.records_before(database.as_str().as_bytes()).iter().any(|it| it.age.is_some())
     }
 
-    /// Returns the batch that a COMMIT of this database takes along in its own entry, or else the records that it has to
-    /// wait for. It takes along only those of its own application. file-before-row does not depend on their announcement,
-    /// so the COMMIT does not wait for that.
+    /// Says what a COMMIT of this database has to do about earlier records. `Ok` has the batch that it takes along in its own
+    /// log entry, if there is one. `Err` has the records that must be committed first, because they are too large or belong
+    /// to another application.
+    ///
+    /// The batch is also announced to the other nodes. The COMMIT does not wait for that, because no node shows the row
+    /// before the file in any case.
     pub(crate) fn batch_for_commit(
         &self,
         database: &DatabaseName,
@@ -213,31 +239,34 @@ impl AllPending {
         self.queue(epoch).send_records_soon();
     }
 
-    /// Sends these records at once. The future says whether all of them are committed or set aside.
+    /// Sends these records at once. The future says whether all of them are committed, or set aside because their epoch has
+    /// ended.
     pub(crate) fn want_records(&self, all: &[UncommittedRecords]) -> BoxFuture<'static, bool> {
         let waits = all.iter().map(|it| self.queue(it.epoch).want_record(it.last_number));
         join_all(waits).map(|all| !all.contains(&false)).boxed()
     }
 
-    /// For how long the oldest commit has been pending.
+    /// For how long the oldest commit has been pending, or `None` if none is.
     pub fn age(&self) -> Option<Duration> {
         self.all().iter().filter_map(|changes| changes.age()).max()
     }
 
     /// The databases of the applications whose oldest commit has been pending for this long.
     pub fn overdue(&self, age: Duration) -> Vec<String> {
-        let overdue = self.all().into_iter().filter(|changes| changes.age() >= Some(age));
+        let is_overdue = |changes: &Arc<PendingChanges>| changes.age().is_some_and(|oldest| oldest >= age);
+        let overdue = self.all().into_iter().filter(is_overdue);
         overdue.flat_map(|changes| changes.database_names()).map(|name| name.to_string()).collect()
     }
 
-    /// The bundles that wait for their verdict, although their epoch is not among these.
+    /// The ids of the proposals of pending commits that are still undecided, in the epochs for which `is_granted` is false.
     pub(crate) fn sent_outside(&self, is_granted: impl Fn(u64) -> bool) -> Vec<TransactionId> {
         let outside = self.all().into_iter().filter(|changes| !is_granted(changes.epoch()));
         outside.filter_map(|changes| changes.sent_id()).collect()
     }
 
-    /// Makes the pending commits survive a power loss. Blocks.
+    /// Syncs the pending commits to this node's disk, so that they survive a power loss. It blocks the thread.
+    // RENAME keep -> sync_to_disk
     pub fn keep(&self) {
-        self.all().iter().for_each(|changes| changes.keep());
+        self.all().iter().for_each(|changes| changes.sync_commits());
     }
 }

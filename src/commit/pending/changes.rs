@@ -1,4 +1,27 @@
-//! The queue of one application's commits and records in one epoch. It sends them, and passes each verdict on.
+//! [`PendingChanges`], the queue that brings one application's changes to the Raft log after its calls have returned.
+//!
+//! There is one queue for each *epoch*, a period in which this node has the right (the *grant*) to run the application. It
+//! numbers three kinds of changes in the order in which they are made:
+//!
+//! - *Pending commits* are SQLite transactions that write-behind has answered early. Their frames are in the WAL.
+//! - *Records* describe changes of ordinary files, and are kept by a [`RecordStore`]. They are sent as a *batch*, or else
+//!   *folded*: committed as a transaction of the internal database of directories and files.
+//! - *Draft writes* are writes to files that are still open. They become records when the draft is *published*.
+//!
+//! One proposal at a time is on its way. It is a *bundle*, which has one transaction for each database and the batch, or a
+//! batch alone. The log accepts or refuses it as a whole, which is its *verdict*. [`Pending`] is the pure state machine that
+//! says when to send, and this file has the timers, the proposals and the waits around it.
+//!
+//! A change is *settled* when a quorum has it. The application's supervisor, the *guard*, has an [`OutputGate`] that holds
+//! the application's network output until all earlier changes are settled, so that no client hears of a change that is
+//! then lost. It reads two counters from a shared file: the last change that was made, and the last that is settled.
+//!
+//! # Rules
+//! - **Write-behind is bounded.** A commit waits for its verdict if an earlier one has been pending for 100 ms, or if its
+//!   bundle would exceed `raft.staged_above`. Without this, a partitioned node acknowledges seconds of work.
+//! - **A restart asks before it sends.** A restarted daemon finds the pending commits in each database's restart record. It
+//!   asks for the verdict on the bundle that was sent before it sends anything again. Without this, a crash of the daemon
+//!   loses commits that have returned, or commits them twice.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
@@ -41,12 +64,13 @@ pub enum Unsettled {
 pub struct Inherited {
     pub name: DatabaseName,
     pub database: Weak<dyn PendingDatabase>,
-    /// All of them.
+    /// The frames of all pending commits.
     pub frames: Frames,
-    /// The first of them, if they were proposed.
+    /// The id and the frames of the earlier ones among them, if those were proposed.
     pub sent: Option<(TransactionId, Frames)>,
 }
 
+/// The encoded transactions of a bundle, each with the database that gets the verdict.
 type Parts = Vec<(Arc<dyn PendingDatabase>, Part)>;
 
 /// Whether records and writes to open files are counted for an output gate.
@@ -55,27 +79,31 @@ enum Counting {
     Off,
     /// The guard reads the counters from this file.
     Shared(CountersFile),
-    /// The file of the counters was removed beneath the guard.
+    /// The changes are counted only in memory, because the file of the counters was removed beneath the guard.
     Private,
 }
 
+/// What the queue's mutex guards.
 struct State {
     pending: Pending,
     draft_writes: DraftWrites,
     /// The databases that have pending commits.
     databases: BTreeMap<DatabaseName, Weak<dyn PendingDatabase>>,
     counting: Counting,
-    /// The guard has the output gate, and the application has `--write-behind=all`.
+    /// Commits may be pending, because the guard has the output gate and the application has `--write-behind=all`.
     takes_commits: bool,
     /// When the earliest timer looks at the unsent changes again.
     timer: Option<Duration>,
+    /// The id of the bundle that waits for its verdict.
     sent_id: Option<TransactionId>,
 }
 
+/// The queue of one application's changes in one epoch.
+///
 /// # Life cycle
 ///
-/// [`super::AllPending`] makes it for the first record or the output gate of an epoch, or when the previous daemon has left one.
-/// It is dropped when the epoch has ended and no commit is pending.
+/// [`super::AllPending`] makes it for the first record or the output gate of an epoch, or when the previous daemon has left
+/// one. It is dropped when the epoch has ended and no commit is pending.
 ///
 /// # Invariants
 ///
@@ -85,10 +113,12 @@ pub struct PendingChanges {
     epoch: u64,
     node: Arc<Surroundings>,
     state: DiskMutex<State>,
+    /// Publishes how far the changes are decided, to those who wait for them.
     progress: watch::Sender<Progress>,
 }
 
 impl PendingChanges {
+    /// Creates the queue. With the previous daemon's `counters`, the numbering continues from those.
     pub(super) fn new(
         epoch: u64,
         node: &Arc<Surroundings>,
@@ -119,12 +149,12 @@ impl PendingChanges {
         self.node.started.elapsed()
     }
 
-    /// A bundle travels in its log entry.
+    /// The largest size of a bundle, which has to fit into its log entry.
     fn bytes_max(&self) -> u64 {
         self.node.settings.now().staged_above
     }
 
-    /// Changes the state, and acts on the result.
+    /// Runs `work` on the locked state, and then calls [`Self::act_on`].
     fn change<T>(self: &Arc<Self>, work: impl FnOnce(&mut State) -> T) -> T {
         let state = &mut *self.state.lock();
         let value = work(state);
@@ -132,12 +162,12 @@ impl PendingChanges {
         value
     }
 
-    /// Tells the guard and those who wait of the state, and sends what is due.
+    /// Updates the guard's counters, sends what is due, and wakes those who wait for progress.
     fn act_on(self: &Arc<Self>, state: &mut State) {
         state.share_counters();
         self.send_if_due(state);
         let progress = state.pending.progress();
-        self.progress.send_if_modified(|told| std::mem::replace(told, progress) != progress);
+        self.progress.send_if_modified(|published| std::mem::replace(published, progress) != progress);
     }
 
     /// Whether the changes are counted for an output gate.
@@ -158,10 +188,12 @@ impl PendingChanges {
         self.state.lock().counters().map(|file| file.counters.id())
     }
 
+    /// Lets the application's commits be pending from now on.
     pub fn allow_commits(&self) {
         self.state.lock().takes_commits = true;
     }
 
+    /// Whether the log has refused a bundle, so that no later commit of this epoch will be committed.
     pub fn is_refused(&self) -> bool {
         self.progress.borrow().is_refused
     }
@@ -172,7 +204,8 @@ impl PendingChanges {
         state.takes_commits && state.pending.admits(bytes, self.bytes_max(), self.now())
     }
 
-    /// Returns false if a bundle was refused since [`Self::admits`], so that the commit is lost too.
+    /// Adds a commit whose frames are in the WAL. Returns false if a bundle was refused since [`Self::admits`], so that
+    /// this commit is lost too.
     pub(crate) fn add_commit(
         self: &Arc<Self>,
         name: &DatabaseName,
@@ -191,7 +224,7 @@ impl PendingChanges {
         })
     }
 
-    /// Counts the record that `add` makes. That is told whether the record follows a pending commit.
+    /// Counts the record that `add` makes. The argument of `add` says whether the record follows a pending commit.
     pub(crate) fn add_record<T>(&self, add: impl FnOnce(bool) -> T) -> T {
         let state = &mut *self.state.lock();
         state.pending.add_record();
@@ -207,13 +240,14 @@ impl PendingChanges {
         state.share_counters();
     }
 
-    /// Rule 206: takes over the commits of the previous daemon, and asks the log for the verdict on those that it has sent.
-    /// Call it before the log is replayed. Blocks.
+    /// Takes over the commits of the previous daemon, and asks the log for the verdict on those that it has sent. Call it
+    /// before the log is replayed. It blocks the thread.
     pub(super) fn inherit(self: &Arc<Self>, all: &[Inherited]) {
-        // An earlier id was abandoned before the last one was taken.
+        // Only the highest id can still be undecided: an earlier one was given up before that was taken.
         let sent_id = all.iter().filter_map(|one| Some(one.sent.as_ref()?.0)).max();
         let is_sent = |(id, _): &&(TransactionId, Frames)| Some(*id) == sent_id;
         let sent = self.change(|state| {
+            // The commits of the sent bundle are added first, and then the frames that followed them in each database.
             for Inherited { name, database, sent, .. } in all {
                 state.databases.insert(name.clone(), Weak::clone(database));
                 if let Some((_, frames)) = sent.as_ref().filter(is_sent) {
@@ -244,7 +278,7 @@ impl PendingChanges {
                 self.send_records_if_due(state, &*store, now)
             }
             Some(store) => self.send_bundle_if_due(state, &*store, now),
-            // After a start, the commits wait until the files have loaded their records.
+            // After a start, the commits wait until the record store is there, because its records have to go with them.
             None => state.pending.due(self.bytes_max()).map(|_| now + SEND_DELAY),
         };
         let Some(due) = due else { return };
@@ -270,7 +304,7 @@ impl PendingChanges {
             return Some(due);
         }
         state.pending.send(now);
-        // Rule 201: no change is added between these two calls.
+        // The lock is held, so no change is added between these two calls, and the bundle has all changes up to one moment.
         let batch = store.announce_batch(self.epoch).map(|announced| announced.batch);
         if batch.is_none() {
             state.pending.decide_all_records();
@@ -296,11 +330,13 @@ impl PendingChanges {
             return Some(due);
         }
         state.pending.send_records();
+        // Without a batch, the records are folded instead.
         let batch =
             if records.bytes <= BATCH_BYTES_MAX { store.announce_batch(self.epoch) } else { None };
         let last_number = batch.as_ref().map_or(records.last_number, |it| it.batch.last_number);
         let me = Arc::clone(self);
         self.node.runtime.spawn(async move {
+            // The second branch never ends. It syncs the records to the local disk for as long as the first one waits.
             let is_decided = tokio::select! {
                 biased;
                 is_decided = me.log_or_fold(batch) => is_decided,
@@ -316,13 +352,14 @@ impl PendingChanges {
         None
     }
 
+    /// The summary of this epoch's uncommitted records, or `None` if there are none.
     fn uncommitted_records(&self, store: &dyn RecordStore) -> Option<UncommittedRecords> {
         let mut all = store.uncommitted().into_iter().map(|(_, records)| records);
         all.find(|records| records.epoch == self.epoch)
     }
 
-    /// Proposes the batch. If there is none or the log refuses it, the records are folded into the tree, which sets them aside
-    /// if the epoch has ended. Returns whether they are decided.
+    /// Proposes the batch. If there is none or the log refuses it, the records are folded, which sets them aside in
+    /// `lost+found` if the epoch has ended. Returns whether they are decided in one of these ways.
     async fn log_or_fold(&self, batch: Option<AnnouncedBatch>) -> bool {
         // A proposal would keep a node without a quorum from stopping at once.
         self.node.proposer.contact.until_heard().await;
@@ -332,6 +369,7 @@ impl PendingChanges {
             let on_event = Box::new(move |_, event| drop(sender.take().map(|it| it.send(event))));
             let make = move |id| Command::Records { id, batch };
             self.node.proposer.submit(None, make, WaitLimit::NONE, on_event);
+            // The batch was also announced to the other nodes, whose readers wait for it. That has to be complete too.
             if let Ok(Event::Verdict { verdict: Verdict::Accepted { .. }, .. }) =
                 join(event, announced).await.0
             {
@@ -342,6 +380,7 @@ impl PendingChanges {
         store.fold().await
     }
 
+    /// Encodes the frames, and proposes them with the batch as one bundle. It blocks the thread.
     fn send(self: &Arc<Self>, frames: Vec<SentFrames>, batch: Option<Batch>) {
         let Some(parts) = parts_of(frames).map(Arc::new) else { return self.refuse() };
         let last_record = batch.as_ref().map_or(0, |batch| batch.last_number);
@@ -357,7 +396,8 @@ impl PendingChanges {
         self.node.proposer.submit(None, make, WaitLimit::NONE, on_event);
     }
 
-    /// Handles the verdict on a bundle. `last_record` is 0 if the bundle is not known to have records.
+    /// Returns the callback that handles the verdict on a bundle. `last_record` is the number of the bundle's last record,
+    /// or 0 if it is not known to have records.
     fn on_event(self: &Arc<Self>, parts: Arc<Parts>, last_record: i64) -> OnEvent {
         let me = Arc::clone(self);
         Box::new(move |id, event| match event {
@@ -372,6 +412,7 @@ impl PendingChanges {
                     databases.retain(|name, _| pending.has_commits_of(name));
                 });
             }
+            // The bundle never reached the log, so its changes count as unsent again.
             Event::Verdict { verdict: Verdict::Refused(Refusal::Abandoned), .. }
             | Event::NotProposed => me.change(|state| {
                 state.sent_id = None;
@@ -385,6 +426,7 @@ impl PendingChanges {
         })
     }
 
+    /// Gives up all pending commits. Their databases are told first, and then those who wait.
     fn refuse(self: &Arc<Self>) {
         let databases = {
             let state = &mut *self.state.lock();
@@ -396,20 +438,21 @@ impl PendingChanges {
         self.change(|_| ());
     }
 
+    /// Syncs the changes to this node's disk if the bundle `id` has no verdict after [`OVERDUE_TIME`].
     fn keep_when_overdue(self: &Arc<Self>, id: TransactionId) {
         let me = Arc::clone(self);
         self.node.runtime.spawn(async move {
             sleep(OVERDUE_TIME).await;
             if me.sent_id() == Some(id) {
                 let queue = Arc::clone(&me);
-                let _panicked = tokio::task::spawn_blocking(move || queue.keep()).await;
+                let _panicked = tokio::task::spawn_blocking(move || queue.sync_commits()).await;
                 me.keep_records().await;
                 me.keep_records_while(|state| state.sent_id == Some(id)).await;
             }
         });
     }
 
-    /// Syncs the records to this node's disk once a second, until the sending that holds them up is no longer open.
+    /// Syncs the records to this node's disk once a second, for as long as `is_open` says that their proposal is undecided.
     async fn keep_records_while(&self, is_open: impl Fn(&State) -> bool) {
         loop {
             sleep(OVERDUE_TIME).await;
@@ -420,28 +463,30 @@ impl PendingChanges {
         }
     }
 
+    /// Syncs the records to this node's disk once.
     async fn keep_records(&self) {
         if let Some(store) = self.node.records() {
             let _panicked = tokio::task::spawn_blocking(move || store.keep()).await;
         }
     }
 
-    /// Makes the pending commits survive a power loss. Blocks.
-    pub(super) fn keep(&self) {
+    /// Syncs the pending commits to this node's disk, so that they survive a power loss. It blocks the thread.
+    pub(super) fn sync_commits(&self) {
         let databases: Vec<_> = self.state.lock().databases.values().cloned().collect();
-        databases.iter().filter_map(Weak::upgrade).for_each(|database| database.keep());
+        databases.iter().filter_map(Weak::upgrade).for_each(|database| database.sync_to_disk());
     }
 
-    /// The bundle that waits for its verdict.
+    /// The id of the bundle that waits for its verdict, if there is one.
     pub(super) fn sent_id(&self) -> Option<TransactionId> {
         self.state.lock().sent_id
     }
 
-    /// For how long the oldest commit has been pending.
+    /// For how long the oldest commit has been pending, or `None` if none is.
     pub(super) fn age(&self) -> Option<Duration> {
         self.state.lock().pending.age(self.now())
     }
 
+    /// The databases that have pending commits.
     pub(super) fn database_names(&self) -> Vec<DatabaseName> {
         self.state.lock().databases.keys().cloned().collect()
     }
@@ -450,9 +495,9 @@ impl PendingChanges {
         self.state.lock().databases.keys().any(matches)
     }
 
-    /// Hurries the commits up to the change `number`. The future says whether they were committed. Returns `None` if
-    /// none of them is pending.
-    pub(super) fn want(
+    /// Sends the commits up to the change `number` without the usual delay, because `waiter` waits for them. The future
+    /// says whether they were committed. Returns `None` if none of them is pending.
+    pub(super) fn flush_commits(
         self: &Arc<Self>,
         number: u64,
         waiter: Waiter,
@@ -474,9 +519,9 @@ impl PendingChanges {
         }
     }
 
-    /// Hurries the records up to this one. The future says whether they are decided, that is, committed or set aside.
-    /// Otherwise an attempt has failed, and they are sent again later.
-    pub(super) fn want_record(self: &Arc<Self>, number: i64) -> BoxFuture<'static, bool> {
+    /// Sends the records up to the one of this number without the usual delay. The future says whether they are decided,
+    /// that is, committed or set aside. Otherwise an attempt has failed, and they are sent again later.
+    pub(super) fn flush_records(self: &Arc<Self>, number: i64) -> BoxFuture<'static, bool> {
         let failures = self.change(|state| {
             state.pending.want_record(number);
             state.pending.progress().record_failures
@@ -489,7 +534,7 @@ impl PendingChanges {
         })
     }
 
-    /// Returns when a quorum has all changes up to `mark`, with the number up to which it has them.
+    /// Waits until a quorum has all changes up to the number `mark`, and returns the number up to which it has them.
     ///
     /// # Errors
     /// The changes cannot be committed now, or some of them are lost.
@@ -497,7 +542,7 @@ impl PendingChanges {
         if self.state.lock().draft_writes.settled() < mark {
             let made = self.made();
             self.publish_drafts().await?;
-            // That has made records, which have later numbers than the writes.
+            // Publishing has made records, which have later numbers than the writes.
             self.settle_log(self.made()).await?;
             self.change(|state| state.draft_writes.settle(made));
         } else {
@@ -515,10 +560,11 @@ impl PendingChanges {
         self.settle_whole_log().await
     }
 
+    /// Turns all writes to open files in the application's directory into records or transactions.
     async fn publish_drafts(&self) -> Result<(), Unsettled> {
-        let is_published = match self.node.drafts().zip(self.node.directory_of(self.epoch)) {
-            Some((drafts, directory)) => drafts.publish_drafts(directory).await,
-            None => false,
+        let is_published = match (self.node.drafts(), self.node.directory_of(self.epoch)) {
+            (Some(drafts), Some(directory)) => drafts.publish_drafts(directory).await,
+            _ => false,
         };
         // Only while the grant lasts does the absence of drafts mean that they are published.
         if self.node.has_ended(self.epoch) {
@@ -534,23 +580,24 @@ impl PendingChanges {
     async fn settle_log(self: &Arc<Self>, mark: u64) -> Result<(), Unsettled> {
         let is_logged = || self.progress.borrow().settled >= mark;
         if !is_logged()
-            && let Some(committed) = self.want(mark, Waiter::Answer)
+            && let Some(committed) = self.flush_commits(mark, Waiter::Answer)
         {
             committed.await;
         }
         if is_logged() { Ok(()) } else { self.settle_whole_log().await }
     }
 
+    /// Returns when a quorum has all commits and records so far.
     async fn settle_whole_log(self: &Arc<Self>) -> Result<(), Unsettled> {
         let made = self.made();
-        if let Some(committed) = self.want(made, Waiter::Operation) {
+        if let Some(committed) = self.flush_commits(made, Waiter::Operation) {
             committed.await;
         }
         let store = self.node.records().ok_or(Unsettled::NotYet)?;
         let records = self.uncommitted_records(&*store);
         drop(store);
         let is_decided = match records {
-            Some(records) => self.want_record(records.last_number).await,
+            Some(records) => self.flush_records(records.last_number).await,
             None => true,
         };
         // Only while the grant lasts does the absence of records mean that they are committed.
@@ -564,6 +611,7 @@ impl PendingChanges {
         Ok(())
     }
 
+    /// Deletes the file of the counters.
     pub(super) fn remove_counters(&self) {
         if let Some(file) = self.state.lock().counters() {
             file.remove();
@@ -571,10 +619,15 @@ impl PendingChanges {
     }
 }
 
-type SentFrames = (Option<Weak<dyn PendingDatabase>>, Frames);
+/// The frames that one database has in the bundle that is being sent.
+struct SentFrames {
+    /// It is `None` if the queue no longer knows the database.
+    database: Option<Weak<dyn PendingDatabase>>,
+    frames: Frames,
+}
 
 impl State {
-    /// A quorum has all changes up to this number.
+    /// The number up to which a quorum has all changes.
     fn settled(&self) -> u64 {
         self.pending.progress().settled.min(self.draft_writes.settled())
     }
@@ -586,6 +639,7 @@ impl State {
         }
     }
 
+    /// Writes the present numbers into the file that the guard reads.
     fn share_counters(&self) {
         if let Some(counters) = self.counters() {
             counters.set(self.pending.made(), self.settled());
@@ -594,13 +648,13 @@ impl State {
 
     fn sent_frames(&self) -> Vec<SentFrames> {
         let sent = self.pending.sent().into_iter().flat_map(|bundle| &bundle.databases);
-        sent.map(|(name, frames)| (self.databases.get(name).cloned(), frames.clone())).collect()
+        sent.map(|(name, frames)| SentFrames { database: self.databases.get(name).cloned(), frames: frames.clone() }).collect()
     }
 }
 
-/// Returns `None` if one of the databases is gone. Blocks.
+/// Encodes each database's frames as a transaction. Returns `None` if one of the databases is gone. It blocks the thread.
 fn parts_of(frames: Vec<SentFrames>) -> Option<Parts> {
-    let part = |(database, frames): SentFrames| {
+    let part = |SentFrames { database, frames }| {
         let database = database?.upgrade()?;
         database.part_of(&frames).map(|part| (database, part))
     };

@@ -1,19 +1,22 @@
-//! Writes to files that an application keeps open. They stay in the file's draft, which no bundle takes along, so an answer
-//! at the output gate has to wait until those drafts are published.
+//! Tracks the writes to files that an application keeps open.
+//!
+//! Such writes stay in the file's *draft*, which only this node has, until that is *published* to the Raft log. They are not
+//! sent together with the pending commits. So the output gate, which holds the application's answers until a quorum has its
+//! changes, has to publish the drafts and wait for that.
 
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use futures::future::BoxFuture;
 
-/// Publishes drafts for the output gate. The crate `files` has them.
+/// Publishes drafts for the output gate. The crate `files` implements it.
 pub trait DraftSource: Send + Sync {
     /// Turns all that was written in this directory into records or transactions. Returns whether that has succeeded. The
     /// work continues if the future is dropped.
     fn publish_drafts(self: Arc<Self>, directory: String) -> BoxFuture<'static, bool>;
 }
 
-/// The numbers of the changes among which there may be writes that no quorum has.
+/// The range of the queue's change numbers among which there may be writes that no quorum has. It is `None` if there are none.
 #[derive(Debug, Default)]
 pub(super) struct DraftWrites(Option<RangeInclusive<u64>>);
 
@@ -23,6 +26,7 @@ impl DraftWrites {
         Self((settled < made).then_some(settled + 1..=made))
     }
 
+    /// Notes that the change of this number is a write.
     pub fn add(&mut self, number: u64) {
         self.0 = Some(self.0.as_ref().map_or(number, |numbers| *numbers.start())..=number);
     }
@@ -33,7 +37,7 @@ impl DraftWrites {
         self.0 = rest.filter(|numbers| !numbers.is_empty());
     }
 
-    /// The number up to which no write is waiting.
+    /// The number up to which no write is waiting. It is `u64::MAX` if none is.
     pub fn settled(&self) -> u64 {
         self.0.as_ref().map_or(u64::MAX, |numbers| numbers.start() - 1)
     }

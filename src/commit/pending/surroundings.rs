@@ -13,20 +13,25 @@ use crate::settings::LiveSettings;
 use litefs_py_base::EntryId;
 use litefs_py_logic::cluster::applications::Applications;
 
+/// The parts of the node that the queues of all applications use.
 pub struct Surroundings {
     pub proposer: Arc<Proposer>,
     pub runtime: Runtime,
     pub settings: LiveSettings,
+    /// The origin of the queues' clock.
     pub started: Instant,
+    /// The last log entry that this node has applied.
     pub applied: watch::Receiver<EntryId>,
+    /// The applications with their grants.
     pub applications: watch::Receiver<Arc<Applications>>,
-    /// The records that this node has made, which a COMMIT must not overtake (Rule 134).
+    /// The records that this node has made, which a COMMIT must not overtake.
     pub record_store: OnceLock<Weak<dyn RecordStore>>,
-    /// The open files of this node, whose writes an answer must not overtake.
+    /// The open files of this node, whose writes an application's answer to a client must not overtake.
     pub draft_source: OnceLock<Weak<dyn DraftSource>>,
 }
 
 impl Surroundings {
+    /// The record store. It is `None` before that is set at the start, and after it is dropped at the end.
     pub fn records(&self) -> Option<Arc<dyn RecordStore>> {
         self.record_store.get().and_then(Weak::upgrade)
     }
@@ -45,7 +50,8 @@ impl Surroundings {
         self.applications.borrow().in_epoch(epoch).is_some()
     }
 
-    /// An epoch is the index of its grant. So it is over if the log is beyond that, and has no such grant.
+    /// Whether the epoch is over. An epoch is the log index of its grant, so that is the case if the applied log has reached
+    /// that index, and has no such grant.
     pub fn has_ended(&self, epoch: u64) -> bool {
         let applied = self.applied.borrow().index;
         applied >= epoch && !self.is_granted(epoch)

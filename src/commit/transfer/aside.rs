@@ -8,7 +8,8 @@ use crate::counters::count;
 use crate::database::Database;
 use litefs_py_store::{Aside, StoreError};
 
-/// Sets a database aside for a snapshot (nothing-discarded). A lost one has no data, and is only removed.
+/// Sets a database aside to make room for a snapshot, in such a way that it can be taken back if the snapshot is interrupted.
+/// A *lost* database, which only waits to be fetched from another node, has no data and is just removed.
 pub fn give_way(catalog: &Catalog, database: &Arc<Database>) -> Result<(), StoreError> {
     if database.state().is_lost() {
         catalog.remove(&database.name);
@@ -22,7 +23,7 @@ pub fn give_way(catalog: &Catalog, database: &Arc<Database>) -> Result<(), Store
     Ok(())
 }
 
-/// Sets the files aside (nothing-discarded), and frees the name.
+/// Stops serving a database, which frees its name, and sets its files aside.
 pub fn put_aside(catalog: &Catalog, database: &Arc<Database>, why: &str) -> Result<(), StoreError> {
     catalog.withdraw(&database.name);
     keep_aside(catalog, database, why)

@@ -8,8 +8,10 @@ use crate::retry::retry_while_busy;
 use litefs_py_base::DatabaseName;
 use litefs_py_base::engine::Copy;
 
-/// Reads every page in one read transaction. Writers go on, but the WAL is not restarted meanwhile. Blocks without
-/// a timeout once reading has begun.
+/// Checks that the pages of a database add up to the checksum of its position.
+///
+/// Writers go on, but the WAL is not restarted meanwhile. `timeout` limits only the wait for the read transaction to begin,
+/// and the thread then blocks until every page is read.
 pub fn check(catalog: &Catalog, name: &DatabaseName, timeout: Duration) -> Copy {
     let begun = retry_while_busy(timeout, || {
         let Some(database) = catalog.find(name) else { return Ok(Err(Copy::Missing)) };

@@ -1,4 +1,11 @@
-//! Lists, exports and drops the data that was set aside on this node (nothing-discarded).
+//! Keeps the data that this node had to replace, and gives the operator access to it.
+//!
+//! A node's copy of a database may turn out to be damaged, or to have *diverged*: it has transactions that are not part of
+//! the cluster's history. Such files are never overwritten or deleted. They are *set aside*, that is, moved to a directory of
+//! their own. What is set aside together is a *group*, and has an id.
+//!
+//! [`DivergedData`] lists, exports and removes the groups for the API. The functions below it set a database aside, when a
+//! snapshot is installed or the check at the start fails.
 
 use litefs_py_base::DatabaseName;
 use litefs_py_base::transfer::{Diverged, DivergedDatabase, Export, TransferError};
@@ -15,15 +22,16 @@ impl<'a> DivergedData<'a> {
         Self { store }
     }
 
-    /// Lists everything that was set aside. Blocks.
+    /// Lists everything that was set aside. It blocks the thread.
     ///
     /// # Errors
     /// The directory cannot be read.
     pub fn list(self) -> Result<Vec<Diverged>, TransferError> {
-        Ok(self.store.aside_groups().map_err(|error| unread(&error))?.iter().map(told).collect())
+        Ok(self.store.aside_groups().map_err(|error| store_error(&error))?.iter().map(describe).collect())
     }
 
-    /// The bytes of a database that was set aside. Blocks.
+    /// Opens a database of the group `id` for reading. `database` may be `None` if the group has only one. It blocks the
+    /// thread.
     ///
     /// # Errors
     /// There is none of that name, or several, or they cannot be read.
@@ -32,11 +40,11 @@ impl<'a> DivergedData<'a> {
         id: &str,
         database: Option<&DatabaseName>,
     ) -> Result<Export, TransferError> {
-        let kept = self.kept(id)?;
-        let fits = |one: &&AsideDatabase| database.is_none() || name_of(one) == database;
-        let mut fitting = kept.databases.iter().filter(fits);
-        let found = fitting.next();
-        let more = fitting.next();
+        let kept = self.find_group(id)?;
+        let is_wanted = |one: &&AsideDatabase| database.is_none() || name_of(one) == database;
+        let mut wanted = kept.databases.iter().filter(is_wanted);
+        let found = wanted.next();
+        let more = wanted.next();
         match (found, more) {
             (Some(one), None) => {
                 let opened = one.open();
@@ -52,35 +60,37 @@ impl<'a> DivergedData<'a> {
         }
     }
 
-    /// Removes the data permanently. Blocks.
+    /// Removes the group `id` permanently, and returns what it had. It blocks the thread.
     ///
     /// # Errors
     /// There is none of that name, or it cannot be removed.
     pub fn remove(self, id: &str) -> Result<Diverged, TransferError> {
-        let kept = self.kept(id)?;
-        self.store.drop_aside_group(&kept).map_err(|error| unread(&error))?;
+        let kept = self.find_group(id)?;
+        self.store.drop_aside_group(&kept).map_err(|error| store_error(&error))?;
         tracing::warn!(id, "what was set aside has been deleted on request");
-        Ok(told(&kept))
+        Ok(describe(&kept))
     }
 
-    /// Only the complete id matches.
-    fn kept(self, id: &str) -> Result<AsideGroup, TransferError> {
-        let mut all = self.store.aside_groups().map_err(|error| unread(&error))?;
+    /// Finds a group by its complete id. A prefix does not match.
+    fn find_group(self, id: &str) -> Result<AsideGroup, TransferError> {
+        let mut all = self.store.aside_groups().map_err(|error| store_error(&error))?;
         let at = all.iter().position(|kept| kept.id == id);
         let missing = || TransferError::Missing(format!("nothing called {id} was set aside here"));
         Ok(all.swap_remove(at.ok_or_else(missing)?))
     }
 }
 
-fn unread(error: &StoreError) -> TransferError {
+fn store_error(error: &StoreError) -> TransferError {
     TransferError::Unavailable(error.to_string())
 }
 
+/// The name of a database that was set aside, or `None` if its metadata is missing.
 fn name_of(database: &AsideDatabase) -> Option<&DatabaseName> {
     database.record.as_ref().map(|record| &record.name)
 }
 
-fn told(kept: &AsideGroup) -> Diverged {
+/// Converts a group into the API's type.
+fn describe(kept: &AsideGroup) -> Diverged {
     let database = |one: &AsideDatabase| DivergedDatabase {
         name: name_of(one).cloned(),
         position: one.record.as_ref().map(|record| record.position.to_string()),
@@ -100,7 +110,6 @@ fn told(kept: &AsideGroup) -> Diverged {
 mod tests {
     use super::*;
     use crate::testing::TestNode;
-    use crate::transfer::aside::put_aside;
 
     #[test]
     fn what_was_set_aside_stays_until_it_is_removed_by_its_id() {

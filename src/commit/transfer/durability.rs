@@ -1,4 +1,4 @@
-//! Makes the databases durable, so that the log can be purged.
+//! Syncs the databases to disk up to a Raft log entry, so that the log can be purged up to there.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -11,7 +11,8 @@ use litefs_py_store::StoreError;
 const DATABASES_PER_THREAD: usize = 32;
 const THREADS_MAX: usize = 15;
 
-/// Like [`durable`], for several databases in parallel. Each waits for the disk, and concurrent syncs cost hardly more than one.
+/// Like [`durable`], for several databases in parallel. Each waits for the disk, and concurrent syncs cost hardly more
+/// than one.
 ///
 /// # Errors
 /// The error of the first database that failed. The others are made durable nevertheless.
@@ -34,9 +35,9 @@ pub(crate) fn all_durable(databases: &[Arc<Database>], up_to: EntryId) -> Result
     })
 }
 
-/// Rule 11: syncs a database up to an entry, so that a purge of the log drops nothing that its file lacks.
+/// Syncs a database up to an entry, so that a purge of the log drops nothing that its file lacks.
 pub(crate) fn durable(database: &Database, up_to: EntryId) -> Result<(), StoreError> {
-    // A lost database has nothing to sync. The next start finds it missing again.
+    // A database without a commit has nothing to sync. Nor has a lost one, which the next start finds missing again.
     if database.state().is_nowhere_else() || database.state().is_lost() {
         return Ok(());
     }

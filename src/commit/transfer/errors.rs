@@ -5,7 +5,7 @@ use std::io;
 use litefs_py_base::DatabaseName;
 use litefs_py_base::transfer::TransferError;
 
-/// Converts an error of the node's disk.
+/// Converts an error of the node's disk during an import or an export.
 pub(crate) fn disk(name: &DatabaseName, error: &io::Error) -> TransferError {
     if matches!(error.raw_os_error(), Some(libc::ENOSPC | libc::EDQUOT)) {
         TransferError::NoSpace(format!(

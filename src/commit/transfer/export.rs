@@ -1,4 +1,7 @@
-//! Exports a database as of one position, while applications read and write it.
+//! Reads a whole database in one read transaction, while applications use it: to export it, or to check it.
+//!
+//! Both see the database at one *position*, its transaction number and checksum. A *lost* database, whose damaged files are
+//! being fetched from another node, cannot be read. One without an *incarnation* has no commit yet, and counts as missing.
 
 use std::fs::{self, File};
 use std::io;
@@ -18,7 +21,7 @@ use litefs_py_store::{Image, JournalMode};
 
 /// Begins to read a database in one read transaction. In WAL mode, writers go on. With a rollback journal, they
 /// would have to wait for the whole download, so the database is first copied into `directory`, and they wait only for
-/// that. Blocks.
+/// that. This function blocks the thread.
 ///
 /// # Errors
 /// The database does not exist, it stays busy for longer than `timeout`, or the disk is full.
@@ -28,12 +31,13 @@ pub fn export(
     directory: &Path,
     timeout: Duration,
 ) -> Result<Export, TransferError> {
+    // The tree, the internal database of directories and files, first has to take in the changes that are logged separately.
     if !Visibility::new(catalog).wait_for_fold_of(name, timeout) {
         let why =
             "the last changes of files are not in the tree yet, which needs a quorum; try again";
         return Err(TransferError::Unavailable(why.to_owned()));
     }
-    // Without a quorum, the export has what is committed.
+    // Commits that write-behind has answered early are sent first. Without a quorum, the export has what is committed.
     let _ = block_on(catalog.shared().commit_pending(name.as_str().as_bytes(), timeout));
     let begun = retry_while_busy(timeout, || {
         let missing = || TransferError::Missing(format!("there is no database {name}"));
@@ -56,6 +60,7 @@ pub fn export(
     Ok(Export { position, bytes, file: Box::new(image) })
 }
 
+/// Copies the image into a temporary file in `directory`, which ends its read transaction, and exports that file.
 fn copied(
     name: &DatabaseName,
     mut image: Image,

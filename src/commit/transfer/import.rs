@@ -1,9 +1,13 @@
-//! Imports a database file as one transaction, which creates the database.
+//! Imports a SQLite file as one transaction, which creates the database on all nodes.
 //!
-//! The file is checked and encoded as LTX before anything is proposed. A large one is on a quorum of the nodes before
-//! its entry is (Rule 19). Otherwise the log, and with it every COMMIT, would wait until those nodes had fetched it.
-//! The entry is then proposed, judged and applied like any other. If another database of the same name is created
-//! meanwhile, the log refuses the later of the two (one-history).
+//! The file is an operator's upload, or an ordinary file of the mount that becomes a database. There are three steps:
+//!
+//! 1. [`verify_upload`] checks an uploaded file.
+//! 2. [`prepare_file`] encodes all pages as LTX, the format of transactions. A large result is *staged*: it stays in a file,
+//!    and the Raft log entry has only its hash.
+//! 3. [`Import::commit`] sends a staged file to a quorum of the nodes. Otherwise the log, and with it every COMMIT, would wait
+//!    until those nodes had fetched it. The entry is then proposed and applied like any other. If another database of the
+//!    same name is created meanwhile, the log refuses the later of the two.
 
 use std::fs::File;
 use std::io;
@@ -45,7 +49,7 @@ const SPEED_MIN: u64 = 8 << 20;
 /// minutes (`raft::staged`).
 const ROUND_TIMEOUT: Duration = Duration::from_mins(5);
 
-/// How often the import checks whether the node is stopping, or shows the database.
+/// How often the import checks whether the node is stopping, or whether its readers see the database.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// A database that is ready to be proposed.
@@ -54,10 +58,11 @@ pub(crate) struct Prepared {
     payload: Payload,
 }
 
-/// Checks that the uploaded bytes have the announced hash, and pass SQLite's `quick_check`. Blocks without a timeout.
+/// Checks that the uploaded bytes have the announced hash, and pass SQLite's `quick_check`. It blocks without a timeout.
 ///
 /// # Errors
 /// One of the checks fails, or the file cannot be read.
+// RENAME look_through -> verify_upload
 pub fn look_through(upload: &Upload, data: &Path) -> Result<SqliteFile, TransferError> {
     let sha256 =
         File::open(data).and_then(sha256_of).map_err(|error| disk(&upload.database, &error))?;
@@ -68,35 +73,36 @@ pub fn look_through(upload: &Upload, data: &Path) -> Result<SqliteFile, Transfer
             upload.database
         )));
     }
-    let unfit = |error| unfit(&upload.database, error);
-    // A WAL or journal beside the upload would belong to another file.
+    let invalid = |error| file_error(&upload.database, error);
+    // A WAL or journal beside the upload would belong to another file, so both get a path that does not exist.
     let nothing = data.with_extension("none");
-    let outside = SqliteFile::open_parts(data, &nothing, &nothing).map_err(unfit)?;
-    quick_check(data).map_err(unfit)?;
-    Ok(outside)
+    let file = SqliteFile::open_parts(data, &nothing, &nothing).map_err(invalid)?;
+    quick_check(data).map_err(invalid)?;
+    Ok(file)
 }
 
-/// Encodes the file as LTX. `id` must be unique among the running imports. Blocks without a timeout.
+/// Encodes the file as LTX. `id` must be unique among the running imports. It blocks without a timeout.
 pub(crate) fn prepare_file(
     shared: &Shared,
     database: &DatabaseName,
-    outside: &SqliteFile,
+    file: &SqliteFile,
     id: &str,
     from: ImportedFrom,
 ) -> Result<Prepared, TransferError> {
-    let unfit = |error| unfit(database, error);
+    let invalid = |error| file_error(database, error);
     let full = |error: io::Error| disk(database, &error);
     let name = format!("making-{id}");
-    let target = Target::new(shared, outside.bytes(), &name).map_err(full)?;
+    let target = Target::new(shared, file.bytes(), &name).map_err(full)?;
+    // A file from the mount is marked as a copy that no program has written, so the daemon leaves its journal mode alone.
     let node = if from == ImportedFrom::Mount { NO_WRITER } else { shared.group.me().0 };
     let as_wal = from != ImportedFrom::Mount && shared.settings.now().turn_to_wal;
     let job = shared.work.begin(database);
     let progress = |done, bytes| job.report(WorkStage::Packing, done, bytes);
-    let encoded = outside.encode(target, node, signed_unix_ms(), as_wal, &progress);
+    let encoded = file.encode(target, node, signed_unix_ms(), as_wal, &progress);
     if shared.work.was_ended(database) {
         return Err(unavailable(database, "the node is stopping"));
     }
-    let (target, encoded) = encoded.map_err(unfit)?;
+    let (target, encoded) = encoded.map_err(invalid)?;
     let payload = target.finish(shared).map_err(full)?;
     Ok(Prepared { encoded, payload })
 }
@@ -113,7 +119,8 @@ impl<'a> Import<'a> {
         Self { catalog, name }
     }
 
-    /// Checks that the name is free, as far as this node knows.
+    /// Checks that the name is free, as far as this node knows. A database without a commit has no incarnation, and does not
+    /// count.
     pub(crate) fn must_be_free(self) -> Result<(), TransferError> {
         let there = self
             .catalog
@@ -174,7 +181,7 @@ impl<'a> Import<'a> {
         let shared = self.catalog.shared();
         let group = &shared.group;
         let others = group.others();
-        let give = move |node| async move { (node, staged.to_node(group, node).await) };
+        let send = move |node| async move { (node, staged.to_node(group, node).await) };
         let job = shared.work.begin(self.name);
         let report = |nodes: usize| {
             let reported =
@@ -183,16 +190,17 @@ impl<'a> Import<'a> {
         };
         loop {
             let begun = Instant::now();
-            let mut transfers: FuturesUnordered<_> = others.iter().copied().map(give).collect();
-            let mut given = Vec::new();
+            let mut transfers: FuturesUnordered<_> = others.iter().copied().map(send).collect();
+            let mut results = Vec::new();
             while !transfers.is_empty() {
-                report(given.len())?;
-                given.extend(timeout(POLL_INTERVAL, transfers.next()).await.ok().flatten());
+                // The report fails if the node is stopping, which ends the import.
+                report(results.len())?;
+                results.extend(timeout(POLL_INTERVAL, transfers.next()).await.ok().flatten());
             }
             let mut holders = vec![group.me()];
             let mut without = Vec::new();
-            for (node, given) in &given {
-                match given {
+            for (node, result) in &results {
+                match result {
                     Ok(()) => holders.push(*node),
                     Err(why) => {
                         without.push(format!("{}: {why}", shared.name_or_id(*node)));
@@ -213,7 +221,8 @@ impl<'a> Import<'a> {
         }
     }
 
-    /// Proposes the import. Rule 6: the verdict comes from this node's own log.
+    /// Proposes the import, and waits until this node's own log has accepted or refused it. Returns the new database's
+    /// incarnation, which identifies this life of its name, and the index of its entry.
     async fn judged(
         self,
         make: impl FnOnce(litefs_py_base::TransactionId) -> Command,
@@ -277,7 +286,8 @@ fn unavailable(name: &DatabaseName, why: &str) -> TransferError {
     TransferError::Unavailable(format!("{name} was not imported: {why}"))
 }
 
-fn unfit(name: &DatabaseName, error: SqliteFileError) -> TransferError {
+/// Converts an error of reading or encoding the file: either the node's disk has failed, or the file is not acceptable.
+fn file_error(name: &DatabaseName, error: SqliteFileError) -> TransferError {
     // The message names the database, not the node's temporary file.
     let why = match error {
         SqliteFileError::Io { source, .. } => return disk(name, &source),

@@ -1,8 +1,17 @@
-//! The second half of Rule 13: a database whose files do not match the log is set aside, and fetched from another node.
+//! Finds the databases whose files do not match the Raft log when the node starts, and fetches them from another node.
 //!
-//! Until it has arrived, opening it fails with EIO, because it must not be mistaken for an empty database. The cluster
-//! goes on writing to it meanwhile, and this node queues those entries. The copy arrives as of some entry, and the
+//! Such a database is *lost*. Its files are *set aside*, that is, moved away and kept for the operator, and a placeholder takes
+//! its name. Until a copy has arrived, opening it fails with EIO, because it must not be mistaken for an empty database. The
+//! cluster goes on writing to it meanwhile, and this node queues those entries. The copy arrives as of some entry, and the
 //! later entries are applied to it before the first open.
+//!
+//! The node calls [`LostDatabases`] three times: before the log is replayed, after the replay, and then to fetch. An
+//! *incarnation* identifies one life of a database's name, and is higher for each later one.
+//!
+//! # Rules
+//! - **Files are checked before they are served.** After a recovery, the node compares checksums, and recomputes them if the
+//!   stored ones do not match. A database that still does not match is set aside and fetched again. Without this, a node
+//!   serves a damaged page, and spreads it.
 
 use std::io;
 use std::sync::Arc;
@@ -25,7 +34,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// The first warning comes after this many failed rounds, because a node may start before its peers.
 const WARN_AFTER_ROUNDS: u32 = 5;
 const WARN_EVERY_ROUNDS: u32 = 60;
-/// A database may be ahead of this node's own log, which follows soon.
+/// How long a fetch waits for this node's own log, because the copy may be ahead of it.
 const LOG_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Why a lost database was not fetched.
@@ -61,17 +70,17 @@ impl<'a> LostDatabases<'a> {
     /// state is lost, because no entry can bring it back.
     pub(crate) fn replay_begins(self, state: &cluster::State) -> Result<(), StoreError> {
         for (name, at) in state.databases() {
-            // nothing-discarded: an interrupted snapshot may have set the database aside.
+            // An interrupted snapshot may have set the database aside.
             let found = match self.catalog.find(name) {
                 None => self.take_back(name, at.incarnation)?,
                 found => found,
             };
             // A later incarnation is complete, because all its entries are still in the log.
-            let whole = found.as_ref().is_some_and(|found| {
-                found.state().incarnation() >= Some(at.incarnation)
+            let is_complete = found.as_ref().is_some_and(|found| {
+                found.state().incarnation().is_some_and(|incarnation| incarnation >= at.incarnation)
                     && found.store().applied().index >= at.index
             });
-            if whole {
+            if is_complete {
                 self.catalog.last_entries().note(name, at.index);
                 continue;
             }
@@ -87,6 +96,7 @@ impl<'a> LostDatabases<'a> {
         Ok(())
     }
 
+    /// Restores a database that was set aside for a snapshot which did not finish. Returns `None` if there is none.
     fn take_back(
         self,
         name: &DatabaseName,
@@ -103,7 +113,7 @@ impl<'a> LostDatabases<'a> {
     }
 
     /// Gives applications access once the log is replayed into the files. A database whose files do not match the log
-    /// is set aside, and stays closed until [`Self::fetch_all`] has fetched it (Rule 13).
+    /// is set aside, and stays closed until [`Self::fetch_all`] has fetched it.
     ///
     /// # Errors
     /// The files cannot be read or moved.
@@ -142,6 +152,7 @@ impl<'a> LostDatabases<'a> {
         keep_aside(self.catalog, database, why)
     }
 
+    /// Puts the placeholder of a lost database under this name. Programs see it with a size of `bytes`.
     fn lose(
         self,
         name: &DatabaseName,
@@ -174,7 +185,7 @@ impl<'a> LostDatabases<'a> {
         self.catalog.all().into_iter().filter(|database| database.state().is_lost()).collect()
     }
 
-    /// Fetches lost databases until none is left (converges). A single node has nobody to ask, and returns at once.
+    /// Fetches lost databases until none is left. A single node has nobody to ask, and returns at once.
     pub(crate) async fn fetch_all(self) {
         let mut rounds = 0_u32;
         while !self.catalog.shared().group.others().is_empty() {
@@ -222,6 +233,7 @@ impl<'a> LostDatabases<'a> {
         Err(FetchError::AllNodes(whys))
     }
 
+    /// Fetches the database from one node, and installs it.
     async fn fetch(self, database: &Arc<Database>, from: NodeId) -> Result<(), FetchError> {
         let shared = self.catalog.shared();
         let name = database.name.clone();
@@ -231,7 +243,7 @@ impl<'a> LostDatabases<'a> {
         let group = &shared.group;
         let incoming = group.fetch_database(from, name, incarnation, at_least).await;
         let incoming = incoming.map_err(|error| FetchError::Transfer(error.into()))?;
-        // Rule 10: only what this node's own log has flushed is put into its files, so that they are not ahead of it.
+        // The files must not get ahead of this node's own log, so the copy waits until that has reached its entry.
         let index = incoming.index;
         let mut applied = shared.applied.subscribe();
         let reached = applied.wait_for(|entry| entry.index >= index);
@@ -239,7 +251,7 @@ impl<'a> LostDatabases<'a> {
             Ok(Ok(entry)) => drop(entry),
             _ => return Err(FetchError::LogBehind { index }),
         }
-        // Rule 73: the copy must not show a row before the tree shows its file.
+        // The copy must not have a row before its file is visible in the tree, the internal database of directories and files.
         if let Some(tree) = self.catalog.find(&DatabaseName::of_tree()) {
             tree.state().until_shown(index).await;
         }
@@ -250,6 +262,7 @@ impl<'a> LostDatabases<'a> {
     }
 }
 
+/// Installs the fetched copy, opens it to applications and makes it durable. It blocks the thread.
 fn put_in_place(
     catalog: &Catalog,
     database: &Arc<Database>,

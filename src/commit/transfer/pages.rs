@@ -12,25 +12,27 @@ use litefs_py_store::{self as store, Snapshot};
 /// How a database with a rollback journal is read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Reading {
+    /// The reader takes SQLite's locks, and waits for writers.
     Locked,
-    /// Without a lock. The receiver compares each page with its checksum.
+    /// The reader takes no lock, so a writer may change pages beneath it. The receiver compares each page with its checksum.
     BesideWriter,
 }
 
 /// How long writers may block the start of a read transaction.
 pub const BUSY_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A database that this node serves.
+/// The pages of a database that this node serves.
 pub struct Live {
     database: Arc<store::Database>,
     incarnation: Option<Incarnation>,
     page_size: u32,
+    /// The read transaction, or `None` while it is released.
     held: Option<Snapshot>,
     reading: Reading,
 }
 
 impl Live {
-    /// `held` is a read transaction of `database`.
+    /// Begins with `held`, which is a read transaction of `database`.
     pub fn new(database: Arc<store::Database>, held: Snapshot, reading: Reading) -> Self {
         let incarnation = held.incarnation;
         let page_size = held.page_size();
@@ -73,7 +75,7 @@ impl Pages for Live {
     }
 }
 
-/// A database that was set aside, and therefore does not change.
+/// The pages of a database that was set aside, and therefore does not change.
 pub struct Aside(store::PagesAside);
 
 impl Aside {

@@ -1,4 +1,11 @@
-//! Finds corrupt pages, and repairs them with another node's copy (see `store`'s scrub).
+//! Finds pages that the disk has corrupted, and repairs them with another node's copy.
+//!
+//! The store keeps a checksum of each page. A corrupt page is found by a *scrub*, the periodic reading of a whole database, or
+//! by a program's read, which puts it into the queue [`CorruptPages`]. The node then asks the other nodes for that page.
+//! [`PageRepair`] has the steps of both sides.
+//!
+//! An *incarnation* identifies one life of a database's name, so that no page of a deleted namesake is used. A *lost* database
+//! is being fetched as a whole, and takes no part in this.
 
 use std::time::Duration;
 
@@ -35,8 +42,8 @@ impl<'a> PageRepair<'a> {
         Self { catalog }
     }
 
-    /// Reads all pages of a database, and lists the corrupt ones. Returns `None` if there is no such database, or it is
-    /// being fetched. Blocks.
+    /// Reads all pages of a database, and lists the corrupt ones. `pause` is called in between, to limit the load. Returns
+    /// `None` if there is no such database, or it is being fetched. It blocks the thread.
     ///
     /// # Errors
     /// The disk fails, or writers block the scrub until the timeout.
@@ -57,7 +64,7 @@ impl<'a> PageRepair<'a> {
         Ok(Some((incarnation, scrubbed)))
     }
 
-    /// Reads a page for a node whose own copy is corrupt. Blocks.
+    /// Reads a page for a node whose own copy is corrupt. It blocks the thread.
     ///
     /// # Errors
     /// This node has no intact copy of that page in that incarnation.
@@ -76,7 +83,7 @@ impl<'a> PageRepair<'a> {
         page.ok_or_else(|| PageError::Corrupt { name: name.clone(), pgno })
     }
 
-    /// Replaces a corrupt page if `bytes` are the right ones, and returns whether it did. Blocks.
+    /// Replaces a corrupt page if `bytes` match its checksum, and returns whether it did. It blocks the thread.
     ///
     /// # Errors
     /// The disk fails, or writers block the repair until the timeout.
@@ -87,6 +94,7 @@ impl<'a> PageRepair<'a> {
         bytes: &[u8],
     ) -> Result<bool, StoreError> {
         let Some(database) = self.catalog.find(name) else { return Ok(false) };
+        // The database file cannot be changed while the WAL has commits that the log has not accepted yet.
         let _no_tail = database.without_tail();
         let mended = retry_while_busy(BUSY_TIMEOUT, || {
             database.store().scrubber().repair_page(pgno, bytes)

@@ -1,4 +1,11 @@
-//! Reads this node's databases for a transfer between nodes. None is copied before a node needs it.
+//! Reads this node's databases page by page, for a Raft snapshot or for the replacement of a damaged copy.
+//!
+//! Only the pages that differ are sent, so both sides read. The sender offers a database with the checksums of its pages
+//! ([`SnapshotSource::offered`]), and the receiver looks for matching pages in what it has ([`SnapshotSource::pages_of`]). No
+//! database is copied beforehand: Raft reads through the trait [`Pages`], which holds a read transaction.
+//!
+//! A *lost* database has damaged files, which are *set aside* (moved away and kept) while it is fetched. An *incarnation*
+//! identifies one life of a database's name.
 
 use std::io;
 use std::sync::Arc;
@@ -25,7 +32,7 @@ impl<'a> SnapshotSource<'a> {
         Self { catalog }
     }
 
-    /// Offers a database to a node that may have some of its pages already.
+    /// Offers a database as of the log entry `at_least` or later, to a node that may have some of its pages already.
     pub(crate) fn offered(
         self,
         name: &DatabaseName,
@@ -44,7 +51,7 @@ impl<'a> SnapshotSource<'a> {
         let store = Arc::clone(database.store());
         let mut reading = Reading::Locked;
         let found = retry_while_busy(BUSY_TIMEOUT, || {
-            // converges: a program may keep its exclusive use for months.
+            // A program with `locking_mode=EXCLUSIVE` may keep its lock for months, and the other node must not wait for that.
             if database.state().has_lone_writer() {
                 reading = Reading::BesideWriter;
                 store.readers().snapshot_beside_writers()
@@ -66,13 +73,13 @@ impl<'a> SnapshotSource<'a> {
         Ok(Offered { index, position, page_size, sums, pages })
     }
 
-    /// The pages of the served database, or else of the one that was set aside last. A damaged database differs from
-    /// its replacement in only a few pages.
+    /// The pages of the served database, or else of the one that was set aside last, because a damaged database differs from
+    /// its replacement in only a few pages. Returns `None` if this node has nothing to read.
     pub(crate) fn pages_of(self, name: &DatabaseName) -> Option<Box<dyn Pages>> {
         let served = self.catalog.find(name).filter(|database| !database.state().is_lost());
         if let Some(database) = served {
             let store = Arc::clone(database.store());
-            // Rule 102: a writer with a rollback journal may keep readers out until this snapshot brings its verdict.
+            // A writer with a rollback journal may keep readers out until this very snapshot decides its COMMIT.
             let begin = || store.readers().snapshot_beside_writers();
             let (held, _) = retry_while_busy(BUSY_TIMEOUT, begin).ok()?;
             return Some(Box::new(Live::new(store, held, Reading::BesideWriter)));

@@ -1,6 +1,18 @@
-//! Installs a Raft snapshot, which consists of the state machine and the databases.
+//! Installs a Raft snapshot on a node that is too far behind for the log. It consists of the cluster's state machine and the
+//! databases. A database that is installed beneath open applications appears to them as one ordinary transaction.
 //!
-//! A database that is installed beneath open applications appears to them as one ordinary transaction.
+//! The snapshot replaces log entries, so it also has to deliver the *verdicts* that those would have brought: the decisions to
+//! accept or refuse this node's waiting COMMITs. A local database that the snapshot does not have, or has in another
+//! *incarnation* (life of its name), is *set aside*: moved away and kept for the operator. The *tree* is the internal database
+//! of directories and ordinary files, and is installed first.
+//!
+//! # Rules
+//! - **A snapshot never waits for a COMMIT whose verdict it holds up.** Each database is sent as it is at its turn, so it may
+//!   be newer than the snapshot's state. A database that has reached that state gets the rest from the log, which also decides
+//!   its COMMITs. On a database that is behind the state, the snapshot refuses an undecided COMMIT, and the node gives the
+//!   cluster's write lock back. The node compares its pages with the sender's without waiting for a writer's lock. Without
+//!   this, the snapshot and a COMMIT wait for each other, or a committed transaction is reported as refused. Writers that can
+//!   only fail may also take turns at the lock, and keep the snapshot out.
 
 use std::io;
 use std::sync::Arc;
@@ -43,17 +55,20 @@ impl<'a> SnapshotInstall<'a> {
         shared.batches.take_state(state);
         shared.set_applications(state.applications());
         shared.set_learners(&state.registry().learners());
-        // Rule 87: the kernel must have forgotten the names that the snapshot may change.
-        shared.cache_time_left().into_iter().for_each(std::thread::sleep);
+        // The kernel must have forgotten the cached names that the snapshot may change.
+        if let Some(left) = shared.cache_time_left() {
+            std::thread::sleep(left);
+        }
         self.take_verdicts();
         for incoming in databases {
             self.install(incoming).map_err(io::Error::other)?;
         }
+        // The committed databases that the snapshot does not have are set aside.
         for database in self.catalog.all() {
-            let lives = state
+            let is_in_snapshot = state
                 .database(&database.name)
                 .is_some_and(|at| Some(at.incarnation) == database.state().incarnation());
-            if !lives && database.state().ends_before(state.applied()) {
+            if !is_in_snapshot && database.state().ends_before(state.applied()) {
                 give_way(self.catalog, &database).map_err(io::Error::other)?;
             }
         }
@@ -76,21 +91,21 @@ impl<'a> SnapshotInstall<'a> {
         Ok(())
     }
 
-    /// Takes the verdicts on this node's open proposals from a snapshot (Rule 5), because the log will not deliver them
-    /// any more. That must happen before waiting for the databases, which those transactions keep locked.
+    /// Takes the verdicts on this node's open proposals from the snapshot, because the log will not deliver them any more.
+    /// That must happen before waiting for the databases, which those transactions keep locked.
     fn take_verdicts(self) {
         let shared = self.catalog.shared();
         let state = self.state;
         shared.proposer.note_state(state);
-        for (id, name) in shared.proposer.open() {
-            let judged = state.verdict(id);
-            // Any other transaction may still be accepted after the snapshot (Rule 102).
-            let hopeless = || {
+        for (id, name) in shared.proposer.open_proposals() {
+            let stored_verdict = state.verdict(id);
+            // A COMMIT on a database that is behind the snapshot has a stale base. Any other may still be accepted later.
+            let refusal_if_stale = || {
                 let database = self.catalog.find(name.as_ref()?)?;
                 (database.state().awaits_verdict() && !database.local_copy().has_reached(state))
                     .then_some(Verdict::Refused(Refusal::Base))
             };
-            if let Some(verdict) = judged.or_else(hopeless) {
+            if let Some(verdict) = stored_verdict.or_else(refusal_if_stale) {
                 let EntryId { term, index: last } = state.applied();
                 let index = match verdict {
                     Verdict::Accepted { index, .. } => index,
@@ -99,7 +114,8 @@ impl<'a> SnapshotInstall<'a> {
                 shared.proposer.decide_by_snapshot(id, verdict, EntryId { term, index });
             }
         }
-        // Their databases take nothing from the snapshot until they know that the log will refuse these.
+        // The log will refuse the write-behind commits of an application that this node may no longer run (its epoch is over).
+        // Their databases take nothing from the snapshot until they know that.
         let is_granted = |epoch| state.applications().in_epoch(epoch).is_some();
         for id in shared.pending.sent_outside(is_granted) {
             shared.proposer.decide_by_snapshot(
@@ -108,6 +124,7 @@ impl<'a> SnapshotInstall<'a> {
                 state.applied(),
             );
         }
+        // A writer on a database that is behind can only fail, so it must not keep the snapshot waiting.
         for database in self.catalog.all() {
             if let Some(at) = state.database(&database.name)
                 && !database.local_copy().has_reached(state)
@@ -117,6 +134,7 @@ impl<'a> SnapshotInstall<'a> {
         }
     }
 
+    /// Installs one database of the snapshot, unless this node's copy needs nothing from it.
     fn install(self, incoming: IncomingDatabase) -> Result<(), StoreError> {
         let state = self.state;
         let position = state.database(&incoming.name).map(|now| now.position);
@@ -127,10 +145,11 @@ impl<'a> SnapshotInstall<'a> {
             let mut database = self.catalog.find_or_create(&incoming.name)?;
             match database.state().incarnation() {
                 Some(incarnation) if incarnation.is_another_than(incoming.incarnation) => {
-                    // nothing-discarded: another incarnation is set aside as a whole.
+                    // Another incarnation is set aside as a whole, so that no data is overwritten.
                     give_way(self.catalog, &database)?;
                     database = self.catalog.find_or_create(&incoming.name)?;
                 }
+                // These files come from `litefs-py convert`, and no log entry has created them.
                 Some(Incarnation::UNNAMED) => tell_of_more(&database, position),
                 _ => {}
             }
@@ -141,13 +160,12 @@ impl<'a> SnapshotInstall<'a> {
                 self.take_verdicts();
                 needs_install(&database, state, &incoming)
             };
-            let life = incoming.incarnation;
             let page_size = incoming.content.page_size();
-            if let Some(held) = hold_to_apply(&database, life, page_size, &is_needed) {
+            if let Some(held) = hold_to_apply(&database, incoming.incarnation, page_size, &is_needed) {
                 break (database, held);
             }
-            // one-history: an application has removed the file that it had created under this name, and the snapshot
-            // would be deleted with it. Or another incarnation has to be set aside first.
+            // The lock was not taken, so the checks are repeated. An application may have removed the file that it had created
+            // under this name, and the snapshot would be deleted with it. Or another incarnation has to be set aside first.
             std::thread::sleep(POLL_INTERVAL);
         };
         install_one(self.catalog, &database, held, incoming, state.applied().term)?;
@@ -162,9 +180,9 @@ impl<'a> SnapshotInstall<'a> {
         }
         let entry = EntryId { term, index: incoming.index };
         let name = &incoming.name;
-        let life = incoming.incarnation;
-        let store = self.catalog.store().create_from(name, pages.file(), entry, life)?;
-        if !self.catalog.adopt_new(name, &store, life, entry)? {
+        let incarnation = incoming.incarnation;
+        let store = self.catalog.store().create_from(name, pages.file(), entry, incarnation)?;
+        if !self.catalog.adopt_new(name, &store, incarnation, entry)? {
             // An application has just created one.
             self.catalog.store().give_back(&store, &pages.file().path)?;
             return Ok(false);
@@ -173,7 +191,7 @@ impl<'a> SnapshotInstall<'a> {
     }
 }
 
-/// Installs a received database, and gives applications access if they had none because theirs was damaged (Rule 13).
+/// Installs a received database, and gives applications access if they had none because their copy was damaged.
 pub fn install_one(
     catalog: &Catalog,
     database: &Arc<Database>,
@@ -186,21 +204,22 @@ pub fn install_one(
     if catalog.is_serving() { serve_when_ready(database) } else { Ok(()) }
 }
 
-/// Rule 102: a database that has reached the snapshot's state gets the rest from the log. A COMMIT on it may hold the
-/// lock until the log goes on, so the snapshot must not wait for that lock.
+/// Whether the received database has to be installed. One that has reached the snapshot's state gets the rest from the log. A
+/// COMMIT on it may hold the lock until the log goes on, so the snapshot must not wait for that lock.
 fn needs_install(database: &Database, state: &State, incoming: &IncomingDatabase) -> bool {
+    // `Here` means that no pages were sent, because this node had that position already.
     if let Content::Here(at) = incoming.content
         && database.local_copy().is_at(at, incoming.incarnation)
     {
         return false;
     }
-    // Rule 73: the other databases may be newer than the state, and the tree must have the files of their rows.
-    // A change of the tree keeps no lock while it waits for its verdict.
+    // The tree is installed in any case: the other databases may be newer than the state, and it must have the files of their
+    // rows. A change of the tree keeps no lock while it waits for its verdict.
     !database.local_copy().has_reached(state) || database.name.is_tree()
 }
 
-/// Warns if the data that was converted on this node is ahead of the founder's, or has diverged from it. It is not set
-/// aside, because the directory that it was converted from still has it.
+/// Warns if the data that was converted on this node is ahead of, or has diverged from, that of the node which founded the
+/// cluster. It is not set aside, because the directory that it was converted from still has it.
 fn tell_of_more(database: &Database, founders: Option<Position>) {
     let here = database.store().head();
     if founders.is_some_and(|at| here.txid >= at.txid && here != at) {

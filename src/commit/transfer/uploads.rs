@@ -1,13 +1,16 @@
-//! Stores the uploads for imports until they are complete.
+//! Stores the resumable uploads of database files, until they are complete and can be imported.
+//!
+//! The API calls [`Uploads::begin`] with the size and the hash of a file, then [`Uploads::piece`] for each part, and at last
+//! [`Uploads::finish`], which passes the file to an [`UploadImporter`].
 //!
 //! ```text
-//! imports/<id>/upload    what is to come: JSON
-//! imports/<id>/data      what came so far
+//! imports/<id>/upload    the announced name, size and hash, as JSON
+//! imports/<id>/data      the bytes that have arrived so far
 //! ```
-//! An upload that broke off goes on at the length of `data`, also after a restart of the node. What came
-//! is believed only when all of it has the announced hash, so that nothing here is synced. Bounded:
-//! pieces have a size, an upload ends at what it announced, and one that nobody goes on with for a day
-//! is removed.
+//!
+//! An interrupted upload continues at the length of `data`, also after a restart of the node. The bytes are trusted only when
+//! all of them together have the announced hash, so nothing here is synced. The space is bounded: a piece has a largest size,
+//! an upload ends at its announced size, and one that gets no piece for a day is removed.
 
 use std::collections::HashMap;
 use std::fs::{self, File};
@@ -36,15 +39,17 @@ const OUTCOMES_MAX: usize = 64;
 /// the database itself.
 const SPACE_FACTOR: u64 = 3;
 
-/// Makes databases of what was uploaded.
+/// Makes a database of a complete upload. Each replication engine has an implementation.
+// RENAME Intake -> UploadImporter
 pub trait Intake: Send + Sync + 'static {
     /// Checks that the name is free, as far as this node knows.
     ///
     /// # Errors
-    /// It is taken.
+    /// The name is taken.
     fn must_be_free(&self, name: &DatabaseName) -> Result<(), TransferError>;
 
     /// Checks the complete upload in the file `data`, and creates the database on all nodes.
+    // RENAME take_in -> import_upload
     fn take_in(
         self: Arc<Self>,
         id: UploadId,
@@ -53,7 +58,7 @@ pub trait Intake: Send + Sync + 'static {
     ) -> BoxFuture<'static, Result<Imported, TransferError>>;
 }
 
-/// Uploads to this node.
+/// The unfinished uploads to this node.
 pub struct Uploads {
     directory: PathBuf,
     intake: Arc<dyn Intake>,
@@ -62,16 +67,19 @@ pub struct Uploads {
 
 /// The state of one upload in this process.
 struct Known {
-    /// One piece at a time.
+    /// Held while the upload's files are changed, so that one piece is written at a time.
     writing: Mutex<()>,
     outcome: watch::Sender<Outcome>,
 }
 
+/// How far the import of an upload is.
 #[derive(Clone)]
 enum Outcome {
     /// The upload waits for more pieces, or for the call that finishes it.
     Open,
+    /// The upload is complete, and is being imported.
     AtWork,
+    /// The import has ended with this result.
     Over(Result<Imported, TransferError>),
 }
 
@@ -79,7 +87,7 @@ impl Uploads {
     /// Opens the directory, and creates it if necessary.
     ///
     /// # Errors
-    /// It cannot be made.
+    /// The directory cannot be made.
     pub fn open(directory: &Path, intake: Arc<dyn Intake>) -> io::Result<Arc<Self>> {
         fs::create_dir_all(directory)?;
         let known = Mutex::default();
@@ -93,7 +101,8 @@ impl Uploads {
         &self.directory
     }
 
-    /// Begins an upload, or finds the one of the same bytes. Blocks.
+    /// Begins an upload, or finds the unfinished one of the same bytes. The result says how many bytes have arrived. It
+    /// blocks the thread.
     ///
     /// # Errors
     /// The name is taken, the hash is malformed, or the disk has too little space.
@@ -135,7 +144,7 @@ impl Uploads {
         Ok(Uploaded { upload: id, received })
     }
 
-    /// Takes the next piece. Blocks.
+    /// Stores the next piece, which must begin where the last one ended. It blocks the thread.
     ///
     /// # Errors
     /// The piece is not the next one, it exceeds the announced size, or the disk is full. Earlier pieces are kept.
@@ -170,7 +179,7 @@ impl Uploads {
         Ok(Uploaded { upload: id.clone(), received: end })
     }
 
-    /// Removes an unfinished upload. Blocks.
+    /// Removes an unfinished upload. It blocks the thread.
     ///
     /// # Errors
     /// There is no such upload, or it is being imported.
@@ -185,7 +194,8 @@ impl Uploads {
         Ok(Uploaded { upload: id.clone(), received: 0 })
     }
 
-    /// Checks and imports the upload. Returns `None` if that is still running after `timeout`.
+    /// Checks and imports the upload. Returns `None` if that is still running after `timeout`. It goes on in the background,
+    /// and a later call waits for the same import.
     ///
     /// # Errors
     /// The upload is incomplete or refused, or the cluster is unavailable. In the last case the upload is kept, and the
@@ -225,6 +235,7 @@ impl Uploads {
         }
     }
 
+    /// Imports the upload if it is complete, and removes its files unless a retry could succeed.
     async fn import(
         self: &Arc<Self>,
         id: &UploadId,
@@ -245,6 +256,8 @@ impl Uploads {
         result
     }
 
+    /// Returns the in-memory state of an upload, which is created on demand. When there are too many, those are dropped that
+    /// nobody is using.
     fn known(&self, id: &UploadId) -> Arc<Known> {
         let mut known = self.known.lock();
         if known.len() > OUTCOMES_MAX {
@@ -259,6 +272,7 @@ impl Uploads {
         self.directory.join(id.as_str())
     }
 
+    /// Reads what was announced for an upload.
     fn read(&self, id: &UploadId) -> Result<Upload, TransferError> {
         let text = fs::read(self.directory_of(id).join("upload")).ok();
         let upload = text.and_then(|text| serde_json::from_slice(&text).ok());
@@ -299,7 +313,7 @@ fn free_bytes(directory: &Path) -> io::Result<u64> {
     Ok(found.f_bavail.saturating_mul(found.f_frsize))
 }
 
-/// The same bytes under the same name get the same id.
+/// Derives the id of an upload. The same bytes under the same name get the same id, so that a client can resume.
 fn name_of(upload: &Upload) -> Result<UploadId, TransferError> {
     let Upload { database, bytes, sha256, .. } = upload;
     let digits = hex(&Sha256::digest(format!("{database}\0{bytes}\0{sha256}"))[..16]);

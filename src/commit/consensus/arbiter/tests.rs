@@ -1,4 +1,4 @@
-//! Tests Rule 14 at the moment when a node becomes the leader, and that no lock waits for a lost message.
+//! Tests that a new leader grants no lock while a proposal is in flight, and that no lock waits for a lost message.
 
 use bytes::Bytes;
 use tokio::sync::watch;
@@ -59,8 +59,8 @@ fn transaction(name: &DatabaseName) -> Command {
     })
 }
 
-/// Rule 14: a proposal can reach a leader before it has applied the first entry of its term. That proposal counts as in
-/// flight, so the lock of its database is not granted until it is applied.
+/// A proposal can reach a leader before it has applied the first entry of its term. That proposal counts as in flight, so
+/// the lock of its database is not granted until it is applied.
 #[tokio::test]
 async fn a_proposal_from_before_the_first_entry_of_a_term_counts_as_in_flight() {
     let elected = Leadership { term: 7, leader: Some(ME), ready: false };
@@ -168,7 +168,7 @@ async fn the_proposals_of_a_dead_node_are_settled_at_once() {
     running.abort();
 }
 
-/// bounded-answer: the holder confirms a recall, but its release never arrives.
+/// The holder confirms a recall, but its release never arrives. The waiter must not hang for ever.
 #[tokio::test]
 async fn a_recall_is_repeated_until_the_lock_is_released() {
     let Leading { group, arbiter, running, .. } = &leading().await;
