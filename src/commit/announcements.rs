@@ -14,13 +14,16 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
-use futures::future::join_all;
+use futures::future::{OptionFuture, join_all};
 use parking_lot::Mutex;
 use tokio::task::JoinHandle;
 
+use super::catalog::Catalog;
 use super::consensus::rpc::{AnnounceCall, AnnounceRecordsCall};
 use super::database::Shared;
-use litefs_py_base::NodeId;
+use super::visibility::Visibility;
+use litefs_py_base::{DatabaseName, NodeId};
+use litefs_py_logic::cluster::Batch;
 use litefs_py_mesh::Call;
 
 /// How long a writer waits for another node's answer. That node may have to wait until its kernel forgets a name.
@@ -53,24 +56,24 @@ pub type AnnouncementListener = Box<dyn Fn(&[u64]) -> Option<Instant> + Send + S
 #[derive(Default)]
 pub struct Announcements {
     /// The mount's listener, which knows which of the announced names the kernel has cached.
-    pub on_hearing: OnceLock<AnnouncementListener>,
-    heard: Mutex<Vec<Announcement>>,
+    pub listener: OnceLock<AnnouncementListener>,
+    received: Mutex<Vec<Announcement>>,
     /// The nodes that did not answer the last announcement in time. Nobody waits for them until they answer again.
-    silent: Mutex<BTreeSet<NodeId>>,
+    unresponsive: Mutex<BTreeSet<NodeId>>,
 }
 
 impl Announcements {
     /// Stores a received announcement, and drops those that have expired or whose change is shown.
-    pub(super) fn hear(
+    pub(super) fn receive(
         &self,
         change: Announced,
         keys: Vec<u64>,
         is_shown: impl Fn(&Announced) -> bool,
         now: Instant,
     ) {
-        let mut heard = self.heard.lock();
-        heard.retain(|one| one.until > now && !is_shown(&one.change));
-        heard.push(Announcement { change, keys, until: now + LIFETIME });
+        let mut received = self.received.lock();
+        received.retain(|one| one.until > now && !is_shown(&one.change));
+        received.push(Announcement { change, keys, until: now + LIFETIME });
     }
 
     /// The last change of this key that was announced and is not shown, and for how much longer it may be waited for.
@@ -80,8 +83,9 @@ impl Announcements {
         is_shown: impl Fn(&Announced) -> bool,
         now: Instant,
     ) -> Option<(Announced, Duration)> {
-        let heard = self.heard.lock();
-        let last = heard.iter().rfind(|one| one.keys.contains(&key) && !is_shown(&one.change))?;
+        let received = self.received.lock();
+        let last =
+            received.iter().rfind(|one| one.keys.contains(&key) && !is_shown(&one.change))?;
         Some((last.change.clone(), last.until.checked_duration_since(now)?))
     }
 
@@ -105,29 +109,102 @@ impl Announcements {
             }
         };
         let request = request.ok()?;
-        let tell = |node: NodeId| {
-            let me = Arc::clone(self);
+        let announce_to = |node: NodeId| {
+            let this = Arc::clone(self);
             let group = Arc::clone(&shared.group);
             let request = request.clone();
             async move {
                 match group.call(node, request, ANSWER_TIMEOUT).await {
-                    Ok(_) => me.silent.lock().remove(&node),
-                    Err(_) => me.silent.lock().insert(node),
+                    Ok(_) => this.unresponsive.lock().remove(&node),
+                    Err(_) => this.unresponsive.lock().insert(node),
                 };
             }
         };
-        let silent = self.silent.lock().clone();
-        for node in nodes.extract_if(.., |node| silent.contains(node)) {
-            shared.runtime.spawn(tell(node));
+        let unresponsive = self.unresponsive.lock().clone();
+        for node in nodes.extract_if(.., |node| unresponsive.contains(node)) {
+            shared.runtime.spawn(announce_to(node));
         }
-        let answered = join_all(nodes.into_iter().map(tell));
+        let answered = join_all(nodes.into_iter().map(announce_to));
         Some(shared.runtime.spawn(async { drop(answered.await) }))
+    }
+}
+
+/// Holds a reader back while a change that concerns it is on its way.
+#[derive(Clone, Copy)]
+pub struct AnnouncedChanges<'a> {
+    catalog: &'a Arc<Catalog>,
+    announcements: &'a Arc<Announcements>,
+}
+
+impl<'a> AnnouncedChanges<'a> {
+    pub(crate) fn new(catalog: &'a Arc<Catalog>, announcements: &'a Arc<Announcements>) -> Self {
+        Self { catalog, announcements }
+    }
+
+    /// The change of this key that a reader has to wait for, and for how much longer.
+    pub fn pending(self, key: u64) -> Option<(Announced, Duration)> {
+        self.announcements.pending(key, |change| self.is_shown(change), Instant::now())
+    }
+
+    /// Whether a new reader of the tree sees the change.
+    pub(crate) fn is_shown(self, change: &Announced) -> bool {
+        let shown = self.catalog.position_of(&DatabaseName::of_tree()).txid.0;
+        txid_of(self.catalog.shared(), change).is_some_and(|txid| txid <= shown)
+    }
+
+    /// Waits until this node shows the change, but no longer than `timeout`.
+    pub async fn until_shown(self, change: Announced, timeout: Duration) {
+        let shared = self.catalog.shared();
+        let catalog = Arc::clone(self.catalog);
+        let shown = async move {
+            let mut applied = catalog.shared().applied.subscribe();
+            loop {
+                if let Some(txid) = txid_of(catalog.shared(), &change) {
+                    return Visibility::new(&catalog)
+                        .until_at(&DatabaseName::of_tree(), txid, timeout)
+                        .await;
+                }
+                if applied.changed().await.is_err() {
+                    return;
+                }
+            }
+        };
+        // The caller reads what this node has, whatever the outcome is.
+        let _ =
+            shared.runtime.spawn(async move { tokio::time::timeout(timeout, shown).await }).await;
+    }
+
+    /// Tells the other nodes that a batch of records will change these keys. The future ends when they know, but the
+    /// announcement is sent even if it is dropped.
+    pub fn announce_batch(self, batch: &Batch, keys: Vec<u64>) -> impl Future<Output = ()> + use<> {
+        let shared = self.catalog.shared();
+        let change = Announced::Records {
+            node: shared.group.me(),
+            directory: batch.directory.clone(),
+            number: batch.last_number,
+        };
+        let announced = self.announcements.send(shared, change, keys);
+        // It only fails if the node is stopping.
+        async move { drop(OptionFuture::from(announced).await) }
+    }
+}
+
+/// The transaction number (TXID) that the tree has to reach before the change is shown. Returns `None` if the change
+/// consists of records that have not arrived yet.
+fn txid_of(shared: &Shared, change: &Announced) -> Option<u64> {
+    match change {
+        Announced::Transaction(txid) => Some(*txid),
+        Announced::Records { node, directory, number } => {
+            let last = shared.batches.lock().last_of(*node, directory)?;
+            (last.number >= *number).then_some(last.tree_txid)
+        }
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::testing::{TIMEOUT, TestNode};
 
     /// A reader waits for a key that another node has just changed, until the change is shown or the announcement expires.
     #[test]
@@ -135,19 +212,36 @@ mod tests {
         let announcements = Announcements::default();
         let now = Instant::now();
         let up_to = |shown| move |it: &Announced| matches!(it, Announced::Transaction(txid) if *txid <= shown);
-        let hear =
-            |txid, keys| announcements.hear(Announced::Transaction(txid), keys, up_to(5), now);
+        let receive =
+            |txid, keys| announcements.receive(Announced::Transaction(txid), keys, up_to(5), now);
         let pending = |shown, at| {
             [1, 2, 3].map(|key| match announcements.pending(key, up_to(shown), at) {
                 Some((Announced::Transaction(txid), _)) => Some(txid),
                 _ => None,
             })
         };
-        hear(7, vec![1, 2]);
-        hear(8, vec![2]);
+        receive(7, vec![1, 2]);
+        receive(8, vec![2]);
         assert_eq!(pending(5, now), [Some(7), Some(8), None]);
-        hear(9, vec![3]);
+        receive(9, vec![3]);
         assert_eq!(pending(7, now), [None, Some(8), Some(9)]);
         assert_eq!(pending(7, now + 2 * LIFETIME), [None; 3]);
+    }
+
+    #[test]
+    fn a_change_is_pending_until_the_tree_shows_it() {
+        let node = TestNode::serving();
+        let changes = node.databases.announced_changes();
+        let change = Announced::Transaction(1);
+        node.databases.announcements.receive(
+            change.clone(),
+            vec![5],
+            |_| false,
+            Instant::now() + TIMEOUT,
+        );
+        assert_eq!(changes.pending(5).map(|(change, _)| change), Some(change));
+        assert_eq!(changes.pending(6), None);
+        node.commit(&DatabaseName::of_tree(), "CREATE TABLE a(x)");
+        assert_eq!(changes.pending(5), None);
     }
 }

@@ -4,21 +4,23 @@
 //! A name can be deleted and created again, and each such life is an *incarnation*. The catalog also keeps two indexes
 //! into the log: the last entry that changed each database ([`LastEntries`]), and the recent [`Deletions`].
 //!
-//! For the leader's table of cluster-wide write locks, the catalog stands for this node as a holder ([`Holder`]). It asks
+//! For the leader's table of cluster-wide write locks, the catalog stands for this node as a holder ([`LocalHolder`]). It asks
 //! each database's *gate*, the state machine with its locks.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::ops::Bound;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use super::consensus::arbiter::Holder;
-use super::database::{Database, Shared, Unshown, tell_release};
-use super::deletions::Deletions;
+use parking_lot::Mutex;
+use tokio::sync::watch;
+
+use super::consensus::arbiter::LocalHolder;
+use super::database::{Database, Shared, send_release};
 use super::file_api::Errno;
-use super::last_entries::LastEntries;
+use super::visibility::LaggingDatabases;
 use litefs_py_base::{DatabaseName, EntryId, Incarnation, NodeId, Position};
-use litefs_py_logic::cluster::Ticket;
+use litefs_py_logic::cluster::{State, Ticket};
 use litefs_py_logic::gate;
 use litefs_py_store::{self as store, DiskRwLock, Store, StoreError, off_worker};
 
@@ -29,7 +31,7 @@ pub struct Catalog {
     shared: Arc<Shared>,
     store: Store,
     by_name: DiskRwLock<BTreeMap<DatabaseName, Arc<Database>>>,
-    unshown: Arc<Unshown<Database>>,
+    lagging: Arc<LaggingDatabases<Database>>,
     last_entries: LastEntries,
     deletions: Deletions,
     /// The log is replayed, so a new database is open to applications at once.
@@ -43,7 +45,7 @@ impl Catalog {
             shared: Arc::clone(shared),
             store,
             by_name: DiskRwLock::default(),
-            unshown: Arc::new(Unshown::new()),
+            lagging: Arc::new(LaggingDatabases::new()),
             last_entries: LastEntries::default(),
             deletions: Deletions::default(),
             serving: AtomicBool::new(false),
@@ -74,8 +76,8 @@ impl Catalog {
     }
 
     /// The databases whose readers may lag behind the log. Looking only at these matters on a node with thousands.
-    pub fn unshown(&self) -> Vec<Arc<Database>> {
-        self.unshown.all()
+    pub fn lagging(&self) -> Vec<Arc<Database>> {
+        self.lagging.all()
     }
 
     /// Builds a database around the store's files, without adding it. `visible` is the index of their last log entry.
@@ -86,7 +88,7 @@ impl Catalog {
         incarnation: Option<Incarnation>,
         visible: u64,
     ) -> Arc<Database> {
-        Database::new(&self.shared, &self.unshown, store, name, incarnation, visible)
+        Database::new(&self.shared, &self.lagging, store, name, incarnation, visible)
     }
 
     pub fn all(&self) -> Vec<Arc<Database>> {
@@ -134,7 +136,7 @@ impl Catalog {
     }
 
     /// Like [`Self::find_or_create`], but logs the error and returns `EIO`.
-    pub fn make(&self, name: &DatabaseName) -> Result<Arc<Database>, Errno> {
+    pub fn find_or_create_logged(&self, name: &DatabaseName) -> Result<Arc<Database>, Errno> {
         self.find_or_create(name).map_err(|error| {
             tracing::error!(database = %name, %error, "cannot create the database's directory");
             Errno(libc::EIO)
@@ -183,14 +185,14 @@ impl Catalog {
         if let Err(error) = self.store.delete(database.store()) {
             tracing::warn!(database = %name, %error, "files of a deleted database remain");
         }
-        database.let_go();
+        database.release_files();
     }
 
     /// Stops serving the name and returns its database, but leaves the files. Programs that have it open get errors.
     pub fn withdraw(&self, name: &DatabaseName) -> Option<Arc<Database>> {
         let database = self.by_name.write().remove(name)?;
         self.last_entries.forget(name);
-        self.shared.proposer.leave_open(name);
+        self.shared.proposer.time_out_creations(name);
         database.delete();
         Some(database)
     }
@@ -206,12 +208,12 @@ impl Catalog {
     }
 }
 
-impl Holder for Catalog {
+impl LocalHolder for Catalog {
     fn recall(&self, term: u64, database: &DatabaseName, ticket: Ticket) {
         match self.find(database) {
             Some(database) => database.step(gate::Event::Recalled { ticket, term }),
             // The database was deleted meanwhile. A node that creates it again must not wait for this one.
-            None => tell_release(&self.shared, database, term, ticket),
+            None => send_release(&self.shared, database, term, ticket),
         }
     }
 
@@ -239,10 +241,80 @@ pub fn serve_when_ready(database: &Arc<Database>) -> Result<(), StoreError> {
     Ok(())
 }
 
+/// The index of the last log entry that changed each database. A node that gets a database's write lock has to catch up
+/// to that entry before it writes.
+#[derive(Default)]
+pub struct LastEntries(Mutex<HashMap<DatabaseName, u64>>);
+
+impl LastEntries {
+    pub fn index_of(&self, name: &DatabaseName) -> Option<u64> {
+        self.0.lock().get(name).copied()
+    }
+
+    /// Records an entry that changed the database, unless a later one is known.
+    pub fn note(&self, name: &DatabaseName, index: u64) {
+        let mut known = self.0.lock();
+        let last = known.entry(name.clone()).or_default();
+        *last = (*last).max(index);
+    }
+
+    pub fn forget(&self, name: &DatabaseName) {
+        self.0.lock().remove(name);
+    }
+
+    /// Replaces all entries with those of a snapshot. `applied` moves to the snapshot before anybody can read them.
+    pub fn take_state(&self, state: &State, applied: &watch::Sender<EntryId>) {
+        let mut known = self.0.lock();
+        known.clear();
+        known.extend(state.databases().map(|(name, at)| (name.clone(), at.index)));
+        applied.send_replace(state.applied());
+    }
+}
+
+/// Remembers the deletions of databases that the *tree*, the internal database of directories and files, may not have
+/// caught up with.
+///
+/// A deletion takes effect when the log is applied, while the tree's earlier transactions may still be queued. Until the
+/// tree's readers see them, it has an empty file where the database was. So a lookup of that name waits for the tree.
+#[derive(Default)]
+pub struct Deletions(Mutex<DeletionIndexes>);
+
+#[derive(Default)]
+struct DeletionIndexes {
+    /// The index of the last entry that deleted a database.
+    last_index: u64,
+    /// The index of each recent deletion. For those that are not listed, the tree has all earlier entries.
+    recent: BTreeMap<DatabaseName, u64>,
+}
+
+impl Deletions {
+    /// Records a deletion by the entry `index`. Call it before the database is removed. `tree_shows` says whether the
+    /// tree's readers see all entries up to an index, and is called without the lock.
+    pub fn note(&self, name: &DatabaseName, index: u64, tree_shows: impl FnOnce(u64) -> bool) {
+        let is_caught_up = tree_shows(self.last_index());
+        let mut known = self.0.lock();
+        if is_caught_up {
+            known.recent.clear();
+        }
+        known.recent.insert(name.clone(), index);
+        known.last_index = index;
+    }
+
+    /// The index of the last entry that deleted a database.
+    pub fn last_index(&self) -> u64 {
+        self.0.lock().last_index
+    }
+
+    /// The index of the entry that deleted the database at this path, if the tree may not have caught up with it.
+    pub fn recent_index_of(&self, path: &str) -> Option<u64> {
+        self.0.lock().recent.get(path).copied()
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testing::TestNode;
+    use crate::testing::{TestNode, name};
 
     #[test]
     fn a_name_has_one_database_until_that_is_removed() {
@@ -273,5 +345,33 @@ mod tests {
         assert!(!is_served("early.db"));
         node.databases.catalog().serve_new_databases();
         assert!(is_served("late.db"));
+    }
+
+    #[test]
+    fn an_index_goes_back_only_with_a_deletion_or_a_snapshot() {
+        let entries = LastEntries::default();
+        let app = name("app.db");
+        entries.note(&app, 7);
+        entries.note(&app, 5);
+        assert_eq!(entries.index_of(&app), Some(7));
+        entries.forget(&app);
+        entries.note(&app, 5);
+        assert_eq!(entries.index_of(&app), Some(5));
+        let applied = watch::Sender::new(EntryId { term: 1, index: 5 });
+        entries.take_state(&State::default(), &applied);
+        assert_eq!(entries.index_of(&app), None);
+        assert_eq!(*applied.borrow(), State::default().applied());
+    }
+
+    #[test]
+    fn a_deletion_is_remembered_until_the_tree_has_caught_up_with_it() {
+        let deletions = Deletions::default();
+        let recent = || ["a", "b", "c"].map(|path| deletions.recent_index_of(path));
+        deletions.note(&name("a"), 5, |index| index <= 4);
+        deletions.note(&name("b"), 7, |index| index <= 4);
+        assert_eq!(recent(), [Some(5), Some(7), None]);
+        deletions.note(&name("c"), 9, |index| index <= 7);
+        assert_eq!(recent(), [None, None, Some(9)]);
+        assert_eq!(deletions.last_index(), 9);
     }
 }

@@ -10,15 +10,18 @@
 //! describes the holder of the write lock.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
 use super::catalog::Catalog;
-use super::consensus::arbiter::Holder;
+use super::consensus::arbiter::LocalHolder;
 use super::database::Database;
+use super::file_api::{LockRequest, Reply};
 use super::transfer::durability::all_durable;
+use litefs_py_base::ports::LockFile;
 use litefs_py_logic::gate::{ClusterLock, Hold};
 use litefs_py_store::StoreError;
 
@@ -28,9 +31,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(2);
 const LAST_ENTRY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Polls a condition. Returns false if it did not hold within `limit`.
-async fn until(limit: Duration, is_so: impl Fn() -> bool) -> bool {
+async fn until(limit: Duration, condition: impl Fn() -> bool) -> bool {
     let deadline = Instant::now() + limit;
-    while !is_so() {
+    while !condition() {
         if Instant::now() >= deadline {
             return false;
         }
@@ -137,11 +140,76 @@ impl<'a> Closing<'a> {
     }
 }
 
+/// Decides whether new write transactions may begin on this node. Running transactions are not affected.
+#[derive(Default)]
+pub struct Admission {
+    /// The node is stopping.
+    closing: AtomicBool,
+    /// The next daemon is about to replace this one.
+    restarting: AtomicBool,
+    /// Requests that this daemon leaves unanswered. The kernel sends them again to the next daemon.
+    left_requests: Mutex<Vec<Reply<()>>>,
+    /// The node is a learner: it replicates, and its applications only read.
+    read_only: AtomicBool,
+    /// The cluster has been used with both replication engines, the built-in one and LiteFS, so nobody may write.
+    suspended: AtomicBool,
+}
+
+impl Admission {
+    /// Admits no further write transaction, because the node is stopping.
+    pub fn close(&self) {
+        self.closing.store(true, Ordering::Release);
+    }
+
+    /// Notes that the next daemon is about to take over. See [`Self::leaves`].
+    pub fn begin_restart(&self) {
+        self.restarting.store(true, Ordering::Release);
+    }
+
+    /// Sets whether this node is a learner, and returns the previous value.
+    pub fn set_read_only(&self, read_only: bool) -> bool {
+        self.read_only.swap(read_only, Ordering::AcqRel)
+    }
+
+    /// Makes the node read-only until [`Self::resume`].
+    pub fn suspend(&self) {
+        self.suspended.store(true, Ordering::Release);
+    }
+
+    pub fn resume(&self) {
+        self.suspended.store(false, Ordering::Release);
+    }
+
+    pub fn is_read_only(&self) -> bool {
+        self.read_only.load(Ordering::Acquire) || self.suspended.load(Ordering::Acquire)
+    }
+
+    /// Whether no new write transaction may begin.
+    pub fn is_closed(&self) -> bool {
+        self.closing.load(Ordering::Acquire) || self.is_read_only()
+    }
+
+    /// Whether this request is left for the next daemon to answer. A transaction with a rollback journal must not begin
+    /// during a restart, because its changes would be in the memory of the daemon that ends.
+    pub fn leaves(&self, request: LockRequest) -> bool {
+        self.restarting.load(Ordering::Acquire)
+            && request.file == LockFile::Database
+            && request.is_to_write()
+    }
+
+    /// Keeps a request unanswered until this daemon ends.
+    pub fn leave(&self, reply: Reply<()>) {
+        self.left_requests.lock().push(reply);
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::file_api::Errno;
     use crate::testing::{JournalWriter, TIMEOUT, TestNode, first_page};
+    use litefs_py_base::ports::LockKind;
+    use litefs_py_logic::sqlite::locks::{RESERVED, SHARED_FIRST, WRITE};
 
     #[test]
     fn a_running_transaction_may_finish_and_no_new_one_begins() {
@@ -158,5 +226,31 @@ mod tests {
         let shared = node.databases.shared();
         shared.settings.set(crate::Settings { lock_wait: Duration::ZERO, ..shared.settings.now() });
         assert_eq!(JournalWriter::open(&database).reserve(), Err(Errno(libc::EAGAIN)));
+    }
+
+    #[test]
+    fn a_learner_can_be_admitted_again_but_a_node_that_stops_cannot() {
+        let admission = Admission::default();
+        assert!(!admission.set_read_only(true));
+        assert!(admission.is_closed());
+        assert!(admission.set_read_only(false));
+        assert!(!admission.is_closed());
+        admission.close();
+        admission.set_read_only(false);
+        assert!(admission.is_closed() && !admission.is_read_only());
+    }
+
+    #[test]
+    fn a_restart_leaves_only_writers_with_a_journal_to_the_next_daemon() {
+        let admission = Admission::default();
+        let journal = JournalWriter::request(LockKind::Exclusive, RESERVED, RESERVED);
+        let wal = LockRequest {
+            file: LockFile::Shm,
+            ..JournalWriter::request(LockKind::Exclusive, WRITE, WRITE)
+        };
+        let reader = JournalWriter::request(LockKind::Shared, SHARED_FIRST, SHARED_FIRST);
+        assert!(!admission.leaves(journal));
+        admission.begin_restart();
+        assert_eq!([journal, wal, reader].map(|it| admission.leaves(it)), [true, false, false]);
     }
 }

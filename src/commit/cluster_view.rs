@@ -18,8 +18,8 @@ use std::time::Duration;
 
 use tokio::runtime::Handle as Runtime;
 
-use super::consensus::callers::Callers;
-use super::database::{LostLocks, Shared};
+use super::consensus::wait_limit::Callers;
+use super::database::{LostLockCheck, Shared};
 use super::pending::{AllPending, DraftSource, RecordStore};
 use super::settings::Settings;
 use litefs_py_base::transfer::TransferError;
@@ -148,18 +148,19 @@ impl<'a> ClusterView<'a> {
     /// Sets where the queues that send the applications' changes find the records. Only the first call counts.
     // RENAME find_records_in -> set_record_store
     pub fn find_records_in(self, store: Weak<dyn RecordStore>) {
-        let _ = self.shared.pending.node.record_store.set(store);
+        let _ = self.shared.pending.context.record_store.set(store);
     }
 
     /// Sets where the output gate finds the drafts. Only the first call counts.
     // RENAME find_drafts_in -> set_draft_source
     pub fn find_drafts_in(self, source: Weak<dyn DraftSource>) {
-        let _ = self.shared.pending.node.draft_source.set(source);
+        let _ = self.shared.pending.context.draft_source.set(source);
     }
 
     /// Counts a write to the open file at this path, if its application has an output gate. Call it with the draft's lock.
     pub fn add_draft_write(self, path: &[u8]) {
-        if let Some(changes) = self.own_epoch(path).and_then(|epoch| self.shared.pending.of(epoch)) {
+        if let Some(changes) = self.own_epoch(path).and_then(|epoch| self.shared.pending.of(epoch))
+        {
             changes.add_draft_write();
         }
     }
@@ -201,7 +202,7 @@ impl<'a> ClusterView<'a> {
     /// Sets the function that says whether a process has lost a file lock, and so must not commit. Only the first call
     /// counts.
     // RENAME find_lost_locks_by -> set_lost_lock_check
-    pub fn find_lost_locks_by(self, lost_locks: LostLocks) {
+    pub fn find_lost_locks_by(self, lost_locks: LostLockCheck) {
         self.shared.set_lost_lock_check(lost_locks);
     }
 }

@@ -19,26 +19,22 @@ use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use super::announced_changes::AnnouncedChanges;
-use super::announcements::{AnnouncementListener, Announcements};
+use super::announcements::{AnnouncedChanges, AnnouncementListener, Announcements};
 use super::catalog::Catalog;
 use super::closing::Closing;
 use super::cluster_view::ClusterView;
-use super::consensus::arbiter::{Arbiter, Holder};
-use super::consensus::callers::Caller;
+use super::consensus::arbiter::{Arbiter, LocalHolder};
 use super::consensus::propose::Event;
-use super::consensus::wait_limit::WaitLimit;
-use super::database::{Database, Names, Shared, resume};
+use super::consensus::wait_limit::{Caller, WaitLimit};
+use super::database::{Database, NodeNames, Shared, resume};
 use super::file_api::{self, DatabaseFiles, Errno, Reply};
-use super::log_entries::LogEntries;
 use super::member_survey::MemberSurvey;
 use super::ordinary_files::OrdinaryFiles;
-use super::own_database::OwnDatabases;
-use super::own_proposals::OwnProposals;
+use super::own_database::{OwnDatabases, OwnProposals};
+use super::replica::LogEntries;
 use super::settings::STALL_TIMEOUT;
-use super::transfer::check::check;
 use super::transfer::diverged::DivergedData;
-use super::transfer::export::export;
+use super::transfer::export::{check, export};
 use super::transfer::import::{Import, ImportedFrom, look_through, prepare_file};
 use super::transfer::lost::LostDatabases;
 use super::transfer::repair::PageRepair;
@@ -85,9 +81,9 @@ impl AllDatabases {
         shared: &Arc<Shared>,
         store: Store,
         found: Vec<Arc<store::Database>>,
-        names: Names,
+        names: NodeNames,
     ) -> Arc<Self> {
-        shared.name_nodes_by(names);
+        shared.set_node_names(names);
         let catalog = Arc::new(Catalog::new(shared, store, found));
         Arc::new(Self {
             ordinary_files: OrdinaryFiles::new(Arc::clone(&catalog)),
@@ -138,7 +134,7 @@ impl AllDatabases {
 
     /// Creates the leader's side of the write locks for these databases.
     pub fn with_arbiter(&self, clock: Arc<dyn Clock>) -> Arc<Arbiter> {
-        let holder: Weak<dyn Holder> = Arc::downgrade(&self.catalog) as _;
+        let holder: Weak<dyn LocalHolder> = Arc::downgrade(&self.catalog) as _;
         let last_index = {
             let catalog = Arc::downgrade(&self.catalog);
             Arc::new(move |name: &_| {
@@ -302,7 +298,7 @@ impl AllDatabases {
     /// Passes the keys of each such announced change, which identify the files and names, to `listener`. Only the first
     /// call counts.
     pub fn listen_to_announcements(&self, listener: AnnouncementListener) {
-        let _ = self.announcements.on_hearing.set(listener);
+        let _ = self.announcements.listener.set(listener);
     }
 
     /// Reads and commits through the daemon's own SQLite connections.
@@ -357,7 +353,7 @@ impl file_api::Databases for AllDatabases {
         if self.shared().is_read_only_for(name) && self.find(name).is_none() {
             return Err(Errno(libc::EROFS));
         }
-        self.catalog.make(name).map(|database| database as Arc<dyn DatabaseFiles>)
+        self.catalog.find_or_create_logged(name).map(|database| database as Arc<dyn DatabaseFiles>)
     }
 
     fn unlink(&self, name: &DatabaseName, thread: u32, reply: Reply<()>) {
@@ -430,11 +426,17 @@ impl Intake for AllDatabases {
         data: PathBuf,
     ) -> BoxFuture<'static, Result<Imported, TransferError>> {
         Box::pin(async move {
-            let me = Arc::clone(&self);
+            let this = Arc::clone(&self);
             let what = upload.clone();
             let prepared = tokio::task::spawn_blocking(move || {
                 let file = look_through(&what, &data)?;
-                prepare_file(me.shared(), &what.database, &file, id.as_str(), ImportedFrom::Upload)
+                prepare_file(
+                    this.shared(),
+                    &what.database,
+                    &file,
+                    id.as_str(),
+                    ImportedFrom::Upload,
+                )
             });
             let stopped = |_| TransferError::Unavailable("the node is stopping".to_owned());
             let prepared = prepared.await.map_err(stopped).flatten()?;

@@ -5,7 +5,7 @@
 use std::fmt::Debug;
 
 use crate::consensus::rpc::{
-    AnnounceCall, AnnounceRecordsCall, CommitTimeCall, HeldCall, Hold, LockAnswer, LockCall,
+    AnnounceCall, AnnounceRecordsCall, CommitTimeCall, HeldCall, LockAnswer, LockCall, LockTicket,
     ProposeCall, RecallCall, StageCall, UnlockCall, UsageCall, WaitedForCall, WriterCall,
 };
 use litefs_py_base::{Boot, DatabaseName, NodeId, TransactionId};
@@ -46,7 +46,7 @@ pub fn rpcs() -> Vec<Vec<u8>> {
     let Ok(database) = DatabaseName::new("app.db") else { return Vec::new() };
     let messages = [
         ProposeCall::write_request(&(4, Command::Abandon { id })).ok(),
-        LockCall::write_request(&Hold { term: 3, database: database.clone(), ticket }).ok(),
+        LockCall::write_request(&LockTicket { term: 3, database: database.clone(), ticket }).ok(),
         HeldCall::write_request(&u64::MAX).ok(),
         LockCall::write_answer(&LockAnswer::Granted { index: 77 }).ok(),
         HeldCall::write_answer(&vec![(database, ticket)]).ok(),

@@ -39,10 +39,7 @@
 //! - `readers-go-on`: in WAL mode, replication does not block readers, and nothing here waits for a reader.
 #![forbid(unsafe_code)]
 
-mod admission;
-mod announced_changes;
 mod announcements;
-mod batches;
 mod catalog;
 mod closing;
 mod cluster_view;
@@ -50,51 +47,45 @@ mod consensus;
 mod counters;
 mod database;
 mod databases;
-mod deletions;
+mod errors;
 pub mod file_api;
 #[cfg(feature = "fuzzing")]
 pub mod fuzzing;
-mod last_entries;
-mod log_entries;
 mod long_work;
 mod member_survey;
-mod notice;
 mod old_formats;
 mod ordinary_files;
 mod own_database;
-mod own_epochs;
-mod own_proposals;
 mod pending;
 mod replica;
 mod retry;
 mod service;
 mod settings;
+mod sole_writer;
 mod stop;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
 mod transfer;
-mod unavailable;
 mod visibility;
 
 pub use announcements::Announced;
 pub use cluster_view::ClusterView;
 pub use consensus::arbiter::Arbiter;
-pub use consensus::callers::{CALLER_POLL_INTERVAL, Caller, Callers};
 pub use consensus::group as peers;
 pub use consensus::rpc::Usage;
 pub use consensus::rpc::WRITE_METHOD;
+pub use consensus::wait_limit::{CALLER_POLL_INTERVAL, Caller, Callers};
 pub use database::{Database, LOST_LOCK, Shared, StateMonitor};
 pub use databases::AllDatabases;
 pub use long_work::{Job, LongWork};
 pub use ordinary_files::Except;
-pub use own_database::{OwnOutcome, WriteReservation};
-pub use own_epochs::{KERNEL_DELAY, SOLE_WRITER_CACHE_EXPIRY, SOLE_WRITER_CACHE_TIME};
-pub use own_proposals::Undecided;
+pub use own_database::{OwnOutcome, Undecided, WriteReservation};
 pub use pending::{
     AllPending, AnnouncedBatch, DraftSource, PendingChanges, RecordStore, Suspension, Unsettled,
 };
 pub use service::{Fetching, Service};
 pub use settings::{NODE_SILENT, Settings};
+pub use sole_writer::{KERNEL_DELAY, SOLE_WRITER_CACHE_EXPIRY, SOLE_WRITER_CACHE_TIME};
 pub use stop::before_stopping;
 pub use transfer::import::look_through;
 pub use transfer::uploads::{Intake, Uploads};

@@ -20,12 +20,12 @@ use litefs_py_base::engine::{WorkProgress, WorkStage};
 #[derive(Default)]
 pub struct LongWork {
     jobs: Mutex<Vec<Weak<Job>>>,
-    ending: Arc<Ending>,
+    stop: Arc<StopRequest>,
 }
 
 /// What the jobs share about a stop of the node.
 #[derive(Default)]
-struct Ending {
+struct StopRequest {
     /// How long a job may take in all. It is set when the node stops.
     timeout: OnceLock<Duration>,
     /// The databases whose jobs have been cancelled by that timeout.
@@ -37,7 +37,7 @@ pub struct Job {
     database: DatabaseName,
     began: Instant,
     progress: Mutex<Option<Progress>>,
-    ending: Arc<Ending>,
+    stop: Arc<StopRequest>,
 }
 
 /// The last report of a job: `done` of `bytes` are finished in the stage that started at `began`.
@@ -56,7 +56,7 @@ impl LongWork {
             database: database.clone(),
             began: Instant::now(),
             progress: Mutex::default(),
-            ending: Arc::clone(&self.ending),
+            stop: Arc::clone(&self.stop),
         });
         let mut jobs = self.jobs.lock();
         jobs.retain(|job| job.strong_count() > 0);
@@ -77,12 +77,12 @@ impl LongWork {
     /// Makes each job fail from now on, once it has taken `timeout`. Those of the *tree*, the internal database of
     /// directories and files, go on, because the stop has to write files.
     pub fn end(&self, timeout: Duration) {
-        let _ = self.ending.timeout.set(timeout);
+        let _ = self.stop.timeout.set(timeout);
     }
 
     /// Whether [`Self::end`] has made a job of this database fail. Nothing more is applied to that database then.
     pub(crate) fn was_ended(&self, database: &DatabaseName) -> bool {
-        self.ending.databases.lock().contains(database)
+        self.stop.databases.lock().contains(database)
     }
 }
 
@@ -98,11 +98,11 @@ impl Job {
             _ => Instant::now(),
         };
         *progress = Some(Progress { stage, began, done: done.min(bytes), bytes });
-        let is_over = self.ending.timeout.get().is_some_and(|it| self.began.elapsed() >= *it);
+        let is_over = self.stop.timeout.get().is_some_and(|it| self.began.elapsed() >= *it);
         if !is_over || self.database.is_tree() {
             return Ok(());
         }
-        if self.ending.databases.lock().insert(self.database.clone()) {
+        if self.stop.databases.lock().insert(self.database.clone()) {
             tracing::info!(database = %self.database, ?stage, done, bytes, "the stop ends the work on a database");
         }
         Err(io::Error::other("the node is stopping"))
@@ -115,11 +115,11 @@ impl Job {
         reader: impl Read,
         bytes: u64,
     ) -> impl Read {
-        Reading { job: self, stage, reader, done: 0, bytes }
+        ProgressReader { job: self, stage, reader, done: 0, bytes }
     }
 }
 
-struct Reading<R> {
+struct ProgressReader<R> {
     job: Arc<Job>,
     stage: WorkStage,
     reader: R,
@@ -127,7 +127,7 @@ struct Reading<R> {
     bytes: u64,
 }
 
-impl<R: Read> Read for Reading<R> {
+impl<R: Read> Read for ProgressReader<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         self.job.report(self.stage, self.done, self.bytes)?;
         self.reader.read(buffer).inspect(|read| self.done += *read as u64)

@@ -13,7 +13,7 @@ use super::catalog::Catalog;
 use super::consensus::rpc::Usage;
 use super::file_api::DatabaseFiles;
 use super::member_survey::MemberSurvey;
-use super::own_proposals::OwnProposals;
+use super::own_database::OwnProposals;
 use super::transfer::import::{Import, ImportedFrom, prepare_file};
 use litefs_py_base::transfer::TransferError;
 use litefs_py_base::{DatabaseName, Incarnation, Position};

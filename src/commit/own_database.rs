@@ -12,19 +12,24 @@
 //! history. The cluster's write lock only makes the nodes take turns. Without it, the leader would win every race. The
 //! *gate* of the database is the state machine that holds that lock for this node. Calls that are not `async` block.
 
-use std::sync::Arc;
+use std::sync::mpsc::RecvTimeoutError;
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
+
+use tokio::sync::mpsc;
 
 use super::announcements::{Announced, Announcements};
 use super::catalog::Catalog;
+use super::consensus::contact::SILENCE_POLL_INTERVAL;
+use super::consensus::propose::Event;
 use super::consensus::stage::StagedPayload;
-use super::database::Database;
-use super::database::staging::Target;
-use super::own_proposals::{OwnProposals, Undecided};
-use super::unavailable::unavailable;
-use litefs_py_base::DatabaseName;
+use super::consensus::wait_limit::WaitLimit;
+use super::database::staging::LtxOutput;
+use super::database::{Database, Shared};
+use super::errors::unavailable;
 use litefs_py_base::clock::signed_unix_ms;
 use litefs_py_base::transfer::TransferError;
+use litefs_py_base::{DatabaseName, TransactionId};
 use litefs_py_logic::cluster::{Command, Commit, Verdict};
 use litefs_py_logic::gate::{self, ClusterLock, Life};
 use litefs_py_store::{OwnConnection, OwnTransaction, StoreError};
@@ -187,13 +192,14 @@ impl<'a> OwnDatabases<'a> {
         timeout: Duration,
     ) -> Result<OwnOutcome, TransferError> {
         let shared = self.catalog.shared();
-        let target = Target::new(shared, transaction.bytes(), "making-own").map_err(unavailable)?;
+        let target =
+            LtxOutput::new(shared, transaction.bytes(), "making-own").map_err(unavailable)?;
         let target = transaction
             .encode(target, shared.group.me().0, signed_unix_ms())
             .map_err(unavailable)?;
         let payload = target.finish(shared).map_err(unavailable)?;
         // A large transaction is sent to the other nodes as a file, ahead of its log entry.
-        if let Some(staged) = StagedPayload::of(&payload) {
+        if let Some(staged) = StagedPayload::from_payload(&payload) {
             let group = Arc::clone(&shared.group);
             if !shared.wait_for(async move { staged.distribute(&group, timeout).await })? {
                 return Err(unavailable("no leader accepted the transaction in time"));
@@ -240,10 +246,100 @@ impl<'a> OwnDatabases<'a> {
     }
 }
 
+/// A proposal that had no verdict when the wait for it ended. It is being given up, and may be committed nevertheless.
+#[derive(Debug, Clone, Default)]
+pub struct Undecided(Arc<OnceLock<bool>>);
+
+impl Undecided {
+    /// A proposal that the log has accepted, but that this node does not show yet.
+    pub(crate) fn accepted() -> Self {
+        Self(Arc::new(OnceLock::from(true)))
+    }
+
+    /// Whether the log has accepted the proposal, or `None` while that is still open.
+    pub fn is_accepted(&self) -> Option<bool> {
+        self.0.get().copied()
+    }
+}
+
+impl From<Undecided> for TransferError {
+    fn from(_: Undecided) -> Self {
+        unavailable("no quorum answered in time, and the outcome is open")
+    }
+}
+
+/// Proposes the daemon's own commands. It waits for each verdict, but gives up as soon as no quorum answers.
+#[derive(Clone, Copy)]
+pub struct OwnProposals<'a> {
+    shared: &'a Arc<Shared>,
+}
+
+impl<'a> OwnProposals<'a> {
+    pub(crate) fn new(shared: &'a Arc<Shared>) -> Self {
+        Self { shared }
+    }
+
+    /// Tells the cluster that the tree contains all changes of files that the log has as separate records up to the entry
+    /// `index`, so that the state machine can drop those.
+    pub async fn commit_folded(self, index: u64, timeout: Duration) -> Result<(), TransferError> {
+        if !self.shared.hears_majority() {
+            return Err(unavailable("no quorum answers in time"));
+        }
+        let (sender, mut receiver) = mpsc::unbounded_channel();
+        let on_silence = sender.clone();
+        // Nobody listens for a verdict that comes late.
+        let on_event = Box::new(move |_, event| _ = sender.send(event));
+        let make = |id| Command::Folded { id, index };
+        self.shared.proposer.submit_external(make, WaitLimit::after(timeout), on_event);
+        let shared = Arc::clone(self.shared);
+        let watch = self.shared.runtime.spawn(async move {
+            while shared.hears_majority() {
+                tokio::time::sleep(SILENCE_POLL_INTERVAL).await;
+            }
+            let _ = on_silence.send(Event::TimedOut);
+        });
+        let event = receiver.recv().await;
+        watch.abort();
+        match event {
+            Some(Event::Verdict { .. }) => Ok(()),
+            _ => Err(Undecided::default().into()),
+        }
+    }
+
+    /// Proposes a command whose pages are not in this node's files, and blocks until its verdict.
+    pub(crate) fn verdict_on(
+        self,
+        make: impl FnOnce(TransactionId) -> Command,
+        timeout: Duration,
+    ) -> Result<Verdict, Undecided> {
+        let (sender, receiver) = std::sync::mpsc::channel();
+        let undecided = Undecided::default();
+        let is_accepted = Arc::clone(&undecided.0);
+        let on_event = move |_, event| {
+            // Each proposal has one final event, for which this call may no longer wait.
+            let _ = match event {
+                Event::Verdict { verdict: Verdict::Accepted { .. }, .. } => is_accepted.set(true),
+                Event::Verdict { .. } | Event::NotProposed => is_accepted.set(false),
+                Event::TimedOut => Ok(()),
+            };
+            let _ = sender.send(event);
+        };
+        self.shared.proposer.submit_external(make, WaitLimit::after(timeout), Box::new(on_event));
+        loop {
+            match receiver.recv_timeout(SILENCE_POLL_INTERVAL) {
+                Ok(Event::Verdict { verdict, .. }) => return Ok(verdict),
+                Err(RecvTimeoutError::Timeout) if self.shared.hears_majority() => {}
+                _ => return Err(undecided),
+            }
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::testing::{TIMEOUT, TestNode, name};
+    use std::sync::atomic::Ordering;
 
     #[test]
     fn a_transaction_on_an_old_base_is_refused() {
@@ -263,5 +359,18 @@ mod tests {
         let mut connection = OwnConnection::open().unwrap();
         let begun = node.databases.own_databases().begin(&name("app.db"), &mut connection);
         assert!(matches!(begun, Err(TransferError::Unavailable(_))));
+    }
+
+    #[test]
+    fn nothing_is_proposed_without_a_quorum() {
+        let node = TestNode::serving();
+        let commit =
+            || node.runtime.block_on(node.databases.own_proposals().commit_folded(0, TIMEOUT));
+        node.group.in_touch.store(false, Ordering::SeqCst);
+        assert!(matches!(commit(), Err(TransferError::Unavailable(_))));
+        assert!(node.group.proposed.lock().is_empty());
+        node.group.in_touch.store(true, Ordering::SeqCst);
+        commit().unwrap();
+        assert!(matches!(node.group.proposed.lock()[..], [Command::Folded { index: 0, .. }]));
     }
 }

@@ -16,12 +16,12 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 
 use super::announcements::Announced;
-use super::consensus::arbiter::{Arbiter, Holder};
+use super::consensus::arbiter::{Arbiter, LocalHolder};
 use super::consensus::group::{GroupError, SharedGroup};
 use super::consensus::rpc::{
-    AnnounceCall, AnnounceRecordsCall, CommitTimeCall, HeldCall, Hold, LockCall, Program, Progress,
-    ProposeCall, RecallCall, StageCall, UnlockCall, UsageCall, WRITE_METHOD, WaitedForCall, Writer,
-    WriterCall,
+    AnnounceCall, AnnounceRecordsCall, CommitTimeCall, HeldCall, LockCall, LockTicket, Program,
+    Progress, ProposeCall, RecallCall, StageCall, UnlockCall, UsageCall, WRITE_METHOD,
+    WaitedForCall, Writer, WriterCall,
 };
 use super::database::local_holder;
 use super::databases::AllDatabases;
@@ -56,16 +56,16 @@ impl Service {
                 ProposeCall::write_answer(&())
             }
             LockCall::TAG => {
-                let Hold { term, database, ticket } = LockCall::read_request(request)?;
+                let LockTicket { term, database, ticket } = LockCall::read_request(request)?;
                 LockCall::write_answer(&self.arbiter.request(term, database, from, ticket).await)
             }
             UnlockCall::TAG => {
-                let Hold { term, database, ticket } = UnlockCall::read_request(request)?;
+                let LockTicket { term, database, ticket } = UnlockCall::read_request(request)?;
                 self.arbiter.release(term, &database, from, ticket);
                 UnlockCall::write_answer(&())
             }
             RecallCall::TAG => {
-                let Hold { term, database, ticket } = RecallCall::read_request(request)?;
+                let LockTicket { term, database, ticket } = RecallCall::read_request(request)?;
                 self.on_blocking(move |all| all.catalog().recall(term, &database, ticket)).await?;
                 RecallCall::write_answer(&())
             }
@@ -94,12 +94,12 @@ impl Service {
             }
             AnnounceCall::TAG => {
                 let (txid, keys) = AnnounceCall::read_request(request)?;
-                self.hear(Announced::Transaction(txid), keys).await;
+                self.receive(Announced::Transaction(txid), keys).await;
                 AnnounceCall::write_answer(&())
             }
             AnnounceRecordsCall::TAG => {
                 let (directory, number, keys) = AnnounceRecordsCall::read_request(request)?;
-                self.hear(Announced::Records { node: from, directory, number }, keys).await;
+                self.receive(Announced::Records { node: from, directory, number }, keys).await;
                 AnnounceRecordsCall::write_answer(&())
             }
             CommitTimeCall::TAG => {
@@ -118,12 +118,12 @@ impl Service {
 
     /// Stores an announcement, whose `keys` identify what will change. It returns when the kernel's cache of those names has
     /// expired, so that the other node's writer is not answered before that.
-    async fn hear(&self, change: Announced, keys: Vec<u64>) {
+    async fn receive(&self, change: Announced, keys: Vec<u64>) {
         let databases = &self.databases;
         let is_shown = |change: &Announced| databases.announced_changes().is_shown(change);
         let announcements = &databases.announcements;
-        announcements.hear(change, keys.clone(), is_shown, std::time::Instant::now());
-        if let Some(until) = announcements.on_hearing.get().and_then(|tell| tell(&keys)) {
+        announcements.receive(change, keys.clone(), is_shown, std::time::Instant::now());
+        if let Some(until) = announcements.listener.get().and_then(|listener| listener(&keys)) {
             tokio::time::sleep_until(until.into()).await;
         }
         // The kernel may also have names from a time in which only this node wrote in their directory.

@@ -408,15 +408,15 @@ impl TestNode {
 
 /// A reply, and the channel that gets its result.
 pub fn reply<T: Send + 'static>() -> (Reply<T>, Receiver<Result<T, Errno>>) {
-    let (tell, told) = channel();
-    (Box::new(move |result| _ = tell.send(result)), told)
+    let (sender, receiver) = channel();
+    (Box::new(move |result| _ = sender.send(result)), receiver)
 }
 
 /// Makes a call, and waits for its reply.
 pub fn answer<T: Send + 'static>(call: impl FnOnce(Reply<T>)) -> Result<T, Errno> {
-    let (reply, told) = reply();
+    let (reply, receiver) = reply();
     call(reply);
-    told.recv_timeout(TIMEOUT).unwrap()
+    receiver.recv_timeout(TIMEOUT).unwrap()
 }
 
 /// An application that writes the first page of an empty database with a rollback journal, in SQLite's steps.

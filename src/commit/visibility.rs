@@ -12,11 +12,13 @@
 //! - **Applied means visible.** A transaction counts as applied only when a new reader sees it. Without this, a barrier
 //!   returns, and the read after it is stale.
 
+use std::collections::HashMap;
 use std::pin::pin;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures::future::OptionFuture;
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::catalog::Catalog;
@@ -73,7 +75,7 @@ impl<'a> Visibility<'a> {
             return Ok(index);
         }
         let late =
-            self.catalog.unshown().into_iter().find(|database| !database.state().shows(index));
+            self.catalog.lagging().into_iter().find(|database| !database.state().shows(index));
         let name = late.map_or_else(|| "a database".to_owned(), |late| late.name.to_string());
         Err(BarrierError::NotShown { name, index })
     }
@@ -126,14 +128,14 @@ impl<'a> Visibility<'a> {
 
     /// The second half of a barrier: waits until all databases show the entry of this index, which the log has applied.
     pub async fn until_all_show(self, index: u64) {
-        for database in self.catalog.unshown() {
+        for database in self.catalog.lagging() {
             database.state().until_shown(index).await;
         }
     }
 
     /// How long the oldest applied entry of any database has been waiting to become visible.
     pub fn delay(self) -> Duration {
-        self.catalog.unshown().iter().map(|database| database.delay()).max().unwrap_or_default()
+        self.catalog.lagging().iter().map(|database| database.delay()).max().unwrap_or_default()
     }
 
     /// Waits until this node shows the transaction `txid` of a database, but no longer than `timeout`.
@@ -230,6 +232,43 @@ impl<'a> Visibility<'a> {
     }
 }
 
+/// Lists the databases whose readers do not yet see all that the log has applied, so that a barrier need not look at
+/// thousands of others.
+///
+/// `D` is the database, which lists itself here while it holds its own mutex. So nothing here calls a database.
+pub struct LaggingDatabases<D> {
+    /// The lagging databases, by their slot, which is their number in the store.
+    databases: Mutex<HashMap<u64, Arc<D>>>,
+    /// The tree, for which the other databases wait so that no row appears before its file.
+    tree: Mutex<Weak<D>>,
+}
+
+impl<D> LaggingDatabases<D> {
+    pub fn new() -> Self {
+        Self { databases: Mutex::default(), tree: Mutex::default() }
+    }
+
+    pub fn add(&self, slot: u64, database: &Arc<D>) {
+        self.databases.lock().insert(slot, Arc::clone(database));
+    }
+
+    pub fn remove(&self, slot: u64) {
+        self.databases.lock().remove(&slot);
+    }
+
+    pub fn all(&self) -> Vec<Arc<D>> {
+        self.databases.lock().values().cloned().collect()
+    }
+
+    pub fn set_tree(&self, tree: &Arc<D>) {
+        *self.tree.lock() = Arc::downgrade(tree);
+    }
+
+    pub fn tree(&self) -> Option<Arc<D>> {
+        self.tree.lock().upgrade()
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -263,5 +302,19 @@ mod tests {
         assert!(
             matches!(barrier, Err(BarrierError::NotShown { name, index: 1 }) if name == "app.db")
         );
+    }
+
+    #[test]
+    fn a_listed_database_is_kept_alive_but_the_tree_is_not() {
+        let lagging = LaggingDatabases::new();
+        let database = Arc::new("tree");
+        lagging.set_tree(&database);
+        lagging.add(3, &database);
+        lagging.remove(4);
+        drop(database);
+        assert_eq!(lagging.all(), [Arc::new("tree")]);
+        lagging.remove(3);
+        assert!(lagging.all().is_empty());
+        assert_eq!(lagging.tree(), None);
     }
 }

@@ -25,7 +25,7 @@ use tokio::time::timeout;
 
 use super::contact::SILENCE_MAX;
 use super::group::{GroupError, SharedGroup};
-use super::rpc::{HeldCall, Hold, LockAnswer, RecallCall};
+use super::rpc::{HeldCall, LockAnswer, LockTicket, RecallCall};
 use crate::settings::{CALL_TIMEOUT, LOCK_CALL_TIME, RECLAIM_TIME};
 use litefs_py_base::{Clock, DatabaseName, NodeId, TransactionId};
 use litefs_py_logic::cluster::{
@@ -48,7 +48,7 @@ const SETTLE_INTERVAL: Duration = Duration::from_secs(1);
 const ORPHANED_AFTER: Duration = Duration::from_secs(5);
 
 /// The leader's own node as a holder of locks. Other nodes get the same calls over the network.
-pub trait Holder: Send + Sync {
+pub trait LocalHolder: Send + Sync {
     /// Asks this node to release a lock that it holds in `term`, because somebody waits for it.
     fn recall(&self, term: u64, database: &DatabaseName, ticket: Ticket);
 
@@ -66,7 +66,7 @@ pub trait Holder: Send + Sync {
 pub type LastIndex = Arc<dyn Fn(&DatabaseName) -> u64 + Send + Sync>;
 
 /// A method of the table that takes the locks which a node reports to hold.
-type TakeClaims = fn(&mut WriteLocks, Duration, NodeId, &[(DatabaseName, Ticket)]) -> Reclaimed;
+type ReclaimStep = fn(&mut WriteLocks, Duration, NodeId, &[(DatabaseName, Ticket)]) -> Reclaimed;
 
 /// Identifies a node's request in the queue of a database's write lock.
 #[derive(PartialEq, Eq, Hash)]
@@ -83,11 +83,11 @@ struct EarlyProposal {
 }
 
 /// The arbiter's state during one term in which this node leads.
-struct LedTerm {
+struct LeaderTerm {
     term: u64,
     table: WriteLocks,
     /// The calls that wait for a lock. Each is sent the index of the database's last entry when it is granted.
-    asked: HashMap<QueuedRequest, oneshot::Sender<u64>>,
+    waiting_calls: HashMap<QueuedRequest, oneshot::Sender<u64>>,
     proposals: HashMap<TransactionId, InFlight>,
 }
 
@@ -119,13 +119,13 @@ pub struct Arbiter {
     runtime: Handle,
     clock: Arc<dyn Clock>,
     last_index: LastIndex,
-    holder: Weak<dyn Holder>,
+    holder: Weak<dyn LocalHolder>,
     /// The state of the term that this node leads. It is `None` on a follower.
-    leading: Mutex<Option<LedTerm>>,
+    leading: Mutex<Option<LeaderTerm>>,
     /// The proposals that arrived before `leading` was set. Lock `leading` first if both are needed.
     early: Mutex<HashMap<TransactionId, EarlyProposal>>,
     /// When each node's process ended, for the nodes that have not come back.
-    left: Mutex<HashMap<NodeId, Duration>>,
+    exited_at: Mutex<HashMap<NodeId, Duration>>,
     /// How long each node's locks are kept for its next daemon, if the node has reported that. A restarted daemon can
     /// continue the open transactions of its applications.
     return_times: Mutex<HashMap<NodeId, Duration>>,
@@ -133,7 +133,7 @@ pub struct Arbiter {
     deadline_changed: Notify,
     /// Notified when a node is gone, so that its proposals are settled at once.
     orphaned: Notify,
-    me: Weak<Arbiter>,
+    weak_self: Weak<Arbiter>,
 }
 
 impl Arbiter {
@@ -142,9 +142,9 @@ impl Arbiter {
         runtime: Handle,
         clock: Arc<dyn Clock>,
         last_index: LastIndex,
-        holder: Weak<dyn Holder>,
+        holder: Weak<dyn LocalHolder>,
     ) -> Arc<Self> {
-        Arc::new_cyclic(|me| Self {
+        Arc::new_cyclic(|this| Self {
             group,
             runtime,
             clock,
@@ -152,11 +152,11 @@ impl Arbiter {
             holder,
             leading: Mutex::new(None),
             early: Mutex::default(),
-            left: Mutex::default(),
+            exited_at: Mutex::default(),
             return_times: Mutex::default(),
             deadline_changed: Notify::new(),
             orphaned: Notify::new(),
-            me: Weak::clone(me),
+            weak_self: Weak::clone(this),
         })
     }
 
@@ -205,7 +205,7 @@ impl Arbiter {
         members.insert(self.group.me());
         let now = self.clock.now();
         let mut table = WriteLocks::new(term, members, now + RECLAIM_TIME);
-        for (node, ended) in &*self.left.lock() {
+        for (node, ended) in &*self.exited_at.lock() {
             table.node_left(*ended, *node, self.return_time(*node));
         }
         let held = self.holder.upgrade().map_or_default(|holder| holder.held(term));
@@ -222,7 +222,7 @@ impl Arbiter {
             }
             let mut actions = table.first_entry_applied(now);
             actions.extend(table.reclaim(now, self.group.me(), &held).actions);
-            *leading = Some(LedTerm { term, table, asked: HashMap::new(), proposals });
+            *leading = Some(LeaderTerm { term, table, waiting_calls: HashMap::new(), proposals });
             actions
         };
         self.perform(term, actions);
@@ -239,28 +239,28 @@ impl Arbiter {
         let answer = HeldCall::call(&*self.group, node, &term, RECLAIM_TIME * 2).await;
         match answer {
             Ok(databases) => {
-                self.take_claims(term, node, databases, WriteLocks::reclaim).await;
+                self.reclaim_locks(term, node, databases, WriteLocks::reclaim).await;
             }
             // The node is dead or partitioned, so its earlier locks are free. If it is alive after all, the log checks
             // the base of its next commit. It keeps the locks that it got in this term, because a starting node can
             // make calls before it can answer them.
             Err(error) => {
                 tracing::debug!(node = node.0, %error, "a node did not report the locks that it holds");
-                self.with(term, |table, now| table.not_heard(now, node));
+                self.with_table(term, |table, now| table.not_heard(now, node));
             }
         }
     }
 
     /// Gives the table the locks that a node reports to hold, by calling `take`, and recalls those that it cannot keep.
-    async fn take_claims(
+    async fn reclaim_locks(
         &self,
         term: u64,
         node: NodeId,
         claims: Vec<(DatabaseName, Ticket)>,
-        take: TakeClaims,
+        take: ReclaimStep,
     ) {
         let mut lost = Vec::new();
-        self.with(term, |table, now| {
+        self.with_table(term, |table, now| {
             let reclaimed = take(table, now, node, &claims);
             lost = reclaimed.lost;
             reclaimed.actions
@@ -269,7 +269,7 @@ impl Arbiter {
         // this node's next commit because of its base.
         for (database, ticket) in claims.into_iter().filter(|(name, _)| lost.contains(name)) {
             tracing::info!(node = node.0, %database, "a lock was not reclaimed");
-            let request = Hold { term, database, ticket };
+            let request = LockTicket { term, database, ticket };
             if let Err(error) = RecallCall::call(&*self.group, node, &request, CALL_TIMEOUT).await {
                 tracing::debug!(node = node.0, %error, "cannot tell a node that it has lost a lock");
             }
@@ -280,12 +280,16 @@ impl Arbiter {
     fn tick(&self) {
         let term = self.leading.lock().as_ref().map(|leading| leading.term);
         if let Some(term) = term {
-            self.with(term, WriteLocks::tick);
+            self.with_table(term, WriteLocks::tick);
         }
     }
 
     /// Runs one step of the table and performs its actions. Returns false, and does nothing, unless this node leads `term`.
-    fn with(&self, term: u64, step: impl FnOnce(&mut WriteLocks, Duration) -> Vec<Action>) -> bool {
+    fn with_table(
+        &self,
+        term: u64,
+        step: impl FnOnce(&mut WriteLocks, Duration) -> Vec<Action>,
+    ) -> bool {
         let now = self.clock.now();
         let actions = match self.leading.lock().as_mut() {
             Some(leading) if leading.term == term => {
@@ -329,16 +333,20 @@ impl Arbiter {
     fn grant(&self, term: u64, database: &DatabaseName, node: NodeId, ticket: Ticket) {
         let index = (self.last_index)(database);
         self.group.hurry(node);
-        let asked = self
-            .leading
-            .lock()
-            .as_mut()
-            .filter(|leading| leading.term == term)
-            .and_then(|leading| leading.asked.remove(&QueuedRequest { database: database.clone(), node, ticket }));
+        let waiting_calls =
+            self.leading.lock().as_mut().filter(|leading| leading.term == term).and_then(
+                |leading| {
+                    leading.waiting_calls.remove(&QueuedRequest {
+                        database: database.clone(),
+                        node,
+                        ticket,
+                    })
+                },
+            );
         // The node's call may just have ended. Then it asks again with the same ticket and learns that it is the
         // holder, or the leader notices that it is silent.
-        if let Some(asked) = asked {
-            let _gone = asked.send(index);
+        if let Some(waiting_calls) = waiting_calls {
+            let _gone = waiting_calls.send(index);
         }
     }
 
@@ -353,9 +361,9 @@ impl Arbiter {
             });
             return;
         }
-        let Some(arbiter) = self.me.upgrade() else { return };
+        let Some(arbiter) = self.weak_self.upgrade() else { return };
         self.runtime.spawn(async move {
-            let request = Hold { term, database: database.clone(), ticket };
+            let request = LockTicket { term, database: database.clone(), ticket };
             // The table recalls each hold only once, and the node sends its release only once. That release can be lost,
             // and a daemon that has just started does not know the leader yet.
             while arbiter.holds(term, &database, node, ticket) {
@@ -398,9 +406,11 @@ impl Arbiter {
             let Some(leading) = leading.as_mut().filter(|leading| leading.term == term) else {
                 return LockAnswer::NotLeader;
             };
-            leading.asked.insert(QueuedRequest { database: database.clone(), node, ticket }, sender);
+            leading
+                .waiting_calls
+                .insert(QueuedRequest { database: database.clone(), node, ticket }, sender);
         }
-        if !self.with(term, |table, now| table.request(now, &database, node, ticket)) {
+        if !self.with_table(term, |table, now| table.request(now, &database, node, ticket)) {
             return LockAnswer::NotLeader;
         }
         self.revoke_if_fenced(term, &database, node);
@@ -408,7 +418,7 @@ impl Arbiter {
             Ok(Ok(index)) => LockAnswer::Granted { index },
             Ok(Err(_term_ended)) => LockAnswer::NotLeader,
             Err(_waiting) => {
-                self.forget_asked(term, &QueuedRequest { database, node, ticket });
+                self.forget_request(term, &QueuedRequest { database, node, ticket });
                 LockAnswer::Waiting
             }
         }
@@ -424,14 +434,14 @@ impl Arbiter {
             return;
         }
         self.release(term, database, node, ticket);
-        let Some(arbiter) = self.me.upgrade() else { return };
+        let Some(arbiter) = self.weak_self.upgrade() else { return };
         let database = database.clone();
         if node == self.group.me() {
             return self.recall(term, database, node, ticket);
         }
         // The node still believes that it has the lock. If it cannot be reached, it drops its locks by itself.
         self.runtime.spawn(async move {
-            let request = Hold { term, database, ticket };
+            let request = LockTicket { term, database, ticket };
             while arbiter.group.reaches(node)
                 && RecallCall::call(&*arbiter.group, node, &request, CALL_TIMEOUT).await.is_err()
             {
@@ -440,9 +450,9 @@ impl Arbiter {
         });
     }
 
-    fn forget_asked(&self, term: u64, request: &QueuedRequest) {
+    fn forget_request(&self, term: u64, request: &QueuedRequest) {
         if let Some(leading) = self.leading.lock().as_mut().filter(|leading| leading.term == term) {
-            leading.asked.remove(request);
+            leading.waiting_calls.remove(request);
         }
     }
 
@@ -464,7 +474,7 @@ impl Arbiter {
     /// Records that a node was waiting for a lock when the previous `leader` died. A program on that leader may have held
     /// it, so the lock is reserved for its next daemon. Returns false if this node does not lead `term`, or not yet.
     pub fn was_waited_for(&self, term: u64, database: &DatabaseName, leader: NodeId) -> bool {
-        self.with(term, |table, now| {
+        self.with_table(term, |table, now| {
             table.was_waited_for(now, database, leader);
             Vec::new()
         })
@@ -472,18 +482,18 @@ impl Arbiter {
 
     /// Releases a node's lock, or cancels its request.
     pub fn release(&self, term: u64, database: &DatabaseName, node: NodeId, ticket: Ticket) {
-        self.with(term, |table, now| table.release(now, database, node, ticket));
+        self.with_table(term, |table, now| table.release(now, database, node, ticket));
     }
 
     /// Frees the locks of a node that has been silent for too long, or is no longer a member.
     pub fn node_lost(&self, node: NodeId) {
-        self.left.lock().remove(&node);
+        self.exited_at.lock().remove(&node);
         self.node_gone(node, WriteLocks::node_lost);
     }
 
     /// Records that a node's daemon has ended. The next daemon may start soon.
     pub fn node_left(&self, node: NodeId) {
-        self.left.lock().entry(node).or_insert_with(|| self.clock.now());
+        self.exited_at.lock().entry(node).or_insert_with(|| self.clock.now());
         let wait = self.return_time(node);
         self.node_gone(node, |table, now, node| table.node_left(now, node, wait));
     }
@@ -501,7 +511,7 @@ impl Arbiter {
     /// Records that a node is reachable again. If its previous daemon left locks behind, the next one is asked which of
     /// them its applications still use.
     pub fn node_returned(self: &Arc<Self>, node: NodeId) {
-        self.left.lock().remove(&node);
+        self.exited_at.lock().remove(&node);
         let leading = self.leading.lock();
         let Some(leading) = leading.as_ref().filter(|leading| leading.table.awaits(node)) else {
             return;
@@ -511,7 +521,7 @@ impl Arbiter {
         self.runtime.spawn(async move {
             match HeldCall::call(&*arbiter.group, node, &term, RETURN_TIME).await {
                 Ok(databases) => {
-                    arbiter.take_claims(term, node, databases, WriteLocks::node_returned).await;
+                    arbiter.reclaim_locks(term, node, databases, WriteLocks::node_returned).await;
                 }
                 Err(error) => tracing::debug!(
                     node = node.0,
@@ -530,7 +540,7 @@ impl Arbiter {
     ) {
         let term = self.leading.lock().as_ref().map(|leading| leading.term);
         if let Some(term) = term {
-            self.with(term, |table, now| step(table, now, node));
+            self.with_table(term, |table, now| step(table, now, node));
             if let Some(leading) = self.leading.lock().as_mut() {
                 for (_, proposal) in leading.proposals.iter_mut().filter(|(id, _)| id.node == node)
                 {

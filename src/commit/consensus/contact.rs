@@ -28,20 +28,20 @@ pub const SILENCE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 const FRESH_TIME: Duration = Duration::from_millis(2);
 
 /// How long one attempt to reach a quorum may take.
-const QUESTION_TIMEOUT: Duration = Duration::from_secs(1);
+const READ_INDEX_TIMEOUT: Duration = Duration::from_secs(1);
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 
 /// Tracks when a quorum has last answered this node, and asks it on demand.
-pub struct Contact {
+pub struct QuorumContact {
     group: SharedGroup,
     answered: Mutex<Option<Instant>>,
     /// Those who wait for a quorum to return queue on this mutex, so that only the first one polls.
-    line: tokio::sync::Mutex<()>,
+    poll_turn: tokio::sync::Mutex<()>,
 }
 
-impl Contact {
+impl QuorumContact {
     pub fn new(group: SharedGroup) -> Self {
-        Self { group, answered: Mutex::default(), line: tokio::sync::Mutex::default() }
+        Self { group, answered: Mutex::default(), poll_turn: tokio::sync::Mutex::default() }
     }
 
     /// Records that a quorum has just answered.
@@ -68,19 +68,19 @@ impl Contact {
     /// Asks until a quorum answers, however long that takes.
     pub async fn until_confirmed(&self) {
         while !self.ask().await {
-            self.until_heard().await;
+            self.until_quorum_returns().await;
         }
     }
 
     /// Whether a quorum has answered so recently that a change may be tried.
-    pub fn is_heard(&self) -> bool {
+    pub fn has_recent_quorum(&self) -> bool {
         self.group.silence() < SILENCE_MAX
     }
 
-    /// Waits until [`Self::is_heard`]. A thousand such waits cost as much as one.
-    pub async fn until_heard(&self) {
-        let _first = self.line.lock().await;
-        while !self.is_heard() {
+    /// Waits until [`Self::has_recent_quorum`]. A thousand such waits cost as much as one.
+    pub async fn until_quorum_returns(&self) {
+        let _first = self.poll_turn.lock().await;
+        while !self.has_recent_quorum() {
             sleep(SILENCE_POLL_INTERVAL).await;
         }
     }
@@ -90,7 +90,7 @@ impl Contact {
         if self.is_fresh() {
             return true;
         }
-        if self.group.in_touch() && self.group.read_index(QUESTION_TIMEOUT).await.is_ok() {
+        if self.group.in_touch() && self.group.read_index(READ_INDEX_TIMEOUT).await.is_ok() {
             self.note_answer();
             return true;
         }

@@ -8,7 +8,6 @@
 //! - [`rpc`] has the messages between nodes, and [`group`] is the interface to Raft and the network.
 
 pub mod arbiter;
-pub mod callers;
 pub mod contact;
 pub mod group;
 pub mod propose;

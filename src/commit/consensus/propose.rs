@@ -30,7 +30,7 @@ use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 
 use super::arbiter::Arbiter;
-use super::contact::Contact;
+use super::contact::QuorumContact;
 use super::group::{GroupError, Leadership, SharedGroup, unless_changed};
 use super::rpc::ProposeCall;
 use super::stage::{STAGING_TIMEOUT, StagedPayload};
@@ -54,7 +54,7 @@ enum Origin {
 
 /// What has brought a verdict.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Source {
+enum VerdictSource {
     Log,
     Snapshot,
 }
@@ -92,7 +92,7 @@ pub enum Event {
 pub type OnEvent = Box<dyn FnMut(TransactionId, Event) + Send>;
 
 /// A proposal that has no verdict yet.
-struct Waiting {
+struct OpenProposal {
     /// This mutex orders the events of one proposal, so that the map of all proposals need not stay locked.
     on_event: Arc<Mutex<OnEvent>>,
     /// Notified at the verdict, which ends the task that repeats the proposal.
@@ -109,12 +109,12 @@ struct Waiting {
 /// Tracks the proposals that this daemon has made since it started.
 pub struct Proposer {
     group: SharedGroup,
-    pub(crate) contact: Contact,
+    pub(crate) contact: QuorumContact,
     runtime: Handle,
     /// The number of this start of the daemon.
     boot: Boot,
     ids: TransactionIds,
-    waiting: Mutex<HashMap<TransactionId, Waiting>>,
+    waiting: Mutex<HashMap<TransactionId, OpenProposal>>,
     /// How many transactions have become indeterminate.
     indeterminate: AtomicU64,
     /// The most recent indeterminate transactions.
@@ -128,7 +128,7 @@ impl Proposer {
     pub fn new(group: SharedGroup, runtime: Handle, boot: Boot) -> Self {
         Self {
             ids: TransactionIds::new(group.me(), boot),
-            contact: Contact::new(Arc::clone(&group)),
+            contact: QuorumContact::new(Arc::clone(&group)),
             group,
             runtime,
             boot,
@@ -197,7 +197,7 @@ impl Proposer {
     /// Like [`Self::submit`], for a command whose pages may not be in this node's files, such as an import or a group of
     /// commits. When it is accepted, this node applies it like another node's transaction, unless `on_event` has put it
     /// into the files.
-    pub(crate) fn submit_from_outside(
+    pub(crate) fn submit_external(
         self: &Arc<Self>,
         make: impl FnOnce(TransactionId) -> Command,
         limit: WaitLimit,
@@ -216,7 +216,7 @@ impl Proposer {
         on_event: OnEvent,
     ) {
         let decided = Arc::new(Notify::new());
-        let waiting = Waiting {
+        let waiting = OpenProposal {
             on_event: Arc::new(Mutex::new(on_event)),
             decided: Arc::clone(&decided),
             timed_out: false,
@@ -243,7 +243,7 @@ impl Proposer {
         let id = self.next_id();
         let command = make(id);
         let decided = Arc::new(Notify::new());
-        let waiting = Waiting {
+        let waiting = OpenProposal {
             on_event: Arc::new(Mutex::new(on_event)),
             decided: Arc::clone(&decided),
             timed_out: false,
@@ -267,15 +267,21 @@ impl Proposer {
     /// Delivers a verdict of the log. Returns true if a local writer was still waiting for it, so that the transaction's
     /// pages are already in this node's files. Otherwise the caller has to apply an accepted transaction.
     pub fn decide(&self, id: TransactionId, verdict: Verdict, entry: EntryId) -> bool {
-        self.deliver_verdict(id, verdict, entry, Source::Log)
+        self.deliver_verdict(id, verdict, entry, VerdictSource::Log)
     }
 
     /// Delivers a verdict that came with a snapshot.
     pub fn decide_by_snapshot(&self, id: TransactionId, verdict: Verdict, entry: EntryId) {
-        self.deliver_verdict(id, verdict, entry, Source::Snapshot);
+        self.deliver_verdict(id, verdict, entry, VerdictSource::Snapshot);
     }
 
-    fn deliver_verdict(&self, id: TransactionId, verdict: Verdict, entry: EntryId, source: Source) -> bool {
+    fn deliver_verdict(
+        &self,
+        id: TransactionId,
+        verdict: Verdict,
+        entry: EntryId,
+        source: VerdictSource,
+    ) -> bool {
         if id.node != self.group.me() {
             return false;
         }
@@ -290,7 +296,7 @@ impl Proposer {
         self.settled.notify_waiters();
         (waiting.on_event.lock())(
             id,
-            Event::Verdict { verdict, entry, late, in_snapshot: source == Source::Snapshot },
+            Event::Verdict { verdict, entry, late, in_snapshot: source == VerdictSource::Snapshot },
         );
         !late && !waiting.is_external
     }
@@ -306,7 +312,7 @@ impl Proposer {
     }
 
     /// Adds a transaction to the list of indeterminate ones.
-    fn keep_open(&self, id: TransactionId, database: DatabaseName) {
+    fn record_indeterminate(&self, id: TransactionId, database: DatabaseName) {
         let mut kept = self.open_outcomes.lock();
         if kept.len() == OPEN_OUTCOMES_MAX {
             kept.pop_front();
@@ -338,12 +344,14 @@ impl Proposer {
     ///
     /// Such a transaction may still be accepted, as the first one of a new database of this name, and is then applied from
     /// the log. Transactions on the old database can only be refused.
-    pub(crate) fn leave_open(&self, database: &DatabaseName) {
+    pub(crate) fn time_out_creations(&self, database: &DatabaseName) {
         let ids: Vec<TransactionId> = self
             .waiting
             .lock()
             .iter()
-            .filter(|(_, waiting)| waiting.creates_database && waiting.database.as_ref() == Some(database))
+            .filter(|(_, waiting)| {
+                waiting.creates_database && waiting.database.as_ref() == Some(database)
+            })
             .map(|(id, _)| *id)
             .collect();
         for id in ids {
@@ -362,7 +370,8 @@ impl Proposer {
         loop {
             let settled = self.settled.notified();
             let is_of_this_boot = |other: &&TransactionId| other.boot == id.boot;
-            let oldest = self.waiting.lock().keys().filter(is_of_this_boot).map(|id| id.sequence).min();
+            let oldest =
+                self.waiting.lock().keys().filter(is_of_this_boot).map(|id| id.sequence).min();
             if oldest.is_none_or(|oldest| id.sequence - oldest.min(id.sequence) < SEQUENCE_WINDOW) {
                 return;
             }
@@ -417,7 +426,7 @@ impl Proposer {
             in_touch_for += REPEAT_DELAY;
             if !self.group.in_touch() {
                 in_touch_for = Duration::ZERO;
-                self.contact.until_heard().await;
+                self.contact.until_quorum_returns().await;
             }
         }
     }
@@ -432,7 +441,9 @@ impl Proposer {
     ) {
         let mut leadership = self.group.leadership();
         while self.waiting.lock().contains_key(&id) && may_send() {
-            if let Some(staged) = command.commit().and_then(|it| StagedPayload::of(&it.payload)) {
+            if let Some(staged) =
+                command.commit().and_then(|it| StagedPayload::from_payload(&it.payload))
+            {
                 staged.keep(&self.group);
             }
             let now = *leadership.borrow_and_update();
@@ -452,7 +463,8 @@ impl Proposer {
             };
             let pause = async {
                 sleep(round).await;
-                let _ended_by_time = timeout(SILENT_REPEAT_DELAY, self.contact.until_heard()).await;
+                let _ended_by_time =
+                    timeout(SILENT_REPEAT_DELAY, self.contact.until_quorum_returns()).await;
             };
             tokio::select! {
                 biased;
@@ -470,7 +482,7 @@ impl Proposer {
         let Some(entry) = waiting.get_mut(&id).filter(|entry| !entry.timed_out) else { return };
         entry.timed_out = true;
         if let Some(database) = entry.database.clone() {
-            self.keep_open(id, database);
+            self.record_indeterminate(id, database);
         }
         let on_event = Arc::clone(&entry.on_event);
         // This is locked before the map is unlocked, so that a concurrent verdict is delivered after the timeout.
@@ -497,8 +509,10 @@ impl Proposer {
             return arbiter.propose(now.term, command.clone()).await;
         }
         // A new leader fetches a staged file before it answers.
-        let staged =
-            command.commit().and_then(|commit| StagedPayload::of(&commit.payload)).is_some();
+        let staged = command
+            .commit()
+            .and_then(|commit| StagedPayload::from_payload(&commit.payload))
+            .is_some();
         let limit = if staged { STAGING_TIMEOUT } else { CALL_TIMEOUT };
         ProposeCall::call(&*self.group, leader, &(now.term, command.clone()), limit).await
     }

@@ -24,11 +24,11 @@ calls! {
     pub ProposeCall = 64: Versioned<(u64, Command)> as 0 => Versioned<()> as 0;
     /// Asks the leader for the write lock of a database. A repeated request with the same ticket keeps its place in the
     /// queue.
-    pub LockCall = 64: Versioned<Hold> as 1 => Versioned<LockAnswer>;
+    pub LockCall = 64: Versioned<LockTicket> as 1 => Versioned<LockAnswer>;
     /// Tells the leader that the caller releases its lock, or cancels its request for it.
-    pub UnlockCall = 64: Versioned<Hold> as 2 => Versioned<()> as 0;
+    pub UnlockCall = 64: Versioned<LockTicket> as 2 => Versioned<()> as 0;
     /// The leader asks a node to release a lock, because somebody waits for it.
-    pub RecallCall = 64: Versioned<Hold> as 3 => Versioned<()> as 0;
+    pub RecallCall = 64: Versioned<LockTicket> as 3 => Versioned<()> as 0;
     /// The leader of this new term asks a node which locks it holds, so as not to grant them to a second node.
     pub HeldCall = 64: Versioned<u64> as 4 => Versioned<Vec<(DatabaseName, Ticket)>> as 4;
     /// Asks a node to fetch the staged file with this hash and length from the caller, which is about to propose it.
@@ -51,7 +51,7 @@ calls! {
 
 /// Identifies one node's request for the write lock of a database, and later its hold of it, under the leader of `term`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Hold {
+pub struct LockTicket {
     pub term: u64,
     pub database: DatabaseName,
     pub ticket: Ticket,

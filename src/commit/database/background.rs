@@ -21,12 +21,13 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use tokio::time::Instant;
+
 use super::applier::Applier;
 use super::checkpoint;
-use super::idle::IDLE_TIME;
 use super::lifecycle::Database;
 use super::lock_caches::READ_LOCKS;
-use super::open_transaction::{Follow, OpenTransaction};
+use super::open_transaction::{OpenTransaction, WriteTracker};
 use super::state::State;
 use super::withheld::{JournalAnswer, JournalEnd, Withheld};
 use crate::counters::count;
@@ -65,7 +66,7 @@ impl Database {
                 state.lock_caches.offer_read_mark(&self.storage, state.gate.locks(), None);
                 let incarnation = queued.incarnation;
                 let index = queued.entry.index;
-                self.step_in(state, Event::Applied { incarnation, index }, deferred);
+                self.step_locked(state, Event::Applied { incarnation, index }, deferred);
                 if !state.gate.is_open_to_applications() && state.gate.is_replayed() {
                     self.state.notify_replayed();
                 }
@@ -79,7 +80,7 @@ impl Database {
     /// Returns true if the log entry `index` has to wait, because readers of the tree do not see all earlier entries
     /// yet. Applying continues when they do. No thread waits meanwhile, because a node may have thousands of databases.
     fn waits_for_tree(self: &Arc<Self>, index: u64) -> bool {
-        let Some(tree) = self.unshown.tree() else { return false };
+        let Some(tree) = self.lagging.tree() else { return false };
         if self.name.is_tree() || tree.state.shows(index) {
             return false;
         }
@@ -94,7 +95,7 @@ impl Database {
     }
 
     /// Returns true if this is the tree, and the kernel may still have cached names that the next entry changes (see
-    /// [`crate::own_epochs`]). Applying continues when that cache has expired.
+    /// [`crate::sole_writer`]). Applying continues when that cache has expired.
     fn waits_for_kernel(self: &Arc<Self>) -> bool {
         let left = if self.name.is_tree() { self.shared.cache_time_left() } else { None };
         let Some(left) = left else { return false };
@@ -161,7 +162,7 @@ impl Database {
                 }
             } else if let Some(request) = state.requests.find(id) {
                 state.set_marked_at(None);
-                self.step_in(state, Event::Checkpointed { id, request }, deferred);
+                self.step_locked(state, Event::Checkpointed { id, request }, deferred);
             }
         });
     }
@@ -212,7 +213,7 @@ impl Database {
                 return;
             }
             // The cluster's lock is released, because each grant makes the leader go through all locks that are held.
-            self.step_in(state, Event::Idle, deferred);
+            self.step_locked(state, Event::Idle, deferred);
             if !self.file_upkeep().is_at_rest() {
                 self.note_use(state);
             }
@@ -222,21 +223,21 @@ impl Database {
     /// Switches a new database to WAL mode while nobody uses it ([`super::journal_mode`]). The daemon changes the header
     /// in a transaction of its own, which is replicated like an application's.
     pub(super) fn switch_to_wal(self: &Arc<Self>) {
-        if self.storage.find_sealed_pages() {
+        if self.storage.check_reserved_bytes() {
             return self.step(Event::ConversionEnds);
         }
         self.with_state(|state, deferred| {
             let pid = std::process::id();
             self.is_writer_fenced.store(false, Ordering::SeqCst);
-            self.step_in(state, Event::ConversionBegins { pid }, deferred);
-            let follow = Follow::journal(&self.storage);
-            state.transaction = Some(OpenTransaction::new(self.store.head(), follow));
+            self.step_locked(state, Event::ConversionBegins { pid }, deferred);
+            let tracker = WriteTracker::journal(&self.storage);
+            state.transaction = Some(OpenTransaction::new(self.store.head(), tracker));
             match self.wal_switch.begin(&self.store) {
                 Ok(commit) => {
-                    let me = Arc::clone(self);
+                    let this = Arc::clone(self);
                     let answer = JournalAnswer::Done(Box::new(move |result| {
-                        let runtime = me.shared.runtime.clone();
-                        runtime.spawn_blocking(move || me.end_wal_switch(result.is_ok()));
+                        let runtime = this.shared.runtime.clone();
+                        runtime.spawn_blocking(move || this.end_wal_switch(result.is_ok()));
                     }));
                     let withheld = Withheld::Journal { end: JournalEnd::None, commit, answer };
                     self.commit(state, withheld, deferred);
@@ -248,8 +249,8 @@ impl Database {
                     );
                     self.store.overlay().discard();
                     state.transaction = None;
-                    self.step_in(state, Event::ChangesRemoved, deferred);
-                    self.step_in(state, Event::ConversionEnds, deferred);
+                    self.step_locked(state, Event::ChangesRemoved, deferred);
+                    self.step_locked(state, Event::ConversionEnds, deferred);
                 }
             }
         });
@@ -267,5 +268,39 @@ impl Database {
                 "the database was not switched to WAL mode; that is retried after its next use"
             );
         }
+    }
+}
+
+/// How long after its last use a database is closed.
+pub const IDLE_TIME: Duration = Duration::from_millis(500);
+
+/// Tracks when a database was last used, to decide when it is closed.
+pub struct IdleTimer {
+    last_use: Instant,
+    /// Whether a check for idleness is scheduled.
+    is_armed: bool,
+}
+
+impl IdleTimer {
+    pub fn new() -> Self {
+        Self { last_use: Instant::now(), is_armed: false }
+    }
+
+    pub fn note_use(&mut self) {
+        self.last_use = Instant::now();
+    }
+
+    /// Returns true if the caller has to schedule a check, and false if one is scheduled already.
+    pub fn arm(&mut self) -> bool {
+        !std::mem::replace(&mut self.is_armed, true)
+    }
+
+    pub fn disarm(&mut self) {
+        self.is_armed = false;
+    }
+
+    /// How much longer the database has to stay unused.
+    pub fn remaining(&self) -> Duration {
+        IDLE_TIME.saturating_sub(self.last_use.elapsed())
     }
 }

@@ -21,13 +21,17 @@
 
 use std::fmt;
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use parking_lot::{Mutex, MutexGuard};
 
+use super::monitor::StateMonitor;
 use super::storage::Storage;
 use crate::counters::count;
-use litefs_py_store::{CheckpointMode, JournalMode, StoreError};
+use crate::pending::Suspension;
+use litefs_py_base::EntryId;
+use litefs_py_logic::gate::{Gate, Tail};
+use litefs_py_store::{CheckpointMode, JournalMode, OpenFiles, StoreError};
 
 /// A checkpoint runs after this many reads from the WAL. Serving that many takes ten times as long as a checkpoint.
 const WAL_READS_MAX: u32 = 1000;
@@ -131,5 +135,186 @@ pub fn log_failure(storage: &Storage, error: &StoreError) {
         );
     } else {
         tracing::warn!(database = %storage.name(), %error, "checkpoint failed");
+    }
+}
+
+/// If a long reader keeps frames out of the database file, up to this many bytes of them are made durable beside the
+/// file, so that the log can be purged. With more, the purge waits for the reader.
+const PINNED_BYTES_MAX: u64 = 1 << 30;
+
+/// How long a checkpoint waits for the log to accept or refuse the pending commits.
+const TAIL_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// How long writers are refused while a checkpoint waits for the present writer and for readers.
+const WRITERS_PAUSE_MAX: Duration = Duration::from_millis(100);
+const READERS_POLL_INTERVAL: Duration = Duration::from_millis(1);
+
+/// The *tree*, the internal database of the mount's directories and ordinary files, keeps a WAL of up to this size when
+/// it is idle, and reuses it.
+const IDLE_TREE_WAL_BYTES_MAX: u64 = 1 << 20;
+
+/// Runs the daemon's checkpoints, and closes idle files. It takes the [`Checkpointer`]'s lock before the database's
+/// mutex. Calls may block.
+#[derive(Clone, Copy)]
+pub struct FileUpkeep<'a> {
+    storage: &'a Storage,
+    state: &'a StateMonitor,
+    checkpointer: &'a Checkpointer,
+}
+
+impl<'a> FileUpkeep<'a> {
+    pub fn new(
+        storage: &'a Storage,
+        state: &'a StateMonitor,
+        checkpointer: &'a Checkpointer,
+    ) -> Self {
+        Self { storage, state, checkpointer }
+    }
+
+    /// Waits up to [`TAIL_TIMEOUT`] for the WAL's tail to end, because nothing is copied while there is one. No further
+    /// commit becomes pending until the result is dropped.
+    pub fn without_tail(self) -> Suspension {
+        let shared = self.storage.shared();
+        let name = self.storage.name();
+        let suspension = shared.pending.suspend(Some(name));
+        if self.state.lock().gate.tail != Tail::Empty {
+            // This makes write-behind send its commits now.
+            drop(shared.pending.commit_before(name.as_str().as_bytes()));
+            // If the tail stays, the caller finds the database busy.
+            self.wait_until(Instant::now() + TAIL_TIMEOUT, |gate| {
+                !matches!(gate.tail, Tail::Pending { .. }) || !shared.hears_majority()
+            });
+        }
+        suspension
+    }
+
+    /// Blocks until the deadline, or until `condition` holds for the gate, which has the database's locks.
+    fn wait_until(self, deadline: Instant, condition: impl Fn(&Gate) -> bool) {
+        let mut state = self.state.lock();
+        while !condition(&state.gate) && self.state.wait_for_step(&mut state, deadline) {}
+    }
+
+    /// Runs a passive checkpoint, and restarts the WAL if a queue of writers keeps it from ever being restarted.
+    pub fn run_checkpoint(self, lock: &CheckpointLock<'_>) -> Result<(), StoreError> {
+        let _no_tail = self.without_tail();
+        lock.run(self.storage, || self.state.lock().gate.locks().reader_pids())?;
+        self.restart_busy_wal()
+    }
+
+    /// A writer restarts the WAL only if a checkpoint has copied all of it (`walRestartLog`, wal.c). Writers that queue leave no
+    /// time for that, so they are refused for a moment when the WAL has grown long, unless a reader holds it back anyway.
+    fn restart_busy_wal(self) -> Result<(), StoreError> {
+        let store = self.storage.store();
+        let due_frames = self.storage.shared().settings.now().checkpoint_frames;
+        let (frames, backfilled) = store.wal().backfill()?;
+        let has_queue = || store.wal().writer().is_some_and(|writer| writer.is_awaited);
+        if frames / 2 < due_frames || frames - backfilled >= due_frames || !has_queue() {
+            return Ok(());
+        }
+        let deadline = Instant::now() + WRITERS_PAUSE_MAX;
+        self.state.lock().are_writers_paused = true;
+        self.wait_until(deadline, |gate| !gate.is_written());
+        let restarted = loop {
+            match store.checkpoints().run(CheckpointMode::Restart) {
+                Ok(done) if done.busy && Instant::now() < deadline => {
+                    std::thread::sleep(READERS_POLL_INTERVAL);
+                }
+                done => break done.map(drop),
+            }
+        };
+        self.state.lock().are_writers_paused = false;
+        restarted
+    }
+
+    /// Copies everything up to the log entry `up_to` into the database file, syncs it, and records that. The log can
+    /// then be purged without dropping an entry that the file lacks.
+    pub fn make_durable(self, up_to: EntryId) -> Result<(), StoreError> {
+        let lock = self.checkpointer.lock();
+        match self.run_checkpoint(&lock) {
+            // A frozen application with a lock must not prevent a purge. The pages are then saved beside the file.
+            Err(StoreError::Busy { .. }) => {}
+            done => done?,
+        }
+        self.storage.store().checkpoints().make_durable(up_to, PINNED_BYTES_MAX)
+    }
+
+    /// Makes reads of the database file include all transactions of the WAL, unless a program holds a lock. On a local
+    /// disk, the last connection would have copied them there, and tools such as `cp` rely on that.
+    pub fn complete_main_file(self) -> Result<(), StoreError> {
+        let keep_programs_out = || {
+            let state = self.state.lock();
+            let is_unlocked = state.gate.locks().of_database_file().next().is_none();
+            (is_unlocked && self.storage.has_frames()).then_some(state)
+        };
+        self.storage.store().checkpoints().show_frames(keep_programs_out)
+    }
+
+    /// Whether [`Self::bring_to_rest`] has nothing left to do. The tree keeps its files open, because the daemon reads
+    /// it every few seconds, and opening them writes to the disk.
+    pub fn is_at_rest(self) -> bool {
+        if self.storage.name().is_tree() {
+            self.storage.store().sizes().is_ok_and(|sizes| {
+                sizes.frames == sizes.backfilled && sizes.wal <= IDLE_TREE_WAL_BYTES_MAX
+            })
+        } else {
+            self.storage.store().handles().has_closed_files()
+        }
+    }
+
+    /// Empties the WAL of an idle database into its file, and closes the files. The tree is only checkpointed, and its
+    /// WAL is truncated if it is large.
+    pub fn bring_to_rest(self) -> Result<(), StoreError> {
+        if !self.storage.name().is_tree() {
+            self.empty_wal()?;
+            self.close_files()
+        } else if self.storage.store().sizes()?.wal > IDLE_TREE_WAL_BYTES_MAX {
+            self.empty_wal()
+        } else {
+            self.run_checkpoint(&self.checkpointer.lock())
+        }
+    }
+
+    fn empty_wal(self) -> Result<(), StoreError> {
+        let _one = self.checkpointer.lock();
+        if self.storage.mode() == JournalMode::Wal {
+            self.storage.store().checkpoints().run(CheckpointMode::Truncate)?;
+            count(&self.storage.shared().counters.checkpoints);
+        }
+        Ok(())
+    }
+
+    fn close_files(self) -> Result<(), StoreError> {
+        let state = self.state.lock();
+        if !state.is_idle() {
+            return Ok(());
+        }
+        if self.storage.journal_exists() && !self.storage.journal_is_hot() {
+            // The journal modes TRUNCATE and PERSIST leave a journal behind.
+            self.storage.store().rollback_journal().remove()?;
+        }
+        let closed = self.storage.store().close_files()?;
+        drop(state);
+        closed.as_ref().map_or(Ok(()), OpenFiles::remove_index)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::file_api::{Access, DatabaseFiles, FileKind, Handle};
+    use crate::testing::TestNode;
+
+    #[test]
+    fn the_files_are_closed_only_when_nobody_has_them_open() {
+        let (node, database) = TestNode::with_database();
+        database.open(FileKind::Database, Handle(1), Access::Read).unwrap();
+        node.commit(&database.name, "INSERT INTO a VALUES (1)");
+        node.runtime.block_on(database.state.until_shown(2));
+        let upkeep = database.file_upkeep();
+        assert!(database.storage.has_frames());
+        upkeep.bring_to_rest().unwrap();
+        assert!(!database.storage.has_frames() && !upkeep.is_at_rest());
+        database.release(FileKind::Database, Handle(1), None);
+        upkeep.bring_to_rest().unwrap();
+        assert!(upkeep.is_at_rest());
     }
 }

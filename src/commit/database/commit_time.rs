@@ -17,10 +17,10 @@ pub(crate) const NO_WRITER: u64 = 0;
 
 /// What this node knows about the time of the last commit.
 #[derive(Default)]
-pub struct LastCommit(Mutex<Known>);
+pub struct LastCommit(Mutex<CachedTime>);
 
 #[derive(Default)]
-struct Known {
+struct CachedTime {
     time: Option<CommitTime>,
     /// The time that is saved on disk has been read.
     is_loaded: bool,
@@ -73,7 +73,11 @@ impl LastCommit {
     pub fn save(&self, store: &store::Database) {
         let unsaved = {
             let mut known = self.0.lock();
-            if known.time.is_some() && std::mem::take(&mut known.is_unsaved) { known.time } else { None }
+            if known.time.is_some() && std::mem::take(&mut known.is_unsaved) {
+                known.time
+            } else {
+                None
+            }
         };
         if let Some(Err(error)) = unsaved.map(|time| store.save_commit_time(time)) {
             tracing::debug!(

@@ -25,21 +25,19 @@ use std::time::{Duration, Instant};
 use futures::FutureExt;
 use futures::future::{BoxFuture, OptionFuture};
 
-use super::commit_stage::CommitStage;
-use super::deferred::Deferred;
-use super::exclusive_use::{self, Ending};
-use super::journal_choice::JournalChoice;
+use super::exclusive_use::{self, TransactionEnd};
+use super::journal_mode::JournalChoice;
 use super::lifecycle::Database;
-use super::ltx_builder::{Built, LtxBuilder, Source, is_large};
+use super::ltx_builder::{BuiltTransaction, LtxBuilder, PageSource, is_large};
+use super::monitor::Deferred;
 use super::shared::Shared;
 use super::staging::{open_payload, payload_bytes};
 use super::state::State;
-use super::withheld::{JournalAnswer, JournalEnd, Withheld};
+use super::withheld::{CommitStage, JournalAnswer, JournalEnd, Withheld};
 use super::{locking, restart_state};
-use crate::consensus::callers::{CALLER_POLL_INTERVAL, Caller};
 use crate::consensus::propose::Event;
 use crate::consensus::stage::StagedPayload;
-use crate::consensus::wait_limit::WaitLimit;
+use crate::consensus::wait_limit::{CALLER_POLL_INTERVAL, Caller, WaitLimit};
 use crate::counters::count;
 use crate::file_api::{Errno, FileKind};
 use crate::settings::STALL_TIMEOUT;
@@ -65,7 +63,7 @@ impl Database {
         {
             return deferred.fail(withheld, self.storage.log().errno(&error));
         }
-        self.step_in(state, gate::Event::CommitPoint, deferred);
+        self.step_locked(state, gate::Event::CommitPoint, deferred);
         if state.stage().is_some_and(|stage| stage.is_inherited()) {
             return self.take_resent(state, withheld, deferred);
         }
@@ -110,23 +108,23 @@ impl Database {
         // The call alone makes write-behind send the tail now, so its future is not needed.
         drop(self.shared.pending.commit_before(self.name.as_str().as_bytes()));
         let limit = self.wait_limit(pid, self.shared.settings.now().commit_timeout);
-        let me = Arc::clone(self);
+        let this = Arc::clone(self);
         let go_on = move || {
-            me.with_state(|state, deferred| {
+            this.with_state(|state, deferred| {
                 let withheld = state.stage().and_then(CommitStage::take_behind_tail);
                 let Some(withheld) = withheld else { return };
                 if state.gate.tail == Tail::Empty {
-                    return me.build_and_propose(state, withheld, deferred);
+                    return this.build_and_propose(state, withheld, deferred);
                 }
                 deferred.fail(withheld, Errno(libc::EIO));
-                me.end_failed(state, gate::Event::Refused, deferred);
+                this.end_failed(state, gate::Event::Refused, deferred);
             });
         };
-        let me = Arc::clone(self);
+        let this = Arc::clone(self);
         self.shared.runtime.spawn(async move {
             tokio::select! {
                 biased;
-                () = me.state.until_tail_is_decided() => {}
+                () = this.state.until_tail_is_decided() => {}
                 () = limit.until_reached() => {}
             }
             tokio::task::spawn_blocking(panics::watch(go_on));
@@ -134,10 +132,19 @@ impl Database {
     }
 
     /// Encodes the transaction on top of the position `base`. Returns `None` if it changes nothing.
-    fn build(&self, base: Position, withheld: &Withheld) -> Result<Option<Built>, Errno> {
+    fn build(
+        &self,
+        base: Position,
+        withheld: &Withheld,
+    ) -> Result<Option<BuiltTransaction>, Errno> {
         let keeps_time = self.wal_switch.is_running();
-        LtxBuilder { storage: &self.storage, source: Source::of(withheld), base, keeps_time }
-            .build()
+        LtxBuilder {
+            storage: &self.storage,
+            source: PageSource::from_withheld(withheld),
+            base,
+            keeps_time,
+        }
+        .build()
     }
 
     /// Proposes the result of [`Self::build`], or answers at once if that has failed or found no change.
@@ -145,14 +152,14 @@ impl Database {
         self: &Arc<Self>,
         state: &mut State,
         withheld: Withheld,
-        built: Result<Option<Built>, Errno>,
+        built: Result<Option<BuiltTransaction>, Errno>,
         deferred: &mut Deferred,
     ) {
         let program = state.gate.hold.filter(|hold| hold.application().is_some());
-        let me = Arc::clone(self);
+        let this = Arc::clone(self);
         // A program whose lock on an ordinary file has expired must not commit: another node may be doing its work.
         let has_lost_lock =
-            move || program.is_some_and(|hold| locking::has_lost_lock(&me.storage, hold.pid));
+            move || program.is_some_and(|hold| locking::has_lost_lock(&this.storage, hold.pid));
         let built = match built {
             Ok(Some(_)) if has_lost_lock() => Err(Errno(libc::EIO)),
             built => built,
@@ -162,8 +169,8 @@ impl Database {
             // Nothing changed: it was a ROLLBACK, or it wrote the same pages again.
             Ok(None) => {
                 self.finish_unchanged(withheld, deferred);
-                self.step_in(state, gate::Event::NothingChanged, deferred);
-                return exclusive_use::start_over(&self.storage, state, Ending::Unchanged);
+                self.step_locked(state, gate::Event::NothingChanged, deferred);
+                return exclusive_use::start_over(&self.storage, state, TransactionEnd::Unchanged);
             }
             Err(errno) => {
                 deferred.fail(withheld, errno);
@@ -189,17 +196,18 @@ impl Database {
         let Prerequisites { preparation, batch } =
             prepare_proposal(&self.shared, &self.name, &built.payload, timeout, locks_directory);
         // The transaction must not overtake the pending commits of other databases either.
-        let pending_timeout = if locks_directory { timeout.or(Some(STALL_TIMEOUT)) } else { timeout };
+        let pending_timeout =
+            if locks_directory { timeout.or(Some(STALL_TIMEOUT)) } else { timeout };
         let preparation = self.shared.after_pending(&self.name, pending_timeout, preparation);
         let database = self.name.clone();
         let incarnation = state.gate.incarnation;
-        let me = Arc::clone(self);
+        let this = Arc::clone(self);
         let make = move |id| {
             // This is recorded before it can be committed, so that the next daemon can ask for its verdict.
-            restart_state::record_proposal(&me.store, id, built.new);
+            restart_state::record_proposal(&this.store, id, built.new);
             // A writer is fenced when a newer instance of its application takes over, and must not commit then. This is
             // checked after the id was taken. If the fence comes later, the log refuses that id.
-            if me.is_writer_fenced.load(Ordering::SeqCst) {
+            if this.is_writer_fenced.load(Ordering::SeqCst) {
                 return Command::Abandon { id };
             }
             let commit = Commit {
@@ -232,8 +240,8 @@ impl Database {
     /// Returns what ends the wait of the process `pid` for a verdict: the timeout, or the death of the process. `pid` is
     /// 0 if the process is outside the daemon's PID namespace.
     pub(super) fn wait_limit(self: &Arc<Self>, pid: u32, timeout: Option<Duration>) -> WaitLimit {
-        let me = Arc::clone(self);
-        let until_killed = move || Arc::clone(&me).until_killed(pid).boxed();
+        let this = Arc::clone(self);
+        let until_killed = move || Arc::clone(&this).until_killed(pid).boxed();
         WaitLimit { timeout, until_killed: Some(Arc::new(until_killed)), has_lost_lock: None }
     }
 
@@ -271,7 +279,7 @@ impl Database {
                 deferred.answer(reply, result);
             }
             Withheld::Journal { end, answer, .. } => {
-                self.drop_and_end(end, answer, deferred);
+                self.discard_and_end_journal(end, answer, deferred);
             }
         }
     }
@@ -373,7 +381,7 @@ impl Database {
             }),
         }
         let event = gate::Event::Committed { incarnation, index: entry.index };
-        self.step_in(state, event, deferred);
+        self.step_locked(state, event, deferred);
     }
 
     /// Fails the withheld operation with `EIO`, because the transaction will never be committed.
@@ -393,8 +401,8 @@ impl Database {
         event: gate::Event,
         deferred: &mut Deferred,
     ) {
-        self.step_in(state, event, deferred);
-        exclusive_use::start_over(&self.storage, state, Ending::Failed);
+        self.step_locked(state, event, deferred);
+        exclusive_use::start_over(&self.storage, state, TransactionEnd::Failed);
     }
 
     /// Answers `EIO` without a verdict, after the operator's timeout or to a writer that is being killed. The
@@ -413,12 +421,12 @@ impl Database {
             );
             deferred.fail(withheld, Errno(libc::EIO));
         }
-        self.step_in(state, gate::Event::OutcomeOpen, deferred);
+        self.step_locked(state, gate::Event::OutcomeOpen, deferred);
     }
 
     /// Ends a journal whose transaction changed nothing, and discards the overlay with its uncommitted pages. That also
     /// drops the kernel's cache of them, so it runs on a thread that no reader waits for.
-    pub(super) fn drop_and_end(
+    pub(super) fn discard_and_end_journal(
         self: &Arc<Self>,
         end: JournalEnd,
         answer: JournalAnswer,
@@ -598,7 +606,7 @@ fn prepare_proposal(
             (Some(committed.boxed()), None)
         }
     };
-    let staged = StagedPayload::of(payload);
+    let staged = StagedPayload::from_payload(payload);
     let confirms = locks_directory && timeout.is_none();
     if staged.is_none() && (!confirms || shared.contact().is_fresh()) {
         return Prerequisites { preparation: records, batch };

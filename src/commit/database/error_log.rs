@@ -3,10 +3,13 @@
 //! An errno cannot explain anything, so the daemon's log says why an operation was refused and what to do instead.
 //! Programs retry such operations in a loop, so each kind of warning is rate-limited.
 
+use std::collections::HashMap;
+use std::time::{Duration, Instant};
 use std::{fmt, io};
 
+use parking_lot::Mutex;
+
 use crate::file_api::Errno;
-use crate::notice::Notices;
 use crate::stop::stop_to_recover;
 use litefs_py_base::DatabaseName;
 use litefs_py_store::StoreError;
@@ -14,12 +17,12 @@ use litefs_py_store::StoreError;
 /// Writes the log messages about one database.
 pub struct ErrorLog {
     name: DatabaseName,
-    notices: Notices,
+    notices: WarningLimiter,
 }
 
 impl ErrorLog {
     pub fn new(name: DatabaseName) -> Self {
-        Self { name, notices: Notices::default() }
+        Self { name, notices: WarningLimiter::default() }
     }
 
     /// Whether this kind of warning may be logged now. If so, its interval starts again.
@@ -85,6 +88,33 @@ impl ErrorLog {
 
 fn is_full(error: &io::Error) -> bool {
     matches!(error.raw_os_error(), Some(libc::ENOSPC | libc::EDQUOT))
+}
+
+/// The same reason for the same database is logged again after this long.
+const REPEAT_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Limits the rate of warnings, by remembering when each kind was last logged.
+#[derive(Default)]
+pub struct WarningLimiter(Mutex<HashMap<&'static str, Instant>>);
+
+impl WarningLimiter {
+    /// Logs a refusal, unless the same kind was logged a moment ago.
+    pub fn refuse(&self, database: &str, kind: &'static str, pid: u32, what: &str) {
+        if self.is_due(kind) {
+            tracing::warn!(database, pid, refused = kind, "{what}");
+        }
+    }
+
+    /// Whether this kind may be logged now. If so, its interval starts again.
+    pub fn is_due(&self, kind: &'static str) -> bool {
+        let mut seen = self.0.lock();
+        let now = Instant::now();
+        let due = seen.get(kind).is_none_or(|last| now.duration_since(*last) >= REPEAT_INTERVAL);
+        if due {
+            seen.insert(kind, now);
+        }
+        due
+    }
 }
 
 #[cfg(test)]

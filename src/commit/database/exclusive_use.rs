@@ -8,10 +8,10 @@
 //! The handlers of writes and of failed COMMITs call these functions with the database's mutex held. They replace the
 //! [`OpenTransaction`], and tell the *gate*, the state machine that has the database's locks.
 
-use super::commit_stage::CommitStage;
-use super::open_transaction::{Follow, JournalFollow, OpenTransaction};
+use super::open_transaction::{JournalTracker, OpenTransaction, WriteTracker};
 use super::state::State;
 use super::storage::Storage;
+use super::withheld::CommitStage;
 use crate::file_api::{Errno, FileKind, LockRequest, Owner};
 use litefs_py_base::ports::{ByteRange, LockFile, LockKind};
 use litefs_py_logic::capture::JournalCapture;
@@ -21,22 +21,24 @@ use litefs_py_logic::sqlite::locks;
 /// Begins another transaction under the same hold, after one that was committed. `file` is the file whose lock a
 /// transaction of that kind would take: the wal-index in WAL mode, or the database with a rollback journal.
 pub fn begin_next(storage: &Storage, state: &mut State, file: LockFile) -> Result<(), Errno> {
-    let follow = match state.transaction.as_ref().map(|transaction| &transaction.follow) {
+    let tracker = match state.transaction.as_ref().map(|transaction| &transaction.tracker) {
         // The application may not have brought the wal-index up to date yet.
-        Some(Follow::Wal(capture)) if file == LockFile::Shm => Follow::Wal(capture.next()),
-        _ => Follow::begin(storage, file)?,
+        Some(WriteTracker::Wal(capture)) if file == LockFile::Shm => {
+            WriteTracker::Wal(capture.next())
+        }
+        _ => WriteTracker::begin(storage, file)?,
     };
     state.gate.next_transaction(file);
-    follow_next(storage, state, follow);
+    track_next_transaction(storage, state, tracker);
     Ok(())
 }
 
 /// Replaces the open transaction with a new one, which keeps what is known about the writer.
-fn follow_next(storage: &Storage, state: &mut State, follow: Follow) {
+fn track_next_transaction(storage: &Storage, state: &mut State, tracker: WriteTracker) {
     // The application has its own wal-index if it has switched to WAL mode itself, or had one before.
     let turned = matches!(
-        (state.transaction.as_ref().map(|transaction| &transaction.follow), &follow),
-        (Some(Follow::Journal(_)), Follow::Wal(_))
+        (state.transaction.as_ref().map(|transaction| &transaction.tracker), &tracker),
+        (Some(WriteTracker::Journal(_)), WriteTracker::Wal(_))
     );
     let transaction = state.transaction.take();
     let has_own_index = turned || transaction.as_ref().is_some_and(|before| before.has_own_index);
@@ -45,7 +47,7 @@ fn follow_next(storage: &Storage, state: &mut State, follow: Follow) {
         .map(|before| before.stage)
         .filter(CommitStage::is_inherited)
         .unwrap_or_default();
-    let next = OpenTransaction::new(storage.store().head(), follow);
+    let next = OpenTransaction::new(storage.store().head(), tracker);
     state.transaction =
         Some(OpenTransaction { writes_as, has_own_index, is_next: true, stage, ..next });
     // Without this record, the next daemon would mistake the new transaction for the committed one.
@@ -54,7 +56,7 @@ fn follow_next(storage: &Storage, state: &mut State, follow: Follow) {
 
 /// How a transaction has ended without a commit.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Ending {
+pub enum TransactionEnd {
     /// The transaction has changed nothing, and its journal has ended.
     Unchanged,
     /// Its COMMIT has failed, so the application plays its journal back first.
@@ -63,30 +65,30 @@ pub enum Ending {
 
 /// Starts over from the committed state when a transaction has ended without a commit. It does nothing unless the writer
 /// has exclusive use.
-pub fn start_over(storage: &Storage, state: &mut State, ending: Ending) {
-    let has_journal = ending == Ending::Failed;
+pub fn start_over(storage: &Storage, state: &mut State, ending: TransactionEnd) {
+    let has_journal = ending == TransactionEnd::Failed;
     let hold = state.gate.hold;
     let Some(hold) = hold.filter(|hold| hold.phase == Phase::Writing) else { return };
     if !state.gate.writes_alone(&hold) {
         return;
     }
-    let follow = if hold.has_journal() && !has_journal {
+    let tracker = if hold.has_journal() && !has_journal {
         let capture = JournalCapture::begin(storage.shape(), &[]);
-        Ok(Follow::Journal(JournalFollow { capture, dirty: false }))
+        Ok(WriteTracker::Journal(JournalTracker { capture, dirty: false }))
     } else {
-        Follow::begin(storage, hold.file)
+        WriteTracker::begin(storage, hold.file)
     };
-    match follow {
-        Ok(mut follow) => {
+    match tracker {
+        Ok(mut tracker) => {
             // The failed transaction's pages are still in the overlay until its journal is played back.
             if has_journal
-                && let Follow::Journal(next) = &mut follow
-                && let Some(OpenTransaction { follow: Follow::Journal(failed), .. }) =
+                && let WriteTracker::Journal(next) = &mut tracker
+                && let Some(OpenTransaction { tracker: WriteTracker::Journal(failed), .. }) =
                     &mut state.transaction
             {
                 next.capture.take_writes_of(&mut failed.capture);
             }
-            follow_next(storage, state, follow);
+            track_next_transaction(storage, state, tracker);
         }
         // The writes cannot be tracked, so all further ones fail.
         Err(_) => state.gate.doom_writer(),
@@ -101,9 +103,9 @@ pub fn empty_wal(storage: &Storage, state: &mut State) -> Result<(), Errno> {
         if has_own_index { storage.store().exclusive_use().forget_frames() } else { Ok(()) };
     indexed.map_err(|error| storage.log().errno(&error))?;
     storage.set_len(FileKind::Wal, 0)?;
-    let follow = Follow::begin(storage, LockFile::Shm)?;
+    let tracker = WriteTracker::begin(storage, LockFile::Shm)?;
     state.gate.next_transaction(LockFile::Shm);
-    follow_next(storage, state, follow);
+    track_next_transaction(storage, state, tracker);
     Ok(())
 }
 
@@ -111,7 +113,7 @@ pub fn empty_wal(storage: &Storage, state: &mut State) -> Result<(), Errno> {
 ///
 /// It has locked the database to remove the WAL, which concerns only this node and needs no cluster-wide lock. It keeps
 /// that lock because of `locking_mode=EXCLUSIVE`, and then begins to write with a journal.
-pub fn unasked_write_lock(state: &State) -> Option<LockRequest> {
+pub fn implicit_write_lock(state: &State) -> Option<LockRequest> {
     let (owner, pid) = state.gate.locks().exclusive_user()?;
     if state.gate.hold.is_some() || state.journal_choice.reader_without_wal() != Some(owner) {
         return None;

@@ -95,16 +95,16 @@ fn await_proof(database: &Database, pid: u32, deadline: Instant, reply: Reply<()
         database.storage.log().refuse_foreign_index(pid);
         reply(Err(Errno(libc::EIO)));
     } else {
-        database.after(PROOF_POLL_INTERVAL, move |me| await_proof(me, pid, deadline, reply));
+        database.after(PROOF_POLL_INTERVAL, move |this| await_proof(this, pid, deadline, reply));
     }
 }
 
 /// Reads the WAL as it is now, without waiting for uncommitted frames to be decided. Many reads start a checkpoint.
 pub(super) fn read_wal_bytes(database: &Database, offset: u64, len: u32) -> Result<Vec<u8>, Errno> {
     if database.checkpointer.count_wal_read()
-        && let Some(me) = database.me.upgrade()
+        && let Some(this) = database.weak_self.upgrade()
     {
-        database.shared.runtime.spawn_blocking(move || me.checkpoint_now());
+        database.shared.runtime.spawn_blocking(move || this.checkpoint_now());
     }
     Ok(fill_empty_wal(database.storage.read_bytes(FileKind::Wal, offset, len)?, offset, len))
 }
@@ -215,11 +215,11 @@ impl DatabaseFiles for Database {
         let was_open = lockers.is_some();
         let lockers = lockers.unwrap_or_default();
         let was_used = !lockers.is_empty() || owner.is_some();
-        if let (Some(file), Some(me)) = (lock_file_of(kind), self.me.upgrade()) {
+        if let (Some(file), Some(this)) = (lock_file_of(kind), self.weak_self.upgrade()) {
             // A lock cache lets a program keep its locks between transactions. It ends with its handle.
-            me.end_lock_caches(|cache| cache.handle == handle.0);
+            this.end_lock_caches(|cache| cache.handle == handle.0);
             for owner in lockers.into_iter().chain(owner) {
-                me.unlock_all(file, handle, owner);
+                this.unlock_all(file, handle, owner);
             }
         }
         let mut state = self.state.lock();
@@ -236,14 +236,14 @@ impl DatabaseFiles for Database {
 
     fn flush(&self, kind: FileKind, handle: Handle, owner: Owner) {
         let Some(file) = lock_file_of(kind) else { return };
-        let Some(me) = self.me.upgrade() else { return };
-        me.end_lock_caches(|cache| (cache.handle, cache.owner) == (handle.0, owner.0));
+        let Some(this) = self.weak_self.upgrade() else { return };
+        this.end_lock_caches(|cache| (cache.handle, cache.owner) == (handle.0, owner.0));
         let mut state = self.state.lock();
         let mut has_locked = state.gate.locks().has_any(file, owner);
         has_locked |= state.handles.remove_locker(handle, owner);
         drop(state);
         if has_locked {
-            me.unlock_all(file, handle, owner);
+            this.unlock_all(file, handle, owner);
         }
     }
 
@@ -265,15 +265,15 @@ impl DatabaseFiles for Database {
     }
 
     fn read_wal(&self, read: WalRead, reply: Reply<Vec<u8>>) {
-        let Some(me) = self.me.upgrade() else { return reply(Err(Errno(libc::EIO))) };
-        me.read_wal_in_turn(read, reply);
+        let Some(this) = self.weak_self.upgrade() else { return reply(Err(Errno(libc::EIO))) };
+        this.read_wal_when_decided(read, reply);
     }
 
     fn read_repaired(&self, offset: u64, len: u32, reply: Reply<Vec<u8>>) {
-        let Some(me) = self.me.upgrade() else { return reply(Err(Errno(libc::EIO))) };
+        let Some(this) = self.weak_self.upgrade() else { return reply(Err(Errno(libc::EIO))) };
         self.shared
             .runtime
-            .spawn_blocking(move || reply(me.storage.read_when_repaired(offset, len)));
+            .spawn_blocking(move || reply(this.storage.read_when_repaired(offset, len)));
     }
 
     fn write(
@@ -285,14 +285,14 @@ impl DatabaseFiles for Database {
         data: Vec<u8>,
         reply: Reply<u32>,
     ) {
-        let Some(me) = self.me.upgrade() else { return reply(Err(Errno(libc::EIO))) };
+        let Some(this) = self.weak_self.upgrade() else { return reply(Err(Errno(libc::EIO))) };
         match kind {
-            FileKind::Wal => file_writes::wal_write(&me, handle, writer, offset, data, reply),
+            FileKind::Wal => file_writes::wal_write(&this, handle, writer, offset, data, reply),
             FileKind::Database => match refuse_unproven(self, unproven_process(self, handle)) {
-                Ok(()) => file_writes::database_write(&me, handle, offset, &data, reply),
+                Ok(()) => file_writes::database_write(&this, handle, offset, &data, reply),
                 Err(errno) => reply(Err(errno)),
             },
-            FileKind::Journal => file_writes::journal_write(&me, offset, data, reply),
+            FileKind::Journal => file_writes::journal_write(&this, offset, data, reply),
             // Without FUSE passthrough, the kernel writes the applications' mapped pages of the wal-index back here.
             FileKind::Shm => {
                 let len = data.len() as u32;
@@ -302,16 +302,16 @@ impl DatabaseFiles for Database {
     }
 
     fn sync(&self, kind: FileKind, handle: Handle, reply: Reply<()>) {
-        let Some(me) = self.me.upgrade() else { return reply(Err(Errno(libc::EIO))) };
+        let Some(this) = self.weak_self.upgrade() else { return reply(Err(Errno(libc::EIO))) };
         match kind {
-            FileKind::Wal => syncs::wal_sync(&me, handle, reply),
-            FileKind::Database => syncs::database_sync(&me, handle, reply),
+            FileKind::Wal => syncs::wal_sync(&this, handle, reply),
+            FileKind::Database => syncs::database_sync(&this, handle, reply),
             FileKind::Journal | FileKind::Shm => reply(Ok(())),
         }
     }
 
     fn truncate(&self, kind: FileKind, handle: Option<Handle>, len: u64, reply: Reply<()>) {
-        let Some(me) = self.me.upgrade() else { return reply(Err(Errno(libc::EIO))) };
+        let Some(this) = self.weak_self.upgrade() else { return reply(Err(Errno(libc::EIO))) };
         // A truncation by name does not pass the check in `open`.
         let closed = self.state.lock().refuse_if_closed(&self.storage);
         if let Err(errno) = closed {
@@ -324,21 +324,21 @@ impl DatabaseFiles for Database {
                     refuse_unproven(self, handle.and_then(|it| unproven_process(self, it)));
                 reply(proven.and_then(|()| self.plain_writes().database_truncate(handle, len)));
             }
-            FileKind::Journal => file_writes::journal_truncate(&me, len, reply),
+            FileKind::Journal => file_writes::journal_truncate(&this, len, reply),
             FileKind::Shm => reply(self.plain_writes().shm_truncate(len)),
         }
     }
 
     fn unlink_file(&self, kind: FileKind, pid: u32, reply: Reply<()>) {
-        let Some(me) = self.me.upgrade() else { return reply(Err(Errno(libc::EIO))) };
+        let Some(this) = self.weak_self.upgrade() else { return reply(Err(Errno(libc::EIO))) };
         match kind {
-            FileKind::Journal => file_writes::journal_unlink(&me, pid, reply),
+            FileKind::Journal => file_writes::journal_unlink(&this, pid, reply),
             FileKind::Wal | FileKind::Shm
                 if let Some(owner) = exclusive_user_in(&self.state, pid) =>
             {
                 // The wal-index stays, for whoever comes next.
                 if kind == FileKind::Wal {
-                    file_writes::end_wal(&me, owner, reply);
+                    file_writes::end_wal(&this, owner, reply);
                 } else {
                     reply(Ok(()));
                 }
@@ -356,25 +356,25 @@ impl DatabaseFiles for Database {
     }
 
     fn get_lock(&self, request: LockRequest) -> Option<Conflict> {
-        let me = self.me.upgrade()?;
-        me.with_state(|state, deferred| {
+        let this = self.weak_self.upgrade()?;
+        this.with_state(|state, deferred| {
             // Locks that programs only keep cached are released first, so that they are not reported as conflicts.
-            me.update_hold_for(state, request, deferred);
-            me.recall(state, lock_caches::affected_by(request), deferred);
+            this.update_hold_for(state, request, deferred);
+            this.recall(state, lock_caches::affected_by(request), deferred);
             state.gate.locks().conflict(request)
         })
     }
 
     fn lock_cache(&self, request: LockRequest) -> Option<File> {
-        locking::begin_lock_cache(&self.me.upgrade()?, request)
+        locking::begin_lock_cache(&self.weak_self.upgrade()?, request)
     }
 
     fn set_lock(&self, request: LockRequest, reply: Reply<()>) {
-        let Some(me) = self.me.upgrade() else { return reply(Err(Errno(libc::EIO))) };
+        let Some(this) = self.weak_self.upgrade() else { return reply(Err(Errno(libc::EIO))) };
         if request.wait && request.kind != LockKind::Unlock {
-            locking::lock_when_free(&me, request, reply);
+            locking::lock_when_free(&this, request, reply);
         } else {
-            locking::lock_request(&me, request, reply);
+            locking::lock_request(&this, request, reply);
         }
     }
 
@@ -403,7 +403,7 @@ impl DatabaseFiles for Database {
     }
 
     fn is_only_here(&self) -> bool {
-        self.state.is_nowhere_else()
+        self.state.is_only_here()
     }
 
     fn database_use(&self) -> DatabaseUse {
@@ -449,10 +449,10 @@ impl DatabaseFiles for Database {
         if self.is_main_file_complete() || self.database_use() == DatabaseUse::Locked {
             return reply(Ok(()));
         }
-        let Some(me) = self.me.upgrade() else { return reply(Err(Errno(libc::EIO))) };
+        let Some(this) = self.weak_self.upgrade() else { return reply(Err(Errno(libc::EIO))) };
         self.shared.runtime.spawn_blocking(move || {
-            let completed = me.file_upkeep().complete_main_file();
-            reply(completed.map_err(|error| me.storage.log().errno(&error)));
+            let completed = this.file_upkeep().complete_main_file();
+            reply(completed.map_err(|error| this.storage.log().errno(&error)));
         });
     }
 
@@ -469,11 +469,11 @@ impl DatabaseFiles for Database {
     }
 
     fn use_shm(&self, through_mount: File) -> Result<(), Errno> {
-        let Some(me) = self.me.upgrade() else { return Err(Errno(libc::EIO)) };
+        let Some(this) = self.weak_self.upgrade() else { return Err(Errno(libc::EIO)) };
         // The daemon must not write meanwhile: no application here would see what is written to the old mapping after the
         // new one was read. Its next transaction would then be based on older pages than the daemon assumes.
         let used =
-            while_quiescent(&me, SHM_TIMEOUT, || self.store.handles().use_shm(through_mount));
+            while_quiescent(&this, SHM_TIMEOUT, || self.store.handles().use_shm(through_mount));
         used.map_err(|error| self.storage.log().errno(&error))
     }
 

@@ -13,11 +13,10 @@
 
 use std::sync::Arc;
 
-use super::commit_stage::CommitStage;
 use super::lifecycle::Database;
-use super::tail::CommitFrameWrite;
 use super::plain_writes::DatabaseWrite;
-use super::withheld::{JournalAnswer, JournalEnd, Withheld};
+use super::tail::CommitFrameWrite;
+use super::withheld::{CommitStage, JournalAnswer, JournalEnd, Withheld};
 use super::{exclusive_use, locking, write_checks};
 use crate::file_api::{Errno, FileKind, Handle, LockRequest, Owner, Reply, Writer};
 use litefs_py_logic::capture::{JournalCapture, JournalCommit, JournalEvent, WalEvent};
@@ -46,7 +45,7 @@ pub fn wal_write(
         }
         // A program that has cached the write lock begins its next transaction without a lock request.
         database.notice_next_transaction(state, deferred);
-        let event = write_checks::follow_wal(&database.storage, state, writer, offset, &data);
+        let event = write_checks::track_wal_write(&database.storage, state, writer, offset, &data);
         if event.is_ok()
             && let Some(transaction) = &mut state.transaction
         {
@@ -61,8 +60,8 @@ pub fn wal_write(
             }
             Ok(WalEvent::CommitPoint(transaction)) => {
                 let write = CommitFrameWrite { transaction: &transaction, offset, data: &data };
-                if let Some(changes) = database.admitting(state, write) {
-                    let written = database.pend(state, &changes, write, deferred);
+                if let Some(changes) = database.write_behind_queue(state, write) {
+                    let written = database.add_pending_commit(state, &changes, write, deferred);
                     return deferred.answer(reply, written);
                 }
                 if database.joins_group(state, write) {
@@ -79,8 +78,8 @@ pub fn wal_write(
 
 /// Removes the WAL for an application that has the database to itself, on a thread that may block.
 pub fn end_wal(database: &Arc<Database>, owner: Owner, reply: Reply<()>) {
-    let me = Arc::clone(database);
-    database.shared.runtime.spawn_blocking(move || reply(me.plain_writes().end_wal(owner)));
+    let this = Arc::clone(database);
+    database.shared.runtime.spawn_blocking(move || reply(this.plain_writes().end_wal(owner)));
 }
 
 /// Handles a write to the database file, which belongs to a checkpoint or to a transaction with a rollback journal.
@@ -110,21 +109,21 @@ fn mark_and_write(
     data: Vec<u8>,
     reply: Reply<u32>,
 ) {
-    let me = Arc::clone(database);
+    let this = Arc::clone(database);
     let entry = database.store.applied();
-    database.shared.runtime.spawn_blocking(move || match me.store.ports().sync_mark() {
+    database.shared.runtime.spawn_blocking(move || match this.store.ports().sync_mark() {
         Ok(()) => {
-            me.state.lock().set_marked_at(Some(entry));
-            database_write(&me, handle, offset, &data, reply);
+            this.state.lock().set_marked_at(Some(entry));
+            database_write(&this, handle, offset, &data, reply);
         }
-        Err(error) => reply(Err(me.storage.log().errno(&error))),
+        Err(error) => reply(Err(this.storage.log().errno(&error))),
     });
 }
 
 /// Handles a write to the rollback journal. One that zeroes the header is the commit point in the mode PERSIST.
 pub fn journal_write(database: &Arc<Database>, offset: u64, data: Vec<u8>, reply: Reply<u32>) {
     let unasked =
-        if offset == 0 { exclusive_use::unasked_write_lock(&database.state.lock()) } else { None };
+        if offset == 0 { exclusive_use::implicit_write_lock(&database.state.lock()) } else { None };
     if let Some(request) = unasked {
         return lock_and_write_journal(database, request, data, reply);
     }
@@ -138,7 +137,7 @@ pub fn journal_write(database: &Arc<Database>, offset: u64, data: Vec<u8>, reply
     });
 }
 
-/// Takes the write lock for an application that will not ask for it ([`exclusive_use::unasked_write_lock`]), and then
+/// Takes the write lock for an application that will not ask for it ([`exclusive_use::implicit_write_lock`]), and then
 /// writes the first bytes of its journal.
 fn lock_and_write_journal(
     database: &Arc<Database>,
@@ -146,12 +145,12 @@ fn lock_and_write_journal(
     header: Vec<u8>,
     reply: Reply<u32>,
 ) {
-    let me = Arc::clone(database);
+    let this = Arc::clone(database);
     let write = move |locked: Result<(), Errno>| {
         if locked.is_ok() {
-            return journal_write(&me, 0, header, reply);
+            return journal_write(&this, 0, header, reply);
         }
-        me.storage.log().refuse(
+        this.storage.log().refuse(
             "leave WAL mode",
             request.pid,
             "the program has the database to itself, but did not get the cluster's write lock; open \
@@ -202,14 +201,14 @@ fn journal_event(
             let withheld = Withheld::Journal { end, commit: JournalCommit::default(), answer };
             return database.take_resent(state, withheld, deferred);
         }
-        match write_checks::follow_journal(&database.storage, state, &end, event) {
+        match write_checks::track_journal_operation(&database.storage, state, &end, event) {
             Err(errno) => deferred.reply(answer, Err(errno)),
             Ok((JournalEvent::Pass, _)) => {
                 let result = end.perform(&database.storage);
                 deferred.reply(answer, result);
             }
             Ok((JournalEvent::Empty, _)) => {
-                database.drop_and_end(end, answer, deferred);
+                database.discard_and_end_journal(end, answer, deferred);
             }
             Ok((JournalEvent::CommitPoint(commit), _)) => {
                 database.storage.note_journal_commit(!matches!(end, JournalEnd::Unlink));

@@ -22,13 +22,13 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use super::deferred::Deferred;
 use super::lifecycle::Database;
 use super::locking;
-use super::ltx_builder::{LtxBuilder, Source};
+use super::ltx_builder::{LtxBuilder, PageSource};
+use super::monitor::Deferred;
 use super::staging::payload_bytes;
-use super::tail::CommitFrameWrite;
 use super::state::State;
+use super::tail::CommitFrameWrite;
 use crate::consensus::contact::SILENCE_MAX;
 use crate::consensus::propose::{self, OnEvent};
 use crate::consensus::wait_limit::WaitLimit;
@@ -55,7 +55,7 @@ const WITHDRAWN: Errno = Errno(libc::ECANCELED);
 /// The in-memory state of a database's group. Its frames and the stage of its proposal are kept by the store, where they
 /// survive a restart. Times are since the node's start.
 #[derive(Default)]
-pub struct Group {
+pub struct CommitGroup {
     /// The reads of the WAL that wait for a verdict.
     requests: Vec<WaitingRequest>,
     /// The commits of the proposal that is on its way.
@@ -84,7 +84,7 @@ struct WaitingRequest {
     reply: Reply<Vec<u8>>,
 }
 
-impl Group {
+impl CommitGroup {
     fn oldest_commits(&self) -> Option<&Commits> {
         self.sent.as_ref().or(self.unsent.as_ref())
     }
@@ -134,7 +134,7 @@ impl Database {
             && !state.group.is_fenced
             && self.may_pend(state, transaction)
             && !self.shared.pending.is_suspended(&self.name)
-            && Source::Write { transaction, offset, data }.changes_only_counters(&self.store)
+            && PageSource::Write { transaction, offset, data }.changes_only_counters(&self.store)
             // The proposal must not overtake earlier commits or changes of files, and a group does not wait for them.
             && self.shared.pending.commit_before(path).is_none()
             && !self.shared.pending.has_records_before(&self.name)
@@ -163,10 +163,10 @@ impl Database {
         };
         state.group.sent = state.group.unsent.take();
         let pids = state.group.sent.iter().flat_map(|sent| sent.pids.clone()).collect::<Vec<_>>();
-        let me = Arc::clone(self);
+        let this = Arc::clone(self);
         // A program whose lock on an ordinary file has expired must not commit: another node may be doing its work.
         let has_lost_lock =
-            move || pids.iter().any(|pid| locking::has_lost_lock(&me.storage, *pid));
+            move || pids.iter().any(|pid| locking::has_lost_lock(&this.storage, *pid));
         let may_propose = !state.group.is_fenced && !has_lost_lock();
         let built = if may_propose { self.build_group(tail.base_frame, tail.tip) } else { None };
         let Some((change, make_commit)) = built else {
@@ -180,7 +180,7 @@ impl Database {
         let limit =
             WaitLimit { has_lost_lock: Some(Arc::new(has_lost_lock)), ..self.group_limit() };
         // If the group is withdrawn before its verdict, its pages have to come from the log.
-        self.shared.proposer.submit_from_outside(make, limit, self.on_group_event(Some(change)));
+        self.shared.proposer.submit_external(make, limit, self.on_group_event(Some(change)));
     }
 
     /// Encodes the frames after `base_frame` up to `tip` as one transaction. Returns its effect on the database, and a
@@ -192,7 +192,7 @@ impl Database {
     ) -> Option<(Preview, impl FnOnce(TransactionId) -> Commit + use<>)> {
         let frames = self.store.tail().between(base_frame, tip);
         let frames = frames.inspect_err(|error| _ = self.storage.log().errno(error)).ok()?;
-        let (source, base) = (Source::Frames(&frames), self.store.head());
+        let (source, base) = (PageSource::Frames(&frames), self.store.head());
         let builder = LtxBuilder { storage: &self.storage, source, base, keeps_time: false };
         let built = builder.build().ok()??;
         let (database, incarnation) = (self.name.clone(), self.store.incarnation());
@@ -212,11 +212,11 @@ impl Database {
     /// Returns the callback that handles the verdict on a group's proposal. `change` is what the proposed commits do to
     /// the database. It is `None` if they were withdrawn before a restart.
     fn on_group_event(self: &Arc<Self>, change: Option<Preview>) -> OnEvent {
-        let me = Arc::clone(self);
+        let this = Arc::clone(self);
         Box::new(move |id, event| {
-            me.with_state(|state, deferred| {
+            this.with_state(|state, deferred| {
                 // This is the end of the proposed frames, or `None` if the group has been withdrawn since.
-                let sent_tip = me.group_tail().and_then(|tail| match tail.stage {
+                let sent_tip = this.group_tail().and_then(|tail| match tail.stage {
                     TailStage::Sent { id: sent, tip } if sent == id => Some(tip),
                     _ => None,
                 });
@@ -232,10 +232,10 @@ impl Database {
                         },
                     ) => {
                         if let Some(sent) = state.group.sent.take() {
-                            me.note_commit_wait(me.shared.now().saturating_sub(sent.since));
+                            this.note_commit_wait(this.shared.now().saturating_sub(sent.since));
                         }
-                        me.accept_tail(state, change, EntryId { index, ..entry }, tip, deferred);
-                        me.send_group(state, deferred);
+                        this.accept_tail(state, change, EntryId { index, ..entry }, tip, deferred);
+                        this.send_group(state, deferred);
                     }
                     // The proposal was given up before it reached the log, so all commits are proposed anew.
                     (
@@ -249,21 +249,21 @@ impl Database {
                         if let Some(sent) = state.group.sent.take() {
                             state.group.add_commits(sent);
                         }
-                        me.store.history().set_tail_stage(TailStage::Unsent);
-                        me.send_group(state, deferred);
+                        this.store.history().set_tail_stage(TailStage::Unsent);
+                        this.send_group(state, deferred);
                     }
                     // The proposal is refused or has timed out, or its group was withdrawn earlier.
                     _ => {
                         if sent_tip.is_some() {
-                            me.withdraw_group(state, deferred);
+                            this.withdraw_group(state, deferred);
                         }
-                        me.decide_withdrawn(id, event);
+                        this.decide_withdrawn(id, event);
                     }
                 }
                 if state.gate.tail == Tail::Empty {
-                    me.end_group(state);
+                    this.end_group(state);
                 }
-                me.answer_group_requests(state, deferred);
+                this.answer_group_requests(state, deferred);
             });
         })
     }
@@ -293,7 +293,7 @@ impl Database {
         count(&self.shared.counters.refused);
         (state.group.sent, state.group.unsent) = (None, None);
         self.store.history().withdraw_group();
-        self.step_in(state, Event::TailRefused, deferred);
+        self.step_locked(state, Event::TailRefused, deferred);
     }
 
     /// Resets the group's state, and tells the holder of the write lock that there is no group. Call it when the tail
@@ -326,7 +326,7 @@ impl Database {
                             None => self.withdraw_group(state, deferred),
                         }
                     }
-                    TailStage::Refused => self.step_in(state, Event::TailRefused, deferred),
+                    TailStage::Refused => self.step_locked(state, Event::TailRefused, deferred),
                 }
             }
             let withdrawn = self.store.history().withdrawn_group();
@@ -338,7 +338,7 @@ impl Database {
     }
 
     /// Answers a read of the WAL. It waits if it touches a pending frame of a group, or asks for the verdict on one.
-    pub(super) fn read_wal_in_turn(self: &Arc<Self>, read: WalRead, reply: Reply<Vec<u8>>) {
+    pub(super) fn read_wal_when_decided(self: &Arc<Self>, read: WalRead, reply: Reply<Vec<u8>>) {
         let frame = match read {
             WalRead::Provisional { offset, len } => return reply(self.read_wal_now(offset, len)),
             WalRead::Bytes { offset, len } => match self.last_group_frame_in(offset, len) {
@@ -456,8 +456,8 @@ impl Database {
         let group = &mut state.group;
         let is_needed = group.oldest_commits().is_some() || !group.requests.is_empty();
         if is_needed && !std::mem::replace(&mut group.is_timer_set, true) {
-            self.after(INTERRUPT_INTERVAL, |me| {
-                me.with_state(|state, deferred| me.end_long_waits(state, deferred));
+            self.after(INTERRUPT_INTERVAL, |this| {
+                this.with_state(|state, deferred| this.end_long_waits(state, deferred));
             });
         }
     }

@@ -29,7 +29,7 @@ use litefs_py_logic::life_cycle::{Evidence, Reach};
 
 /// What the daemon knows about one open handle. It is stored for the next daemon, so its fields are part of a format.
 #[derive(Clone, Serialize, Deserialize)]
-pub struct Opened {
+pub struct OpenHandle {
     pub kind: FileKind,
     /// The owners that took locks through it. A process (POSIX locks) is removed when it closes the file (FLUSH).
     /// What is left at the last close is the open file description itself (open-file locks).
@@ -42,7 +42,7 @@ pub struct Opened {
 /// The open handles of all four files of one database.
 #[derive(Default)]
 pub struct Handles {
-    open: HashMap<Handle, Opened>,
+    open: HashMap<Handle, OpenHandle>,
     /// The handles that were open at the last fence.
     fenced: BTreeSet<Handle>,
     /// The id under which the kernel knows the wal-index as a backing file for FUSE passthrough.
@@ -56,7 +56,7 @@ pub struct Handles {
 impl Handles {
     /// Continues with the handles that the previous daemon has recorded.
     pub fn inherit(
-        open: HashMap<Handle, Opened>,
+        open: HashMap<Handle, OpenHandle>,
         fenced: BTreeSet<Handle>,
         backing_id: Option<u32>,
     ) -> Self {
@@ -70,7 +70,7 @@ impl Handles {
         std::mem::take(&mut self.changed)
     }
 
-    pub fn open(&self) -> &HashMap<Handle, Opened> {
+    pub fn open(&self) -> &HashMap<Handle, OpenHandle> {
         &self.open
     }
 
@@ -110,7 +110,7 @@ impl Handles {
     }
 
     pub fn add(&mut self, handle: Handle, kind: FileKind) {
-        let opened = Opened { kind, lockers: Vec::new(), reach: Reach::default() };
+        let opened = OpenHandle { kind, lockers: Vec::new(), reach: Reach::default() };
         self.open.insert(handle, opened);
         self.unproven.remove(&handle);
         self.changed.insert(handle);

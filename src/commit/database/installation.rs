@@ -1,6 +1,6 @@
 //! Replaces the content of one database with the copy from a Raft snapshot, while applications may have it open.
 //!
-//! The caller first takes the daemon's write lock with [`hold_to_apply`], and then calls [`install`].
+//! The caller first takes the daemon's write lock with [`lock_for_install`], and then calls [`install`].
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,7 +20,7 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Proof that the daemon holds the write lock to install a snapshot.
-pub struct Installing {
+pub struct InstallLock {
     /// Applications may have the database open.
     serving: bool,
 }
@@ -30,13 +30,13 @@ pub struct Installing {
 ///
 /// `page_size` is the snapshot's, if known. `is_needed` is asked before each attempt. Returns `None` if it says no, if
 /// the database was deleted, or if queued entries have begun another incarnation (life of the name) than the snapshot's.
-pub fn hold_to_apply(
+pub fn lock_for_install(
     database: &Arc<Database>,
     incarnation: Incarnation,
     page_size: Option<u32>,
     is_needed: &dyn Fn() -> bool,
-) -> Option<Installing> {
-    let mut told = Instant::now();
+) -> Option<InstallLock> {
+    let mut warned_at = Instant::now();
     while is_needed() {
         let taken = database.with_state(|state, deferred| {
             let resizes = page_size.is_some_and(|size| size != database.store.page_size());
@@ -45,11 +45,11 @@ pub fn hold_to_apply(
         });
         let pid = match taken {
             SnapshotLock::Gone => return None,
-            SnapshotLock::Taken { serving } => return Some(Installing { serving }),
+            SnapshotLock::Taken { serving } => return Some(InstallLock { serving }),
             SnapshotLock::Busy { pid } => pid,
         };
-        if told.elapsed() >= WARNING_INTERVAL {
-            told = Instant::now();
+        if warned_at.elapsed() >= WARNING_INTERVAL {
+            warned_at = Instant::now();
             tracing::warn!(
                 database = %database.name, pid,
                 "this node cannot catch up: an application keeps the database's lock; end it"
@@ -63,7 +63,7 @@ pub fn hold_to_apply(
 /// Replaces the content with a snapshot, beneath open applications if there are any.
 pub fn install(
     database: &Arc<Database>,
-    held: Installing,
+    held: InstallLock,
     incoming: IncomingDatabase,
     entry: EntryId,
 ) -> Result<(), StoreError> {
@@ -102,7 +102,7 @@ pub fn install(
 /// Tells the gate that the snapshot is in the files, so that the entries that it covers are not applied again.
 fn installed(
     database: &Arc<Database>,
-    _held: Installing,
+    _held: InstallLock,
     incarnation: Incarnation,
     entry: EntryId,
 ) {

@@ -12,23 +12,27 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::watch;
+use tokio::time::Instant;
 
 use super::shared::Shared;
+use super::storage::Storage;
 use crate::consensus::group::{GroupError, Leadership, unless_changed};
 use crate::consensus::rpc::{
-    Hold, LockAnswer, LockCall, Program, Progress, UnlockCall, WaitedForCall, WriterCall,
+    LockAnswer, LockCall, LockTicket, Program, Progress, UnlockCall, WaitedForCall, WriterCall,
 };
 use crate::settings::{CALL_TIMEOUT, LOCK_CALL_TIME};
-use litefs_py_base::{DatabaseName, NodeId};
+use litefs_py_base::{DatabaseName, NodeId, procfs};
 use litefs_py_logic::cluster::Ticket;
+use litefs_py_logic::gate::Gate;
 use litefs_py_mesh::Call;
+use litefs_py_store::off_worker;
 
 /// Remembers the leader that did not answer this node's last request for the write lock. If that leader has died, its
-/// successor is told ([`LeaderCalls::report_silent_leader`]).
+/// successor is told ([`LeaderCalls::report_unresponsive_leader`]).
 #[derive(Default)]
-pub struct SilentLeader(Option<NodeId>);
+pub struct UnresponsiveLeader(Option<NodeId>);
 
-impl SilentLeader {
+impl UnresponsiveLeader {
     /// Records the result of a request to the node `asked`. `NotLeader` also stands for a call that got no answer.
     pub fn note_answer(&mut self, asked: Option<NodeId>, answer: LockAnswer) {
         match answer {
@@ -68,7 +72,7 @@ impl<'a> LeaderCalls<'a> {
             let arbiter = self.shared.arbiter();
             return arbiter.request(term, database, leader, ticket).await;
         }
-        let request = Hold { term, database, ticket };
+        let request = LockTicket { term, database, ticket };
         let call = ask::<LockCall>(self.shared, leader, &request, LOCK_CALL_TIME + CALL_TIMEOUT);
         let call = async { Ok(call.await) };
         unless_changed(leadership, call).await.ok().flatten().unwrap_or(LockAnswer::NotLeader)
@@ -76,7 +80,12 @@ impl<'a> LeaderCalls<'a> {
 
     /// Tells the new leader that its predecessor `silent` died while this node waited for the lock. An application on
     /// that node may still hold the lock and go on writing. Returns false if `leader` does not lead yet.
-    pub async fn report_silent_leader(&self, term: u64, leader: NodeId, silent: NodeId) -> bool {
+    pub async fn report_unresponsive_leader(
+        &self,
+        term: u64,
+        leader: NodeId,
+        silent: NodeId,
+    ) -> bool {
         if leader == self.shared.group.me() {
             return self.shared.arbiter().was_waited_for(term, self.name, silent);
         }
@@ -87,7 +96,7 @@ impl<'a> LeaderCalls<'a> {
 
     /// Asks the leader which other node has the lock, and that node which program holds it. Returns `None` if nobody on
     /// another node holds it, or a call fails.
-    pub async fn ask_who_writes(&self, leader: NodeId) -> Option<(NodeId, Program)> {
+    pub async fn ask_lock_holder(&self, leader: NodeId) -> Option<(NodeId, Program)> {
         let writer_at = |node| ask::<WriterCall>(self.shared, node, self.name, CALL_TIMEOUT);
         let node = if leader == self.shared.group.me() {
             self.shared.arbiter().holder(self.name)?
@@ -106,20 +115,20 @@ impl<'a> LeaderCalls<'a> {
 }
 
 /// Releases a lock at the leader of `term` in the background, if that node still leads.
-pub fn tell_release(shared: &Arc<Shared>, name: &DatabaseName, term: u64, ticket: Ticket) {
+pub fn send_release(shared: &Arc<Shared>, name: &DatabaseName, term: u64, ticket: Ticket) {
     let now = *shared.group.leadership().borrow();
     let Some(leader) = now.leader else { return };
     if now.term != term {
         return;
     }
-    let me = Arc::clone(shared);
+    let this = Arc::clone(shared);
     let database = name.clone();
     shared.runtime.spawn(async move {
-        if leader == me.group.me() {
-            me.arbiter().release(term, &database, leader, ticket);
+        if leader == this.group.me() {
+            this.arbiter().release(term, &database, leader, ticket);
         } else {
-            let request = Hold { term, database, ticket };
-            ask::<UnlockCall>(&me, leader, &request, CALL_TIMEOUT).await;
+            let request = LockTicket { term, database, ticket };
+            ask::<UnlockCall>(&this, leader, &request, CALL_TIMEOUT).await;
         }
     });
 }
@@ -142,4 +151,91 @@ async fn ask<C: Call>(
         }
     }
     answer.ok()
+}
+
+/// If a lock that was held for this long causes a refusal, a warning names its holder.
+const LONG_WRITE: Duration = Duration::from_secs(5);
+
+/// How long another node's report stays valid. While a program waits, that node is asked twice a second.
+const REPORT_TTL: Duration = Duration::from_secs(2);
+
+/// A program that holds the write lock.
+#[derive(Debug, Clone)]
+pub struct LockHolder {
+    pub node: NodeId,
+    pub pid: Option<u32>,
+    pub program: Option<String>,
+    /// For how long the program had held the lock at `reported_at`.
+    held: Duration,
+    pub reported_at: Instant,
+}
+
+impl LockHolder {
+    pub fn from_program(node: NodeId, program: Program) -> Self {
+        let Program { pid, name, held_ms } = program;
+        let held = Duration::from_millis(held_ms);
+        Self { node, pid, program: name, held, reported_at: Instant::now() }
+    }
+
+    /// For how long the program has held the lock, assuming that it still does.
+    pub fn held(&self) -> Duration {
+        self.held + self.reported_at.elapsed()
+    }
+
+    pub fn held_ms(&self) -> u64 {
+        u64::try_from(self.held().as_millis()).unwrap_or(u64::MAX)
+    }
+}
+
+/// The program on this node that holds the write lock, according to the gate, which has the database's locks.
+pub fn local_holder(shared: &Shared, gate: &Gate) -> Option<Program> {
+    // The daemon's own holds are too short to be worth reporting.
+    let hold = gate.hold.as_ref().filter(|hold| hold.application().is_some())?;
+    let held = shared.now().saturating_sub(hold.since);
+    let held_ms = u64::try_from(held.as_millis()).unwrap_or(u64::MAX);
+    let pid = (hold.pid != 0).then_some(hold.pid);
+    Some(Program { pid, name: pid.and_then(|pid| off_worker(|| procfs::program_of(pid))), held_ms })
+}
+
+/// Knows which program holds a database's write lock.
+#[derive(Default)]
+pub struct HolderTracker {
+    /// The holder on another node, as last reported while this node waited for the lock.
+    remote: Option<LockHolder>,
+}
+
+impl HolderTracker {
+    pub fn set_remote(&mut self, holder: Option<LockHolder>) {
+        self.remote = holder;
+    }
+
+    /// The holder on this node, or else a recently reported one on another node.
+    pub fn current(&self, shared: &Shared, gate: &Gate) -> Option<LockHolder> {
+        let own = local_holder(shared, gate)
+            .map(|program| LockHolder::from_program(shared.group.me(), program));
+        let remote = self.remote.as_ref();
+        own.or_else(|| remote.filter(|holder| holder.reported_at.elapsed() < REPORT_TTL).cloned())
+    }
+
+    /// Logs a rate-limited warning if the lock has been held for [`LONG_WRITE`]. Call it when the process `refused` did
+    /// not get the lock.
+    pub fn warn_if_held_long(&self, storage: &Storage, gate: &Gate, refused: u32) {
+        let now = storage.shared().now();
+        let is_long = |since| now.saturating_sub(since) >= LONG_WRITE;
+        let here = gate.hold.as_ref().is_some_and(|hold| is_long(hold.since));
+        let there = self.remote.as_ref().is_some_and(|writer| writer.held() >= LONG_WRITE);
+        if !(here || there) || !storage.log().is_due("a write lock that is held for long") {
+            return;
+        }
+        if let Some(writer) =
+            self.current(storage.shared(), gate).filter(|writer| writer.held() >= LONG_WRITE)
+        {
+            tracing::warn!(
+                database = %storage.name(), refused_pid = refused, node = storage.shared().name_of(writer.node), pid = writer.pid,
+                program = writer.program, held_ms = writer.held_ms(),
+                "an application is told that the database is locked: another program has held its \
+                 write lock for long; transactions that write should be short"
+            );
+        }
+    }
 }

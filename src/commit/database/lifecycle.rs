@@ -13,19 +13,17 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
-use super::checkpoint::Checkpointer;
-use super::deferred::Deferred;
-use super::file_upkeep::FileUpkeep;
+use super::checkpoint::{Checkpointer, FileUpkeep};
+use super::journal_mode::WalSwitch;
+use super::leader_calls::LockHolder;
 use super::local_copy::LocalCopy;
-use super::lock_holder::LockHolder;
-use super::monitor::StateMonitor;
+use super::monitor::{Deferred, StateMonitor};
 use super::plain_writes::PlainWrites;
 use super::shared::{LogMark, Shared};
 use super::state::State;
 use super::storage::Storage;
-use super::unshown::Unshown;
-use super::wal_switch::WalSwitch;
 use crate::file_api::Handle;
+use crate::visibility::LaggingDatabases;
 use litefs_py_base::ports::{ByteRange, DaemonLocks, LockFile, LockKind, NoKernelCache};
 use litefs_py_base::{DatabaseName, EntryId, Incarnation};
 use litefs_py_logic::gate::{Event, Gate, Life, Queued};
@@ -82,27 +80,27 @@ pub struct Database {
     /// over. Its transaction must not be proposed.
     pub(super) is_writer_fenced: AtomicBool,
     /// The tail may have been synced to the disk, together with a marker file that has to be removed when the tail ends.
-    pub(super) is_tail_kept: AtomicBool,
+    pub(super) is_tail_synced: AtomicBool,
     /// The sum for [`Self::commit_wait`], in microseconds.
     commit_wait_us: AtomicU64,
     /// A thread is about to apply the queue, so the further entries of a batch need not wake another one.
     pub(super) is_apply_scheduled: AtomicBool,
     /// The node's list of databases whose readers lag behind the log, in which this one enters itself.
-    pub(super) unshown: Arc<Unshown<Database>>,
-    pub(super) me: Weak<Database>,
+    pub(super) lagging: Arc<LaggingDatabases<Database>>,
+    pub(super) weak_self: Weak<Database>,
 }
 
 impl Database {
     /// Creates a database in the state *replaying*. `visible` is the index of the last log entry that its files have.
     pub(crate) fn new(
         shared: &Arc<Shared>,
-        unshown: &Arc<Unshown<Database>>,
+        lagging: &Arc<LaggingDatabases<Database>>,
         store: Arc<store::Database>,
         name: DatabaseName,
         incarnation: Option<Incarnation>,
         visible: u64,
     ) -> Arc<Self> {
-        let database = Arc::new_cyclic(|me| Self {
+        let database = Arc::new_cyclic(|this| Self {
             storage: Storage::new(shared, &store, &name),
             name,
             slot: store.slot(),
@@ -113,15 +111,15 @@ impl Database {
             wal_switch: WalSwitch::default(),
             is_apply_scheduled: AtomicBool::new(false),
             is_writer_fenced: AtomicBool::new(false),
-            is_tail_kept: AtomicBool::new(false),
+            is_tail_synced: AtomicBool::new(false),
             commit_wait_us: AtomicU64::new(0),
-            unshown: Arc::clone(unshown),
-            me: Weak::clone(me),
+            lagging: Arc::clone(lagging),
+            weak_self: Weak::clone(this),
         });
         database.store.ports().connect(database.daemon_locks(), Arc::new(NoKernelCache));
         database.store.ports().use_mark(Arc::new(LogMark::new(shared)));
         if database.name.is_tree() {
-            unshown.set_tree(&database);
+            lagging.set_tree(&database);
         }
         database
     }
@@ -151,10 +149,10 @@ impl Database {
         time: Duration,
         action: impl FnOnce(&Arc<Database>) + Send + 'static,
     ) {
-        let me = Weak::clone(&self.me);
+        let this = Weak::clone(&self.weak_self);
         self.shared.runtime.spawn(async move {
             tokio::time::sleep(time).await;
-            if let Some(database) = me.upgrade() {
+            if let Some(database) = this.upgrade() {
                 action(&database);
             }
         });
@@ -162,7 +160,7 @@ impl Database {
 
     /// The database's locks, in the form that `store` needs. They do not keep the database in memory.
     pub fn daemon_locks(&self) -> Arc<dyn DaemonLocks> {
-        Arc::new(StoreLocks(Weak::clone(&self.me)))
+        Arc::new(StoreLocks(Weak::clone(&self.weak_self)))
     }
 
     /// Ends the replay of the log: checks that the files match the log, so that no damaged page is served, and gives
@@ -267,7 +265,7 @@ impl Database {
             if state.gate.life == Life::Deleted {
                 return false;
             }
-            self.step_in(state, Event::Queued(queued.clone()), deferred);
+            self.step_locked(state, Event::Queued(queued.clone()), deferred);
             true
         })
     }
@@ -304,9 +302,9 @@ impl Database {
     }
 
     /// Closes the files as soon as no application has one open. Call it after they were deleted or set aside.
-    pub(crate) fn let_go(&self) {
+    pub(crate) fn release_files(&self) {
         let mut state = self.state.lock();
-        state.note_gone();
+        state.note_files_removed();
         state.close_files_if_gone(&self.storage);
         drop(state);
         self.forget_names();
@@ -348,15 +346,15 @@ struct StoreLocks(Weak<Database>);
 
 impl DaemonLocks for StoreLocks {
     fn lock(&self, slot: u64, file: LockFile, range: ByteRange, kind: LockKind) -> bool {
-        let Some(me) = self.0.upgrade() else { return kind == LockKind::Unlock };
+        let Some(this) = self.0.upgrade() else { return kind == LockKind::Unlock };
         if kind == LockKind::Unlock {
-            me.step(Event::DaemonUnlock { slot, file, range });
+            this.step(Event::DaemonUnlock { slot, file, range });
             return true;
         }
-        me.with_state(|state, deferred| {
+        this.with_state(|state, deferred| {
             // Idle read locks that programs have cached must not block the daemon, so they are taken back first.
             let excludes_readers = file == LockFile::Shm && kind == LockKind::Exclusive;
-            me.recall(state, |_| excludes_readers.then_some(range), deferred);
+            this.recall(state, |_| excludes_readers.then_some(range), deferred);
             state.gate.lock_for_daemon(slot, file, range, kind)
         })
     }
@@ -364,6 +362,6 @@ impl DaemonLocks for StoreLocks {
     fn is_locked_exclusively(&self, file: LockFile, range: ByteRange) -> bool {
         self.0
             .upgrade()
-            .is_some_and(|me| me.state.lock().gate.locks().is_locked_exclusively(file, range))
+            .is_some_and(|this| this.state.lock().gate.locks().is_locked_exclusively(file, range))
     }
 }

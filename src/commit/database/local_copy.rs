@@ -11,6 +11,10 @@
 //!   here, because a snapshot can bring files of a history that is then lost. It serves none of those files. Without
 //!   this, two nodes with different rows are both ready, and the operator wipes the one that has the acknowledged rows.
 
+use std::sync::Arc;
+
+use super::lifecycle::Database;
+use super::lock_caches::READ_LOCKS;
 use super::monitor::StateMonitor;
 use super::storage::Storage;
 use litefs_py_base::{EntryId, Incarnation, Position};
@@ -80,10 +84,35 @@ impl<'a> LocalCopy<'a> {
     }
 }
 
+impl Database {
+    /// Compares the files with `log`, of which all entries must have been handed to the databases. Returns whether they are
+    /// of another history. Programs then get errors until the files are replaced.
+    pub(crate) fn compare_with_log(self: &Arc<Self>, log: &cluster::State) -> bool {
+        let contradicts = self.local_copy().contradicts(log);
+        if !contradicts && self.state.lock().diverged_head.is_none() {
+            return false;
+        }
+        self.with_state(|state, deferred| {
+            // Files that lag behind the log cannot be compared with it, so the last result stands.
+            let lags = state.gate.is_applying() || !state.gate.queue.is_empty();
+            let is_foreign = contradicts || (lags && state.is_of_other_history(&self.storage));
+            state.diverged_head = is_foreign.then(|| self.store.head());
+            if is_foreign {
+                // A reader with a cached lock would never ask again, and so never be refused.
+                self.recall(state, |_| Some(READ_LOCKS), deferred);
+            }
+            is_foreign
+        })
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::EntryId;
-    use crate::testing::{TestNode, name};
+    use crate::file_api::{Access, DatabaseFiles, Errno, FileKind, Handle};
+    use crate::testing::{JournalWriter, TestNode, answer, name};
+    use litefs_py_base::ports::LockKind;
+    use litefs_py_store::OwnConnection;
 
     #[test]
     fn a_copy_has_reached_a_snapshot_that_it_is_at_or_beyond() {
@@ -120,5 +149,25 @@ mod tests {
 
         fork.commit(&database.name, "INSERT INTO a VALUES (2)");
         assert!(!copy.contradicts(&fork.group.state.lock()), "the files may be lagging");
+    }
+
+    #[test]
+    fn a_copy_of_another_history_is_neither_opened_nor_locked_nor_read() {
+        let (node, database) = TestNode::with_database();
+        node.commit(&database.name, "INSERT INTO a VALUES (1)");
+        let (fork, _) = TestNode::with_database();
+        fork.commit(&name("other.db"), "CREATE TABLE b(x)");
+        let open = || database.open(FileKind::Database, Handle(7), Access::Read);
+        let lock =
+            |kind| answer(|reply| database.set_lock(JournalWriter::request(kind, 0, 0), reply));
+        let mut connection = OwnConnection::open().unwrap();
+
+        assert!(database.compare_with_log(&fork.state()));
+        assert_eq!([open(), lock(LockKind::Shared)], [Err(Errno(libc::EIO)); 2]);
+        assert_eq!(lock(LockKind::Unlock), Ok(()));
+        assert!(node.databases.own_databases().begin(&database.name, &mut connection).is_err());
+
+        assert!(!database.compare_with_log(&node.state()));
+        assert_eq!(open(), Ok(()));
     }
 }

@@ -12,6 +12,7 @@
 //!   a quorum is abandoned. The node kills the holder of a lost lock. Without this, a job bills a customer whom the next
 //!   holder has billed, and removes that holder's file.
 
+use std::collections::HashMap;
 use std::fs::File;
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,7 +27,7 @@ use super::{exclusive_use, lock_caches};
 use crate::file_api::{Errno, LockRequest, Reply};
 use litefs_py_base::ports::LockKind;
 use litefs_py_base::procfs;
-use litefs_py_logic::gate::Event;
+use litefs_py_logic::gate::{Event, RequestId};
 use litefs_py_logic::life_cycle::{Evidence, is_of_sqlite};
 
 /// The delay between two attempts of a blocking lock request.
@@ -43,8 +44,8 @@ pub fn lock_request(database: &Arc<Database>, request: LockRequest, reply: Reply
         database.update_hold_for(state, request, deferred);
         database.recall(state, lock_caches::affected_by(request), deferred);
         if request.kind == LockKind::Unlock {
-            database.step_in(state, Event::Unlock(request), deferred);
-            database.answer_in_turn(state, request, reply, Ok(()), deferred);
+            database.step_locked(state, Event::Unlock(request), deferred);
+            database.answer_with_delay(state, request, reply, Ok(()), deferred);
         } else if let Err(errno) = state.refuse_other_history(&database.storage) {
             deferred.answer(reply, Err(errno));
         } else if state.journal_choice.locks_out(request)
@@ -61,7 +62,7 @@ pub fn lock_request(database: &Arc<Database>, request: LockRequest, reply: Reply
                 state.handles.note_evidence(request.handle, Evidence::BeginsToRead);
             }
             let id = state.requests.add(request, reply);
-            database.step_in(state, Event::Lock { id, request }, deferred);
+            database.step_locked(state, Event::Lock { id, request }, deferred);
         }
     });
 }
@@ -86,14 +87,14 @@ pub fn lock_when_free(database: &Arc<Database>, request: LockRequest, reply: Rep
 }
 
 fn try_until(database: &Arc<Database>, deadline: Instant, request: LockRequest, reply: Reply<()>) {
-    let me = Arc::clone(database);
+    let this = Arc::clone(database);
     let answered = move |result| {
         if result != Err(Errno(libc::EAGAIN)) || Instant::now() >= deadline {
             return reply(result);
         }
-        me.after(BLOCKING_RETRY_DELAY, move |me| {
-            let database = Arc::clone(me);
-            me.shared.runtime.spawn_blocking(move || {
+        this.after(BLOCKING_RETRY_DELAY, move |this| {
+            let database = Arc::clone(this);
+            this.shared.runtime.spawn_blocking(move || {
                 if procfs::has_signal(request.pid) {
                     reply(Err(Errno(libc::EINTR)));
                 } else {
@@ -134,4 +135,29 @@ pub fn begin_lock_cache(database: &Arc<Database>, request: LockRequest) -> Optio
     database.end_lock_caches(|cache| lock_caches::is_of(cache, request));
     let state = &mut *database.state.lock();
     state.lock_caches.create(&database.storage, state.gate.locks(), request)
+}
+
+/// The lock requests that are not answered yet, with their replies. The gate refers to them by id.
+#[derive(Default)]
+pub struct Requests {
+    /// The last id that was given out.
+    last: u64,
+    open: HashMap<RequestId, (LockRequest, Reply<()>)>,
+}
+
+impl Requests {
+    pub fn add(&mut self, request: LockRequest, reply: Reply<()>) -> RequestId {
+        self.last += 1;
+        let id = RequestId(self.last);
+        self.open.insert(id, (request, reply));
+        id
+    }
+
+    pub fn find(&self, id: RequestId) -> Option<LockRequest> {
+        self.open.get(&id).map(|(request, _)| *request)
+    }
+
+    pub fn take(&mut self, id: RequestId) -> Option<(LockRequest, Reply<()>)> {
+        self.open.remove(&id)
+    }
 }

@@ -1,13 +1,13 @@
 //! Encodes a local transaction as an LTX file, the format of changed pages that LiteFS and Litestream use too.
 //!
 //! [`LtxBuilder`] runs before a transaction is proposed to the Raft log. It reads the pages from one of three places
-//! ([`Source`]), leaves out those that have not changed, computes the database's new *position* (transaction number and
+//! ([`PageSource`]), leaves out those that have not changed, computes the database's new *position* (transaction number and
 //! checksum), and reserves the disk space that committing will need.
 //!
 //! A small file is built in memory and travels in the log entry. A large one is *staged*: written page by page to a file
 //! that is sent separately, so that a transaction of 500 MB does not need 500 MB of memory.
 
-use super::staging::Target;
+use super::staging::LtxOutput;
 use super::storage::{Storage, Wal};
 use super::withheld::Withheld;
 use crate::file_api::Errno;
@@ -28,7 +28,7 @@ use litefs_py_store::{self as store, Preview, StoreError};
 const COMPARED_PAGES_MIN: usize = 16;
 
 /// A transaction that is ready to be proposed.
-pub struct Built {
+pub struct BuiltTransaction {
     /// The position of the database before the transaction.
     pub base: Position,
     /// The position after it.
@@ -53,7 +53,7 @@ pub fn is_large(withheld: &Withheld, settings: &Settings, page_size: u32) -> boo
 
 /// Where the pages of a transaction are.
 #[derive(Clone, Copy)]
-pub enum Source<'a> {
+pub enum PageSource<'a> {
     /// The pages are in the WAL, and in the write that completes the transaction, which has not been performed yet.
     Write { transaction: &'a WalTransaction, offset: u64, data: &'a [u8] },
     /// The pages are in the WAL, and belong to commits that were written before the log had accepted them.
@@ -63,7 +63,7 @@ pub enum Source<'a> {
     Journal(&'a JournalCommit),
 }
 
-impl<'a> Source<'a> {
+impl<'a> PageSource<'a> {
     /// The source of the transaction whose last operation is being withheld until the log decides.
     pub fn from_withheld(withheld: &'a Withheld) -> Self {
         match withheld {
@@ -93,7 +93,7 @@ impl<'a> Source<'a> {
         let Self::Write { transaction, .. } = self else { return true };
         let Some(&(1, frame)) = transaction.latest.first() else { return true };
         let mut page = Vec::new();
-        let pages = Pages { store, source: self, page_size: transaction.page_size };
+        let pages = PageReader { store, source: self, page_size: transaction.page_size };
         pages.read(1, Some(frame), &mut page).is_ok() && test(&page)
     }
 }
@@ -107,7 +107,7 @@ fn check_first_page(page: &[u8]) -> Result<(), BuildError> {
 /// Builds the LTX file of one transaction.
 pub struct LtxBuilder<'a> {
     pub storage: &'a Storage,
-    pub source: Source<'a>,
+    pub source: PageSource<'a>,
     /// The position that the transaction is based on.
     pub base: Position,
     /// If true, the transaction gets the time of the last commit, so that the file's modification time stays the same.
@@ -116,7 +116,7 @@ pub struct LtxBuilder<'a> {
 
 impl LtxBuilder<'_> {
     /// Reads the transaction's pages and encodes them. Returns `None` if the transaction changes nothing.
-    pub fn build(&self) -> Result<Option<Built>, Errno> {
+    pub fn build(&self) -> Result<Option<BuiltTransaction>, Errno> {
         self.try_build().map_err(|failed| match &failed {
             BuildError::Store(error) => self.storage.log().errno(error),
             BuildError::Io(error) if error.raw_os_error() == Some(libc::ENOSPC) => {
@@ -131,10 +131,10 @@ impl LtxBuilder<'_> {
         })
     }
 
-    fn try_build(&self) -> Result<Option<Built>, BuildError> {
+    fn try_build(&self) -> Result<Option<BuiltTransaction>, BuildError> {
         let Self { storage, base, keeps_time, .. } = *self;
         let Plan { page_size, pages, numbers } = self.plan()?;
-        let source = Pages { store: storage.store(), source: self.source, page_size };
+        let source = PageReader { store: storage.store(), source: self.source, page_size };
         let lock_page = ltx::lock_page(page_size);
         let resized = storage.store().page_size() != page_size;
         // The first pass finds the pages that really change, and the resulting checksum.
@@ -143,7 +143,7 @@ impl LtxBuilder<'_> {
         let mut page = Vec::new();
         let mut committed = match self.source {
             // Without the committed pages, the transaction merely stays larger than it need be.
-            Source::Write { .. } if numbers.len() >= COMPARED_PAGES_MIN => {
+            PageSource::Write { .. } if numbers.len() >= COMPARED_PAGES_MIN => {
                 storage.store().committed_pages().ok()
             }
             _ => None,
@@ -174,7 +174,8 @@ impl LtxBuilder<'_> {
         let preview = storage.store().history().preview(&changes);
         let new = preview.position;
         let target = self.target(page_size, pages, changed.len() as u32)?;
-        let unchanged_time = if keeps_time { storage.last_commit().get(storage.store()) } else { None };
+        let unchanged_time =
+            if keeps_time { storage.last_commit().get(storage.store()) } else { None };
         let header = Header {
             page_size,
             commit: pages,
@@ -193,37 +194,42 @@ impl LtxBuilder<'_> {
         }
         let (target, _trailer) = encoder.finish(new.checksum)?;
         let payload = target.finish(storage.shared())?;
-        Ok(Some(Built { base, new, page_size, pages, payload, change: preview }))
+        Ok(Some(BuiltTransaction { base, new, page_size, pages, payload, change: preview }))
     }
 
     /// Reserves the space that the transaction needs, and returns where its file goes.
-    fn target(&self, page_size: u32, pages: u32, changed_pages: u32) -> Result<Target, BuildError> {
+    fn target(
+        &self,
+        page_size: u32,
+        pages: u32,
+        changed_pages: u32,
+    ) -> Result<LtxOutput, BuildError> {
         let frames = match self.source {
             // A page may have several frames, and the withheld write may bring many.
-            Source::Write { transaction, .. } => {
+            PageSource::Write { transaction, .. } => {
                 transaction.last_frame - transaction.first_frame + 1
             }
             // These frames are in the WAL already, and such commits are admitted only while they fit into a log entry.
-            Source::Frames(_) => return Ok(Target::Memory(Vec::new())),
-            Source::Journal(_) => changed_pages,
+            PageSource::Frames(_) => return Ok(LtxOutput::Memory(Vec::new())),
+            PageSource::Journal(_) => changed_pages,
         };
         let store = self.storage.store();
         store.reserve(page_size, pages, frames)?;
         let bytes = u64::from(changed_pages) * u64::from(page_size);
         // The name is unique, because the write lock allows one transaction per database.
-        Ok(Target::new(self.storage.shared(), bytes, &format!("making-{}", store.slot()))?)
+        Ok(LtxOutput::new(self.storage.shared(), bytes, &format!("making-{}", store.slot()))?)
     }
 
     /// Lists the pages that the transaction has written.
     fn plan(&self) -> Result<Plan, BuildError> {
         match self.source {
-            Source::Write { transaction, .. } => {
-                Ok(Plan::of_wal(transaction.tip, transaction.latest.iter().copied()))
+            PageSource::Write { transaction, .. } => {
+                Ok(Plan::for_wal(transaction.tip, transaction.latest.iter().copied()))
             }
-            Source::Frames(Frames { latest, tip }) => {
-                Ok(Plan::of_wal(*tip, latest.iter().map(|(page, frame)| (*page, *frame))))
+            PageSource::Frames(Frames { latest, tip }) => {
+                Ok(Plan::for_wal(*tip, latest.iter().map(|(page, frame)| (*page, *frame))))
             }
-            Source::Journal(commit) => {
+            PageSource::Journal(commit) => {
                 let mut head = vec![0; litefs_py_logic::sqlite::header::SIZE];
                 self.storage.store().overlay().read(0, &mut head)?;
                 let header = DatabaseHeader::parse(&head)?;
@@ -246,20 +252,20 @@ struct Plan {
 
 impl Plan {
     /// `latest` has each page's number with its last frame, and `tip` is the end of the transaction.
-    fn of_wal(tip: WalTip, latest: impl Iterator<Item = (u32, u32)>) -> Self {
+    fn for_wal(tip: WalTip, latest: impl Iterator<Item = (u32, u32)>) -> Self {
         let numbers = latest.map(|(number, frame)| (number, Some(frame))).collect();
         Self { page_size: tip.page_size, pages: tip.pages, numbers }
     }
 }
 
 /// Reads the transaction's pages from the WAL, the withheld write or the overlay.
-struct Pages<'a> {
+struct PageReader<'a> {
     store: &'a store::Database,
-    source: Source<'a>,
+    source: PageSource<'a>,
     page_size: u32,
 }
 
-impl Pages<'_> {
+impl PageReader<'_> {
     /// Reads the page `number` into `page`: from `frame` of the WAL, or from the overlay if that is `None`.
     fn read(&self, number: u32, frame: Option<u32>, page: &mut Vec<u8>) -> Result<(), BuildError> {
         page.clear();
@@ -269,8 +275,8 @@ impl Pages<'_> {
             return Ok(());
         };
         let (offset, data) = match self.source {
-            Source::Write { offset, data, .. } => (offset, data),
-            Source::Frames(_) | Source::Journal(_) => (0, &[][..]),
+            PageSource::Write { offset, data, .. } => (offset, data),
+            PageSource::Frames(_) | PageSource::Journal(_) => (0, &[][..]),
         };
         let at = frame_offset(self.page_size, frame) + FRAME_HEADER_SIZE as u64;
         // The WAL is read unless the withheld write contains the whole page.

@@ -8,14 +8,18 @@
 //! A database *shows* an entry when a new reader sees it. It is *lost* while its damaged files are fetched from another
 //! node. Its *incarnation* identifies one life of its name, from the first commit to the deletion.
 
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::{Condvar, MutexGuard};
+use tokio::runtime::Handle as Runtime;
 use tokio::sync::Notify;
 use tokio::sync::futures::Notified;
 
 use super::state::State;
-use litefs_py_base::{EntryId, Incarnation};
+use super::withheld::{JournalAnswer, Withheld};
+use crate::file_api::{Errno, Reply};
+use litefs_py_base::{EntryId, Incarnation, panics};
 use litefs_py_logic::gate::{ClusterLock, Gate, Hold, Life, Tail};
 use litefs_py_store::DiskMutex;
 
@@ -109,7 +113,7 @@ impl StateMonitor {
     }
 
     /// Whether no other node can know of this database, because nothing was committed to it or proposed.
-    pub(crate) fn is_nowhere_else(&self) -> bool {
+    pub(crate) fn is_only_here(&self) -> bool {
         self.state.lock().gate.is_only_here()
     }
 
@@ -187,12 +191,12 @@ impl StateMonitor {
         self.until(|gate| !matches!(gate.tail, Tail::Pending { .. })).await;
     }
 
-    async fn until(&self, is_so: impl Fn(&Gate) -> bool) {
+    async fn until(&self, condition: impl Fn(&Gate) -> bool) {
         loop {
             let changed = self.applied.notified();
             tokio::pin!(changed);
             changed.as_mut().enable();
-            if is_so(&self.state.lock().gate) {
+            if condition(&self.state.lock().gate) {
                 return;
             }
             changed.await;
@@ -200,9 +204,64 @@ impl StateMonitor {
     }
 }
 
+/// Answers and background work that have to wait until the database's mutex is released.
+#[derive(Default)]
+pub struct Deferred {
+    answers: Vec<Box<dyn FnOnce() + Send>>,
+    tasks: Vec<Box<dyn FnOnce() + Send>>,
+    /// The queue of other nodes' transactions has to be applied.
+    pub apply: bool,
+    /// A checkpoint is due.
+    pub checkpoint: bool,
+}
+
+impl Deferred {
+    /// Queues the answer to a request of the kernel.
+    pub fn answer<T: Send + 'static>(&mut self, reply: Reply<T>, result: Result<T, Errno>) {
+        self.answers.push(Box::new(move || reply(result)));
+    }
+
+    /// Queues the answer to an operation on the rollback journal.
+    pub fn reply(&mut self, answer: JournalAnswer, result: Result<(), Errno>) {
+        match answer {
+            JournalAnswer::Done(reply) => self.answer(reply, result),
+            JournalAnswer::Written(reply, len) => self.answer(reply, result.map(|()| len)),
+        }
+    }
+
+    /// Queues an error for the withheld operation that would complete a transaction, which makes SQLite roll back.
+    pub fn fail(&mut self, withheld: Withheld, errno: Errno) {
+        match withheld {
+            Withheld::WalWrite { reply, .. } => self.answer(reply, Err(errno)),
+            Withheld::Journal { answer, .. } => self.reply(answer, Err(errno)),
+        }
+    }
+
+    /// Queues `work`, which will run on a thread that may block.
+    pub fn task<D: Send + Sync + 'static>(
+        &mut self,
+        database: &Arc<D>,
+        work: impl FnOnce(&Arc<D>) + Send + 'static,
+    ) {
+        let database = Arc::clone(database);
+        self.tasks.push(Box::new(move || work(&database)));
+    }
+
+    /// Gives the answers, and then starts the tasks. Call it after the mutex is released.
+    pub fn run(self, runtime: &Runtime) {
+        for answer in self.answers {
+            answer();
+        }
+        for task in self.tasks {
+            runtime.spawn_blocking(panics::watch(task));
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::testing::{TIMEOUT, reply};
     use bytes::Bytes;
     use futures::FutureExt;
     use litefs_py_base::Position;
@@ -241,5 +300,19 @@ mod tests {
         assert_eq!(monitor.lost_bytes(), Some(8192));
         assert_eq!(monitor.begin_fetch(), Some(Incarnation(1)));
         assert_eq!(monitor.behind(), 0);
+    }
+
+    #[test]
+    fn nothing_happens_before_the_run_and_answers_come_before_tasks() {
+        let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
+        let (written, told) = reply();
+        let (tell_task, told_by_task) = std::sync::mpsc::channel();
+        let told = Arc::new(parking_lot::Mutex::new(told));
+        let mut deferred = Deferred::default();
+        deferred.task(&told, move |told| tell_task.send(told.lock().try_recv()).unwrap());
+        deferred.reply(JournalAnswer::Written(written, 28), Ok(()));
+        assert!(told.lock().try_recv().is_err());
+        deferred.run(runtime.handle());
+        assert_eq!(told_by_task.recv_timeout(TIMEOUT), Ok(Ok(Ok(28))));
     }
 }

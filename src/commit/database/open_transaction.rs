@@ -8,8 +8,8 @@
 //! Who holds the lock, and in which phase, is kept separately as the [`Hold`]. With a rollback journal, the changed pages
 //! wait in the *overlay*, so that the database file has only committed ones.
 
-use super::commit_stage::CommitStage;
 use super::storage::{Storage, Wal};
+use super::withheld::CommitStage;
 use crate::file_api::{Errno, FileKind, Handle, Owner};
 use litefs_py_base::Position;
 use litefs_py_base::ports::LockFile;
@@ -23,7 +23,7 @@ pub struct OpenTransaction {
     pub writes_as: Option<Owner>,
     /// The position (transaction number and checksum) that the transaction is based on.
     pub base: Position,
-    pub follow: Follow,
+    pub tracker: WriteTracker,
     pub stage: CommitStage,
     /// The application has the database to itself (`locking_mode=EXCLUSIVE`), and a wal-index in its own memory.
     pub has_own_index: bool,
@@ -37,19 +37,19 @@ pub struct OpenTransaction {
 }
 
 /// Tracks the application's writes, to find the changed pages and the operation that commits them.
-pub enum Follow {
+pub enum WriteTracker {
     Wal(WalCapture),
-    Journal(JournalFollow),
+    Journal(JournalTracker),
 }
 
-/// The state of a [`Follow`] for a transaction with a rollback journal.
-pub struct JournalFollow {
+/// The state of a [`WriteTracker`] for a transaction with a rollback journal.
+pub struct JournalTracker {
     pub capture: JournalCapture,
     /// Whether the database file was written.
     pub dirty: bool,
 }
 
-impl Follow {
+impl WriteTracker {
     /// Begins to track a writer that has locked `file`: the wal-index in WAL mode, and otherwise the database file.
     pub fn begin(storage: &Storage, file: LockFile) -> Result<Self, Errno> {
         Ok(match file {
@@ -58,7 +58,7 @@ impl Follow {
                 let tip = storage.store().wal_tip().map_err(|error| storage.log().errno(&error))?;
                 Self::Wal(WalCapture::begin(tip))
             }
-            LockFile::Database => Self::Journal(JournalFollow {
+            LockFile::Database => Self::Journal(JournalTracker {
                 capture: Self::journal_capture(storage),
                 dirty: storage.store().overlay().has_changes(),
             }),
@@ -67,7 +67,7 @@ impl Follow {
 
     /// Tracks a rollback journal whose transaction has changed pages, starting from the files as they are now.
     pub fn journal(storage: &Storage) -> Self {
-        Self::Journal(JournalFollow { capture: Self::journal_capture(storage), dirty: true })
+        Self::Journal(JournalTracker { capture: Self::journal_capture(storage), dirty: true })
     }
 
     fn journal_capture(storage: &Storage) -> JournalCapture {
@@ -77,7 +77,10 @@ impl Follow {
     }
 
     /// Continues to track a writer that began under the previous daemon, by reading what it has put into the files.
-    pub fn resume(storage: &Storage, hold: &Hold) -> Result<Follow, Box<dyn std::error::Error>> {
+    pub fn resume(
+        storage: &Storage,
+        hold: &Hold,
+    ) -> Result<WriteTracker, Box<dyn std::error::Error>> {
         if hold.has_journal() {
             return Ok(Self::journal(storage));
         }
@@ -97,16 +100,16 @@ impl Follow {
                 committed.filter(|tip| tip.salts == live.salts && tip.frame > live.max_frame);
             WalCapture::resume(&wal, unindexed_tip.or(live.tip()), old_salts)?
         };
-        Ok(Follow::Wal(capture))
+        Ok(WriteTracker::Wal(capture))
     }
 }
 
 impl OpenTransaction {
-    pub fn new(base: Position, follow: Follow) -> Self {
+    pub fn new(base: Position, tracker: WriteTracker) -> Self {
         Self {
             writes_as: None,
             base,
-            follow,
+            tracker,
             stage: CommitStage::Writing,
             has_own_index: false,
             is_next: false,
@@ -129,8 +132,8 @@ impl OpenTransaction {
                 .match_wal_to_index()
                 .map_err(|error| storage.log().errno(&error))?;
         }
-        let follow = Follow::begin(storage, file)?;
-        Ok(Self { has_own_index, ..Self::new(storage.store().head(), follow) })
+        let tracker = WriteTracker::begin(storage, file)?;
+        Ok(Self { has_own_index, ..Self::new(storage.store().head(), tracker) })
     }
 
     /// Adjusts the first page before a commit with a rollback journal. Its journal mode and its change counter also

@@ -9,7 +9,7 @@
 //! application *writes alone*, or has *exclusive use*, if it has the database to itself (`locking_mode=EXCLUSIVE`).
 
 use super::monitor::StateMonitor;
-use super::open_transaction::Follow;
+use super::open_transaction::WriteTracker;
 use super::storage::Storage;
 use super::withheld::JournalEnd;
 use super::{exclusive_use, write_checks};
@@ -55,14 +55,15 @@ impl<'a> PlainWrites<'a> {
         }
         let phase = state.gate.hold.as_ref().map(|hold| hold.phase);
         let allowed =
-            match (phase, state.transaction.as_ref().map(|transaction| &transaction.follow)) {
+            match (phase, state.transaction.as_ref().map(|transaction| &transaction.tracker)) {
                 // The tail is the commits that the log has not accepted yet, whose frames exist nowhere else.
                 (Some(Phase::Writing), _) => state.gate.tail == Tail::Empty,
-                (Some(Phase::Committed { .. } | Phase::Pending), Some(Follow::Wal(capture))) => {
-                    capture.tip().is_some_and(|tip| {
-                        len >= frame_offset(tip.page_size, tip.frame.saturating_add(1))
-                    })
-                }
+                (
+                    Some(Phase::Committed { .. } | Phase::Pending),
+                    Some(WriteTracker::Wal(capture)),
+                ) => capture.tip().is_some_and(|tip| {
+                    len >= frame_offset(tip.page_size, tip.frame.saturating_add(1))
+                }),
                 _ => false,
             };
         if allowed { self.storage.set_len(FileKind::Wal, len) } else { Err(Errno(libc::EPERM)) }
@@ -106,7 +107,7 @@ impl<'a> PlainWrites<'a> {
             write_checks::checkpoint_write(self.storage, &state, offset, data)?;
         } else {
             write_checks::journal_writer(self.storage, &state, Some(handle))?;
-            write_checks::follow_database(self.storage, &mut state, |capture| {
+            write_checks::track_database_change(self.storage, &mut state, |capture| {
                 capture.db_write(offset, data)
             })?;
             let written = self.storage.store().overlay().write(offset, data);
@@ -143,7 +144,7 @@ impl<'a> PlainWrites<'a> {
             if matches!(phase, Phase::Committed { .. }) {
                 return Ok(());
             }
-            write_checks::follow_database(self.storage, &mut state, |capture| {
+            write_checks::track_database_change(self.storage, &mut state, |capture| {
                 capture.db_truncate(len)
             })?;
             let truncated = self.storage.store().overlay().truncate(len);
@@ -181,7 +182,7 @@ impl<'a> PlainWrites<'a> {
                     );
                     return Err(Errno(libc::EACCES));
                 }
-                if exclusive_use::unasked_write_lock(&state).is_none() {
+                if exclusive_use::implicit_write_lock(&state).is_none() {
                     write_checks::journal_hold(&state)?;
                 }
                 let created = self.storage.store().rollback_journal().create();

@@ -18,12 +18,12 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use super::commit_stage::CommitStage;
 use super::handles::Handles;
 use super::lifecycle::Database;
 use super::lock_caches::LockCaches;
-use super::open_transaction::{Follow, OpenTransaction};
+use super::open_transaction::{OpenTransaction, WriteTracker};
 use super::restart_state::{Proposal, read_users};
+use super::withheld::CommitStage;
 use crate::consensus::propose;
 use crate::file_api::{Errno, FileKind};
 use litefs_py_base::{Position, TransactionId};
@@ -67,7 +67,7 @@ pub fn resume(database: &Arc<Database>, left: &Inherited) -> Result<(), StoreErr
             // A writer that has the database to itself keeps the lock between transactions, and loses nothing then.
             let is_idle =
                 hold.phase == Phase::Writing && is_alone && !database.storage.journal_is_hot();
-            let hold = Hold { phase: phase_beside(tail, hold.phase, applied), ..hold };
+            let hold = Hold { phase: phase_matching_tail(tail, hold.phase, applied), ..hold };
             let (hold, id) = inherited_hold(hold, users.base, proposal, head, applied);
             let hold = if is_idle { Hold { phase: Phase::Writing, ..hold } } else { hold };
             (Some(hold), id)
@@ -82,9 +82,9 @@ pub fn resume(database: &Arc<Database>, left: &Inherited) -> Result<(), StoreErr
             // The previous daemon may have ended before it wrote the last commit to the wal-index.
             database.store.history().publish_if_needed()?;
         }
-        let follow = Follow::resume(&database.storage, hold)
+        let tracker = WriteTracker::resume(&database.storage, hold)
             .map_err(|error| unreadable(error.to_string()))?;
-        let mut transaction = OpenTransaction::new(database.store.head(), follow);
+        let mut transaction = OpenTransaction::new(database.store.head(), tracker);
         transaction.has_own_index = has_own_index;
         transaction.is_next = is_alone;
         transaction.leaves_wal = users.leaves_wal;
@@ -126,13 +126,13 @@ pub fn resume(database: &Arc<Database>, left: &Inherited) -> Result<(), StoreErr
 
 /// Asks the log for the verdict on a proposal of the previous daemon. The process `pid` waits for it.
 fn settle_inherited(database: &Arc<Database>, id: TransactionId, pid: u32) {
-    let me = Arc::clone(database);
+    let this = Arc::clone(database);
     let name = database.name.clone();
     let limit = database.wait_limit(pid, database.shared.settings.now().commit_timeout);
     let on_event = Box::new(move |id, event| match event {
         propose::Event::Verdict { mut verdict, in_snapshot, .. } => {
             tracing::info!(
-                database = %me.name, %id, ?verdict,
+                database = %this.name, %id, ?verdict,
                 "a COMMIT from before the restart has its verdict"
             );
             if in_snapshot {
@@ -140,9 +140,9 @@ fn settle_inherited(database: &Arc<Database>, id: TransactionId, pid: u32) {
                 // fails even if it was accepted, and is indeterminate for its writer.
                 verdict = Verdict::Refused(Refusal::Base);
             }
-            inherited_verdict(&me, verdict);
+            inherited_verdict(&this, verdict);
         }
-        propose::Event::TimedOut | propose::Event::NotProposed => inherited_timed_out(&me),
+        propose::Event::TimedOut | propose::Event::NotProposed => inherited_timed_out(&this),
     });
     database.shared.proposer.settle(id, Some(name), limit, on_event);
 }
@@ -150,7 +150,7 @@ fn settle_inherited(database: &Arc<Database>, id: TransactionId, pid: u32) {
 /// Delivers the verdict on another thread. For an accepted transaction, it first waits until this node has applied the
 /// log entry, which is then in the gate's queue.
 fn inherited_verdict(database: &Arc<Database>, verdict: Verdict) {
-    let me = Arc::clone(database);
+    let this = Arc::clone(database);
     let mut applied = database.shared.applied.subscribe();
     database.shared.runtime.spawn(async move {
         if let Verdict::Accepted { index, .. } = verdict {
@@ -158,7 +158,7 @@ fn inherited_verdict(database: &Arc<Database>, verdict: Verdict) {
             let _ = applied.wait_for(|entry| entry.index >= index).await;
         }
         let work =
-            move || me.with_state(|state, deferred| me.take_verdict(state, verdict, deferred));
+            move || this.with_state(|state, deferred| this.take_verdict(state, verdict, deferred));
         let _ = tokio::task::spawn_blocking(work).await;
     });
 }
@@ -175,13 +175,13 @@ fn inherited_timed_out(database: &Arc<Database>) {
             deferred.fail(withheld, Errno(libc::EIO));
         }
         // A request that the kernel has yet to send again fails at once.
-        database.step_in(state, Event::OutcomeOpen, deferred);
+        database.step_locked(state, Event::OutcomeOpen, deferred);
     });
 }
 
 /// Corrects the writer's recorded phase to match the tail. The tail is recorded before the phase, so the previous daemon
 /// may have ended between the two. `applied` is the index of the database's last log entry.
-fn phase_beside(tail: Option<WalTail>, phase: Phase, applied: u64) -> Phase {
+fn phase_matching_tail(tail: Option<WalTail>, phase: Phase, applied: u64) -> Phase {
     match (tail, phase) {
         (Some(tail), Phase::Writing) if tail.stage == TailStage::Refused => Phase::Doomed,
         (Some(tail), Phase::Writing) if !tail.is_published => Phase::Pending,

@@ -1,7 +1,7 @@
 //! The *restart record*: what a daemon stores about the programs that use a database, so that the next daemon can resume
 //! serving them on the same FUSE mount ([`super::restart`]).
 //!
-//! The record has their open handles and locks ([`Users`]), and the last transaction that was proposed to the Raft log
+//! The record has their open handles and locks ([`DatabaseUsers`]), and the last transaction that was proposed to the Raft log
 //! ([`Proposal`]). It is updated before each answer to a program. It changes with every lock, and grows with the number
 //! of connections. So the daemon appends only what has changed, and writes the whole record again when the store takes
 //! no further change. This file encodes and decodes the record, and the store keeps the bytes.
@@ -11,7 +11,7 @@ use std::collections::{BTreeSet, HashMap};
 
 use serde::{Deserialize, Serialize};
 
-use super::handles::Opened;
+use super::handles::OpenHandle;
 use super::storage::Storage;
 use crate::file_api::{Handle, Owner};
 use crate::old_formats;
@@ -28,7 +28,7 @@ const USUAL_BYTES: usize = 256;
 
 /// The open files and locks of the applications, as postcard. The order of the fields is part of the format.
 #[derive(Default, Serialize, Deserialize)]
-pub struct Users<'a> {
+pub struct DatabaseUsers<'a> {
     pub locks: Cow<'a, FileLocks>,
     /// The holder of SQLite's write lock, and the phase of its transaction.
     pub hold: Option<Hold>,
@@ -36,7 +36,7 @@ pub struct Users<'a> {
     pub base: Option<Position>,
     /// Whether this node has the cluster-wide write lock.
     pub cluster: ClusterLock,
-    pub open: Cow<'a, HashMap<Handle, Opened>>,
+    pub open: Cow<'a, HashMap<Handle, OpenHandle>>,
     /// The id under which the kernel knows the wal-index for FUSE passthrough.
     pub backing_id: Option<u32>,
     /// The program that uses the file without the WAL, because it is changing the journal mode.
@@ -50,24 +50,24 @@ pub struct Users<'a> {
 
 /// The owners whose locks have changed, and the handles that have.
 #[derive(Serialize, Deserialize)]
-pub struct Changed {
+pub struct ChangedKeys {
     pub owners: BTreeSet<Owner>,
     pub handles: BTreeSet<Handle>,
 }
 
 /// What is appended to the record. It replaces the locks and the handles that have changed, and all other fields.
 #[derive(Serialize, Deserialize)]
-struct Change {
-    changed: Changed,
-    users: Users<'static>,
+struct UsersDelta {
+    changed: ChangedKeys,
+    users: DatabaseUsers<'static>,
 }
 
-impl Change {
+impl UsersDelta {
     /// Extracts from `users` the entries of the owners and handles that have changed.
-    fn new(users: &Users<'_>, changed: Changed) -> Self {
+    fn new(users: &DatabaseUsers<'_>, changed: ChangedKeys) -> Self {
         let handles = changed.handles.iter().copied();
         let open = handles.clone().filter_map(|it| Some((it, users.open.get(&it)?.clone())));
-        let users = Users {
+        let users = DatabaseUsers {
             locks: Cow::Owned(users.locks.of_owners(&changed.owners)),
             open: Cow::Owned(open.collect()),
             fenced: Cow::Owned(handles.filter(|it| users.fenced.contains(it)).collect()),
@@ -77,11 +77,14 @@ impl Change {
     }
 
     /// Returns the state after this change.
-    fn apply_to(self, earlier: Users<'static>) -> Result<Users<'static>, RecordError> {
+    fn apply_to(
+        self,
+        earlier: DatabaseUsers<'static>,
+    ) -> Result<DatabaseUsers<'static>, RestartRecordError> {
         let Self { changed, users: later } = self;
-        let Users { mut locks, mut open, mut fenced, .. } = earlier;
+        let DatabaseUsers { mut locks, mut open, mut fenced, .. } = earlier;
         if !locks.to_mut().replace(&changed.owners, &later.locks) {
-            return Err(RecordError::Conflict);
+            return Err(RestartRecordError::Conflict);
         }
         for handle in &changed.handles {
             open.to_mut().remove(handle);
@@ -89,13 +92,13 @@ impl Change {
         }
         open.to_mut().extend(later.open.iter().map(|(handle, it)| (*handle, it.clone())));
         fenced.to_mut().extend(later.fenced.iter());
-        Ok(Users { locks, open, fenced, ..later })
+        Ok(DatabaseUsers { locks, open, fenced, ..later })
     }
 }
 
 /// Why the previous daemon's record cannot be used.
 #[derive(Debug, thiserror::Error)]
-pub enum RecordError {
+pub enum RestartRecordError {
     #[error("the record of its open files is cut off or damaged: {0:?}")]
     Encoding(#[from] DecodeError),
     #[error("the record of its open files has locks that exclude each other")]
@@ -104,7 +107,7 @@ pub enum RecordError {
 
 /// What was written last, which need not be written again.
 #[derive(Default, PartialEq, Eq)]
-enum Written {
+enum LastWritten {
     #[default]
     Nothing,
     Whole(Vec<u8>),
@@ -113,14 +116,14 @@ enum Written {
 
 /// Writes the record whenever it changes.
 #[derive(Default)]
-pub struct RestartState {
-    written: Written,
+pub struct RestartRecorder {
+    written: LastWritten,
 }
 
-impl RestartState {
+impl RestartRecorder {
     /// Prepares the files for the first record. That is written in any case.
     pub fn begin(&mut self, storage: &Storage) {
-        self.written = Written::Nothing;
+        self.written = LastWritten::Nothing;
         if let Err(error) = storage.store().history().begin_use() {
             tracing::debug!(
                 database = %storage.name(), %error,
@@ -130,7 +133,7 @@ impl RestartState {
     }
 
     /// Updates the record to `users`. A failure is only logged, because it matters only at a restart.
-    pub fn record(&mut self, storage: &Storage, users: &Users<'_>, changed: Changed) {
+    pub fn record(&mut self, storage: &Storage, users: &DatabaseUsers<'_>, changed: ChangedKeys) {
         if let Err(error) = self.try_record(storage, users, changed) {
             tracing::error!(database = %storage.name(), %error, "cannot record the open files for a restart");
         }
@@ -139,23 +142,23 @@ impl RestartState {
     fn try_record(
         &mut self,
         storage: &Storage,
-        users: &Users<'_>,
-        changed: Changed,
+        users: &DatabaseUsers<'_>,
+        changed: ChangedKeys,
     ) -> Result<(), EncodeError> {
         let file = storage.store().restart_state();
         if !users.open.is_empty() {
-            let bytes = encode(&Change::new(users, changed))?;
-            let is_written = matches!(&self.written, Written::Change(last) if *last == bytes);
+            let bytes = encode(&UsersDelta::new(users, changed))?;
+            let is_written = matches!(&self.written, LastWritten::Change(last) if *last == bytes);
             if is_written || file.append_to_users(&bytes) {
-                self.written = Written::Change(bytes);
+                self.written = LastWritten::Change(bytes);
                 return Ok(());
             }
         }
         // The store has no room for another change, or nothing is open, which is stored as an empty record.
         let bytes = if users.open.is_empty() { Vec::new() } else { encode(users)? };
-        if !matches!(&self.written, Written::Whole(last) if *last == bytes) {
+        if !matches!(&self.written, LastWritten::Whole(last) if *last == bytes) {
             file.save_users(&bytes);
-            self.written = Written::Whole(bytes);
+            self.written = LastWritten::Whole(bytes);
         }
         Ok(())
     }
@@ -166,18 +169,18 @@ fn encode(value: &impl Serialize) -> Result<Vec<u8>, EncodeError> {
 }
 
 /// Decodes a whole record, in the present format or in that of release 0.4.0.
-fn read_whole(bytes: &[u8]) -> Result<Users<'static>, DecodeError> {
+fn read_whole(bytes: &[u8]) -> Result<DatabaseUsers<'static>, DecodeError> {
     if bytes.is_empty() {
-        return Ok(Users::default());
+        return Ok(DatabaseUsers::default());
     }
     postcard::from_bytes(bytes).or_else(|_| postcard::from_bytes(&old_formats::users(bytes)))
 }
 
 /// Decodes the previous daemon's record with all its appended changes, and leaves out that daemon's own locks.
-pub fn read_users(left: &Inherited) -> Result<Users<'static>, RecordError> {
+pub fn read_users(left: &Inherited) -> Result<DatabaseUsers<'static>, RestartRecordError> {
     let mut whole = read_whole(&left.users)?;
     whole.locks = Cow::Owned(whole.locks.into_owned().of_applications());
-    let apply = |users, bytes: &Vec<u8>| postcard::from_bytes::<Change>(bytes)?.apply_to(users);
+    let apply = |users, bytes: &Vec<u8>| postcard::from_bytes::<UsersDelta>(bytes)?.apply_to(users);
     left.changes_of_users.iter().try_fold(whole, apply)
 }
 
@@ -227,7 +230,7 @@ mod tests {
     fn assert_recorded(database: &Database) {
         let state = database.state().lock();
         let read = read_users(&saved(database)).unwrap();
-        let sorted = |open: &HashMap<Handle, Opened>| {
+        let sorted = |open: &HashMap<Handle, OpenHandle>| {
             encode(&open.iter().collect::<std::collections::BTreeMap<_, _>>()).unwrap()
         };
         assert_eq!(*read.locks, state.gate.locks().clone().of_applications());
@@ -288,7 +291,7 @@ mod tests {
         let users = read_whole(&released).unwrap();
         assert_eq!((users.open[&Handle(3)].kind, users.backing_id), (FileKind::Wal, Some(9)));
         assert_eq!(*users.fenced, [Handle(3)].into());
-        let written = postcard::to_vec(&Users { version: VERSION, ..users }).unwrap();
+        let written = postcard::to_vec(&DatabaseUsers { version: VERSION, ..users }).unwrap();
         assert_eq!(written, [&released[..], &[VERSION]].concat());
         assert!(read_whole(&released[..released.len() - 6]).is_err());
     }

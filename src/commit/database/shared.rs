@@ -17,40 +17,40 @@ use std::time::Duration;
 
 use futures::FutureExt;
 use futures::future::{BoxFuture, Either, OptionFuture, select};
-use parking_lot::RwLock;
+use parking_lot::{Mutex, MutexGuard, RwLock};
 use tokio::runtime::Handle as Runtime;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use super::corrupt_pages::CorruptPages;
-use crate::admission::Admission;
-use crate::batches::SharedBatches;
+use crate::closing::Admission;
 use crate::consensus::arbiter::Arbiter;
-use crate::consensus::callers::{Caller, Callers};
-use crate::consensus::contact::{Contact, SILENCE_MAX, SILENCE_POLL_INTERVAL};
+use crate::consensus::contact::{QuorumContact, SILENCE_MAX, SILENCE_POLL_INTERVAL};
 use crate::consensus::group::{Leadership, SharedGroup};
 use crate::consensus::propose::Proposer;
+use crate::consensus::wait_limit::{Caller, Callers};
 use crate::counters::Counters;
+use crate::errors::unavailable;
 use crate::long_work::LongWork;
-use crate::pending::{AllPending, Surroundings};
+use crate::pending::{AllPending, NodeContext};
 use crate::settings::{LiveSettings, Settings};
 use crate::stop::stop_to_recover;
-use crate::unavailable::unavailable;
+use crate::transfer::repair::CorruptPages;
 use litefs_py_base::ports::CommittedMark;
 use litefs_py_base::procfs::Interruption;
 use litefs_py_base::transfer::TransferError;
 use litefs_py_base::{Boot, DatabaseName, EntryId, NodeId, hex};
 use litefs_py_logic::cluster::applications::Applications;
+use litefs_py_logic::cluster::{Command, ReceivedBatches, State};
 use litefs_py_logic::pending::UncommittedRecords;
 
 /// How long a call waits for records while a quorum answers. They may first have to wait for the records before them.
 const RECORDS_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Looks up the name of a node.
-pub type Names = Box<dyn Fn(NodeId) -> Option<String> + Send + Sync>;
+pub type NodeNames = Box<dyn Fn(NodeId) -> Option<String> + Send + Sync>;
 
 /// Says whether a process has *lost* a lock on an ordinary file: its lease has run out, so another node may have it.
-pub type LostLocks = Box<dyn Fn(u32) -> bool + Send + Sync>;
+pub type LostLockCheck = Box<dyn Fn(u32) -> bool + Send + Sync>;
 
 /// Why the changes of such a process are refused.
 pub const LOST_LOCK: &str = "the program's lock could not be renewed, and another node may have it; close the locked \
@@ -73,8 +73,8 @@ pub struct Shared {
     pub work: LongWork,
     /// Finds out whether a process that waits for a quorum has been killed.
     pub(crate) callers: Callers,
-    names: OnceLock<Names>,
-    lost_locks: OnceLock<LostLocks>,
+    names: OnceLock<NodeNames>,
+    lost_locks: OnceLock<LostLockCheck>,
     /// Pages that reads have found corrupt.
     pub corrupt: CorruptPages,
     /// The origin of [`Self::now`].
@@ -97,7 +97,7 @@ pub struct Shared {
     pub(crate) batches: SharedBatches,
     /// The commits and records that have returned to their applications, and that no quorum has yet.
     pub pending: AllPending,
-    /// Until then, the kernel may have cached names that other nodes can change ([`crate::own_epochs`]).
+    /// Until then, the kernel may have cached names that other nodes can change ([`crate::sole_writer`]).
     pub(crate) cached_until: Mutex<Option<std::time::Instant>>,
 }
 
@@ -117,7 +117,7 @@ impl Shared {
         let started = Instant::now();
         let applied = watch::Sender::new(EntryId::default());
         let applications = watch::Sender::default();
-        let surroundings = Surroundings {
+        let context = NodeContext {
             proposer: Arc::clone(&proposer),
             runtime: runtime.clone(),
             settings: settings.clone(),
@@ -148,7 +148,7 @@ impl Shared {
             applied,
             applications,
             batches: SharedBatches::default(),
-            pending: AllPending::new(surroundings, socket),
+            pending: AllPending::new(context, socket),
             cached_until: Mutex::default(),
         })
     }
@@ -160,7 +160,7 @@ impl Shared {
     }
 
     /// Sets the function behind [`Self::has_lost_lock`]. Call it once, before anything is served.
-    pub(crate) fn set_lost_lock_check(&self, lost_locks: LostLocks) {
+    pub(crate) fn set_lost_lock_check(&self, lost_locks: LostLockCheck) {
         let _ = self.lost_locks.set(lost_locks);
     }
 
@@ -211,18 +211,18 @@ impl Shared {
     /// Whether a quorum has answered so recently that a change of the files may be tried.
     // RENAME hears_majority -> has_recent_quorum
     pub fn hears_majority(&self) -> bool {
-        self.contact().is_heard()
+        self.contact().has_recent_quorum()
     }
 
-    pub(crate) fn contact(&self) -> &Contact {
+    pub(crate) fn contact(&self) -> &QuorumContact {
         &self.proposer.contact
     }
 
     /// Returns a future that finds out whether a quorum answers now, or `None` if one has just answered. A call that
     /// keeps a directory locked asks this before it proposes, so that it can still fail at once during an outage.
     pub(crate) fn confirmation(self: &Arc<Self>) -> Option<BoxFuture<'static, bool>> {
-        let me = Arc::clone(self);
-        (!self.contact().is_fresh()).then(|| async move { me.contact().confirm().await }.boxed())
+        let this = Arc::clone(self);
+        (!self.contact().is_fresh()).then(|| async move { this.contact().confirm().await }.boxed())
     }
 
     /// Fails unless a quorum answers now. It can be awaited on any executor.
@@ -269,7 +269,7 @@ impl Shared {
         if records.is_empty() {
             return Ok(true);
         }
-        self.while_quorum_answers(self.pending.want_records(records), RECORDS_TIMEOUT).await
+        self.while_quorum_answers(self.pending.flush_records(records), RECORDS_TIMEOUT).await
     }
 
     /// Waits for `decided`, but fails after `timeout`, or when no quorum has answered for [`SILENCE_MAX`].
@@ -325,7 +325,7 @@ impl Shared {
     }
 
     /// Sets the function behind [`Self::name_of`]. Call it once, before anything is served.
-    pub(crate) fn name_nodes_by(&self, names: Names) {
+    pub(crate) fn set_node_names(&self, names: NodeNames) {
         let _ = self.names.set(names);
     }
 
@@ -374,5 +374,42 @@ impl CommittedMark for LogMark {
 
     fn covers(&self, index: u64) -> bool {
         index <= self.covered.load(Ordering::Acquire)
+    }
+}
+
+/// The batches of records that this node has received, shared between the thread that applies the log and the readers of
+/// the tree. A batch is added before any database gets that entry or a later one, so that no row appears before its file.
+#[derive(Default)]
+pub struct SharedBatches {
+    received: Mutex<ReceivedBatches>,
+    generation: AtomicU64,
+}
+
+impl SharedBatches {
+    pub fn lock(&self) -> MutexGuard<'_, ReceivedBatches> {
+        self.received.lock()
+    }
+
+    /// Adds the batch of a command that the log has accepted, if it has one.
+    pub(crate) fn apply(&self, index: u64, command: &Command) {
+        self.lock().apply(index, command);
+        if command.batch().is_some() {
+            self.note_change();
+        }
+    }
+
+    /// Takes the batches from a state of the cluster that replaces the log so far, as a snapshot does.
+    pub(crate) fn take_state(&self, state: &State) {
+        self.lock().take_state(state);
+        self.note_change();
+    }
+
+    pub(crate) fn note_change(&self) {
+        self.generation.fetch_add(1, Ordering::SeqCst);
+    }
+
+    /// A counter that rises after each change of the records that readers see on top of the tree.
+    pub fn generation(&self) -> u64 {
+        self.generation.load(Ordering::SeqCst)
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! A small file goes into memory, and travels inside its Raft log entry. A large one is *staged*: it is written to the
 //! staging directory under its SHA-256 hash, the entry has only that hash, and other nodes fetch the file separately.
-//! A [`Payload`] describes either kind. Whoever encodes a transaction writes it to a [`Target`].
+//! A [`Payload`] describes either kind. Whoever encodes a transaction writes it to a [`LtxOutput`].
 
 use std::fs::File;
 use std::io::{self, BufReader, BufWriter, Cursor, Read, Write};
@@ -18,12 +18,12 @@ use litefs_py_store::StoreError;
 const BUFFER_SIZE: usize = 1 << 20;
 
 /// The destination of an LTX file that is being built.
-pub(crate) enum Target {
+pub(crate) enum LtxOutput {
     Memory(Vec<u8>),
     Staged(StagedWriter),
 }
 
-impl Target {
+impl LtxOutput {
     /// Chooses the destination by `bytes`, the approximate size of the pages. `name` is the temporary name of a staged
     /// file, and must not be in use for another file that is being built.
     ///
@@ -31,9 +31,9 @@ impl Target {
     /// The file cannot be made.
     pub fn new(shared: &Shared, bytes: u64, name: &str) -> io::Result<Self> {
         if bytes > shared.settings.now().staged_above {
-            Ok(Target::Staged(StagedWriter::new(shared, name)?))
+            Ok(LtxOutput::Staged(StagedWriter::new(shared, name)?))
         } else {
-            Ok(Target::Memory(Vec::with_capacity(bytes as usize / 2 + 256)))
+            Ok(LtxOutput::Memory(Vec::with_capacity(bytes as usize / 2 + 256)))
         }
     }
 
@@ -44,24 +44,24 @@ impl Target {
     pub fn finish(self, shared: &Shared) -> io::Result<Payload> {
         match self {
             // The spare capacity is freed, because the log keeps the payload in memory for a while.
-            Target::Memory(bytes) => Ok(Payload::Inline(bytes.into_boxed_slice().into())),
-            Target::Staged(staged) => staged.finish(shared),
+            LtxOutput::Memory(bytes) => Ok(Payload::Inline(bytes.into_boxed_slice().into())),
+            LtxOutput::Staged(staged) => staged.finish(shared),
         }
     }
 }
 
-impl Write for Target {
+impl Write for LtxOutput {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         match self {
-            Target::Memory(memory) => memory.write(bytes),
-            Target::Staged(staged) => staged.write(bytes),
+            LtxOutput::Memory(memory) => memory.write(bytes),
+            LtxOutput::Staged(staged) => staged.write(bytes),
         }
     }
 
     fn flush(&mut self) -> io::Result<()> {
         match self {
-            Target::Memory(_) => Ok(()),
-            Target::Staged(staged) => staged.flush(),
+            LtxOutput::Memory(_) => Ok(()),
+            LtxOutput::Staged(staged) => staged.flush(),
         }
     }
 }
@@ -71,16 +71,16 @@ pub(crate) struct StagedWriter {
     file: BufWriter<File>,
     hash: Sha256,
     len: u64,
-    making: Making,
+    making: UnfinishedFile,
 }
 
 /// The temporary path of an unfinished file, which is removed on drop unless `kept` is set.
-struct Making {
+struct UnfinishedFile {
     path: PathBuf,
     kept: bool,
 }
 
-impl Drop for Making {
+impl Drop for UnfinishedFile {
     fn drop(&mut self) {
         if !self.kept {
             // If this fails, the file is overwritten or removed at the next start.
@@ -93,7 +93,7 @@ impl StagedWriter {
     fn new(shared: &Shared, name: &str) -> io::Result<Self> {
         let path = shared.staged.join(name);
         let file = BufWriter::with_capacity(BUFFER_SIZE, File::create(&path)?);
-        let making = Making { path, kept: false };
+        let making = UnfinishedFile { path, kept: false };
         Ok(Self { file, hash: Sha256::new(), len: 0, making })
     }
 

@@ -10,18 +10,17 @@
 
 use std::borrow::Cow;
 
-use super::commit_stage::CommitStage;
-use super::group_commits::Group;
+use super::background::IdleTimer;
+use super::group_commits::CommitGroup;
 use super::handles::Handles;
-use super::idle::IdleTimer;
-use super::journal_choice::JournalChoice;
-use super::leader_calls::SilentLeader;
+use super::journal_mode::JournalChoice;
+use super::leader_calls::{HolderTracker, UnresponsiveLeader};
 use super::lock_caches::LockCaches;
-use super::lock_holder::HolderTracker;
-use super::open_transaction::{Follow, OpenTransaction};
-use super::requests::Requests;
-use super::restart_state::{Changed, RestartState, Users, VERSION};
+use super::locking::Requests;
+use super::open_transaction::{OpenTransaction, WriteTracker};
+use super::restart_state::{ChangedKeys, DatabaseUsers, RestartRecorder, VERSION};
 use super::storage::Storage;
+use super::withheld::CommitStage;
 use crate::file_api::{Errno, LockRequest, Owner};
 use litefs_py_base::{EntryId, Position};
 use litefs_py_logic::gate::{Gate, Hold, Life, Phase};
@@ -33,7 +32,7 @@ pub(crate) struct State {
     /// The transaction of the holder of the write lock.
     pub transaction: Option<OpenTransaction>,
     /// The commits that share one log entry, and the reads that wait for them.
-    pub group: Group,
+    pub group: CommitGroup,
     /// No writer may begin, because a checkpoint is about to restart the WAL.
     pub are_writers_paused: bool,
     /// The lock requests that wait for the gate's answer.
@@ -44,15 +43,15 @@ pub(crate) struct State {
     pub journal_choice: JournalChoice,
     /// Which program holds the write lock, for the status and for warnings.
     pub holders: HolderTracker,
-    pub silent_leader: SilentLeader,
+    pub unresponsive_leader: UnresponsiveLeader,
     pub idle: IdleTimer,
     /// The position at which the files were found to be of another history than the log, as after a fork.
-    pub foreign_head: Option<Position>,
-    restart: RestartState,
+    pub diverged_head: Option<Position>,
+    restart: RestartRecorder,
     /// The database is deleted, and its files are removed or set aside.
-    is_gone: bool,
-    /// The database is listed in [`crate::visibility::Unshown`].
-    is_unshown: bool,
+    are_files_removed: bool,
+    /// The database is listed in [`crate::visibility::LaggingDatabases`].
+    is_lagging: bool,
     /// The log's commit mark (its commit index on disk) was synced when the database was at this entry. An application's
     /// checkpoint needs that, or it could put the file ahead of what the log replays after a power loss.
     marked_at: Option<EntryId>,
@@ -63,19 +62,19 @@ impl State {
         Self {
             gate,
             transaction: None,
-            group: Group::default(),
+            group: CommitGroup::default(),
             are_writers_paused: false,
             requests: Requests::default(),
             handles: Handles::default(),
             lock_caches: LockCaches::default(),
             journal_choice: JournalChoice::default(),
             holders: HolderTracker::default(),
-            silent_leader: SilentLeader::default(),
+            unresponsive_leader: UnresponsiveLeader::default(),
             idle: IdleTimer::new(),
-            foreign_head: None,
-            restart: RestartState::default(),
-            is_gone: false,
-            is_unshown: false,
+            diverged_head: None,
+            restart: RestartRecorder::default(),
+            are_files_removed: false,
+            is_lagging: false,
             marked_at: None,
         }
     }
@@ -91,22 +90,22 @@ impl State {
     }
 
     /// Notes that the files were deleted or set aside.
-    pub fn note_gone(&mut self) {
-        self.is_gone = true;
+    pub fn note_files_removed(&mut self) {
+        self.are_files_removed = true;
     }
 
     /// Closes the files of a deleted database, unless an application still has one open.
     pub fn close_files_if_gone(&self, storage: &Storage) {
-        if self.is_gone && self.handles.is_empty() {
+        if self.are_files_removed && self.handles.is_empty() {
             storage.store().let_go_of_files();
         }
     }
 
     /// Returns whether new readers lack an entry that the log has applied, or `None` if that has not changed since the
     /// last call.
-    pub fn take_change_of_unshown(&mut self) -> Option<bool> {
-        let is_unshown = !self.gate.shows(u64::MAX);
-        (std::mem::replace(&mut self.is_unshown, is_unshown) != is_unshown).then_some(is_unshown)
+    pub fn take_lagging_change(&mut self) -> Option<bool> {
+        let is_lagging = !self.gate.shows(u64::MAX);
+        (std::mem::replace(&mut self.is_lagging, is_lagging) != is_lagging).then_some(is_lagging)
     }
 
     /// Records the entry at which the log's mark was synced. `None` makes the next checkpoint sync it again.
@@ -123,12 +122,12 @@ impl State {
 
     /// Records the applications' open files and locks for the next daemon.
     pub fn record_for_restart(&mut self, storage: &Storage) {
-        let changed = Changed {
+        let changed = ChangedKeys {
             owners: self.gate.take_changed_owners(),
             handles: self.handles.take_changed(),
         };
         let transaction = self.transaction.as_ref();
-        let users = Users {
+        let users = DatabaseUsers {
             locks: Cow::Borrowed(self.gate.locks()),
             hold: self.gate.hold,
             base: transaction.map(|transaction| transaction.base),
@@ -204,8 +203,8 @@ impl State {
         let Some(hold) = self.gate.hold.as_ref().filter(|hold| hold.has_journal()) else {
             return false;
         };
-        let dirty = match self.transaction.as_ref().map(|transaction| &transaction.follow) {
-            Some(Follow::Journal(follow)) => follow.dirty,
+        let dirty = match self.transaction.as_ref().map(|transaction| &transaction.tracker) {
+            Some(WriteTracker::Journal(tracker)) => tracker.dirty,
             _ => false,
         };
         !matches!(hold.phase, Phase::Committed { .. }) && (dirty || storage.journal_is_hot())
@@ -214,7 +213,7 @@ impl State {
     /// Whether the files are still at the position at which they contradicted the log. A snapshot that replaces them
     /// ends this.
     pub fn is_of_other_history(&self, storage: &Storage) -> bool {
-        self.foreign_head.is_some_and(|head| head == storage.store().head())
+        self.diverged_head.is_some_and(|head| head == storage.store().head())
     }
 
     /// Fails with `EIO` if the files are of another history, so that nobody reads rows that the cluster does not have.

@@ -16,12 +16,12 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use super::deferred::Deferred;
-use super::leader_calls::{LeaderCalls, tell_release};
+use super::checkpoint::Checkpointer;
+use super::leader_calls::{LeaderCalls, LockHolder, send_release};
 use super::lifecycle::Database;
 use super::lock_caches::{self, READ_LOCKS};
-use super::lock_holder::LockHolder;
-use super::open_transaction::OpenTransaction;
+use super::monitor::Deferred;
+use super::open_transaction::{OpenTransaction, WriteTracker};
 use super::state::State;
 use super::storage::Storage;
 use crate::consensus::group::Leadership;
@@ -29,8 +29,11 @@ use crate::consensus::rpc::LockAnswer;
 use crate::counters::count;
 use crate::file_api::{Errno, Handle, LockRequest, Owner, Reply};
 use crate::settings::turn;
+use crate::stop::stop_to_recover;
 use litefs_py_base::ports::{ByteRange, LockFile};
+use litefs_py_logic::capture::WalCapture;
 use litefs_py_logic::cluster::Ticket;
+use litefs_py_logic::gate;
 use litefs_py_logic::gate::{Answer, Conditions, Effect, Event, RequestId, Tail};
 use litefs_py_logic::life_cycle::Evidence;
 use litefs_py_store::LockCache;
@@ -41,11 +44,11 @@ const LEADER_RETRY_DELAY: Duration = Duration::from_millis(15);
 impl Database {
     /// Handles one event and all its effects.
     pub(crate) fn step(self: &Arc<Self>, event: Event) {
-        self.with_state(|state, deferred| self.step_in(state, event, deferred));
+        self.with_state(|state, deferred| self.step_locked(state, event, deferred));
     }
 
     /// Like [`Self::step`], for a caller that holds the mutex.
-    pub(super) fn step_in(
+    pub(super) fn step_locked(
         self: &Arc<Self>,
         state: &mut State,
         event: Event,
@@ -62,11 +65,11 @@ impl Database {
             self.carry_out(state, effect, deferred);
         }
         // The rest brings everything up to date that follows from the gate's new state.
-        if let Some(is_unshown) = state.take_change_of_unshown() {
-            if is_unshown {
-                self.unshown.add(self.slot, self);
+        if let Some(is_lagging) = state.take_lagging_change() {
+            if is_lagging {
+                self.lagging.add(self.slot, self);
             } else {
-                self.unshown.remove(self.slot);
+                self.lagging.remove(self.slot);
             }
         }
         state.lock_caches.share_txids(&self.store, state.gate.life);
@@ -119,10 +122,10 @@ impl Database {
                 self.shared.runtime.spawn(Arc::clone(self).call_leader(ticket));
             }
             Effect::Release { ticket, term } => {
-                tell_release(&self.shared, &self.name, term, ticket);
+                send_release(&self.shared, &self.name, term, ticket);
             }
             Effect::After { time, event } => self.after(time, |database| database.step(event)),
-            Effect::WhenApplied { index } => self.tell_when_applied(index),
+            Effect::WhenApplied { index } => self.step_when_applied(index),
             Effect::Changed => {
                 self.note_use(state);
                 self.state.notify_applied();
@@ -159,11 +162,11 @@ impl Database {
             }
             Answer::Deleted => libc::EIO,
         };
-        self.answer_in_turn(state, request, reply, Err(Errno(errno)), deferred);
+        self.answer_with_delay(state, request, reply, Err(Errno(errno)), deferred);
     }
 
     /// Answers an unlock or refuses a lock. The gate may delay the answer, to spread the retries of competing programs.
-    pub(super) fn answer_in_turn(
+    pub(super) fn answer_with_delay(
         &self,
         state: &mut State,
         request: LockRequest,
@@ -184,7 +187,7 @@ impl Database {
         let Some((request, reply)) = state.requests.take(id) else { return };
         // A restart of the daemon may have begun while the request waited for the cluster's lock. The next one answers it.
         if self.shared.admission.leaves(request) {
-            self.step_in(state, Event::WriteFailed(request), deferred);
+            self.step_locked(state, Event::WriteFailed(request), deferred);
             return self.shared.admission.leave(reply);
         }
         self.is_writer_fenced.store(state.handles.is_fenced(request), Ordering::SeqCst);
@@ -206,7 +209,7 @@ impl Database {
                 deferred.answer(reply, Ok(()));
             }
             Err(errno) => {
-                self.step_in(state, Event::WriteFailed(request), deferred);
+                self.step_locked(state, Event::WriteFailed(request), deferred);
                 count(&self.shared.counters.locks_busy);
                 deferred.answer(reply, Err(errno));
             }
@@ -253,7 +256,7 @@ impl Database {
         self.storage.drop_uncommitted();
         self.with_state(|state, deferred| {
             state.transaction = None;
-            self.step_in(state, Event::ChangesRemoved, deferred);
+            self.step_locked(state, Event::ChangesRemoved, deferred);
         });
     }
 
@@ -264,7 +267,7 @@ impl Database {
         self.with_state(|state, deferred| {
             self.update_hold_for(state, request, deferred);
             self.recall(state, lock_caches::affected_by(request), deferred);
-            self.step_in(state, Event::Unlock(request), deferred);
+            self.step_locked(state, Event::Unlock(request), deferred);
         });
     }
 
@@ -314,7 +317,7 @@ impl Database {
             let range = ByteRange { start: byte, end: byte };
             let unlock =
                 LockRequest::unlock(Handle(cache.handle), Owner(cache.owner), LockFile::Shm, range);
-            self.step_in(state, Event::Unlock(unlock), deferred);
+            self.step_locked(state, Event::Unlock(unlock), deferred);
             lock.clear();
         }
     }
@@ -328,9 +331,9 @@ impl Database {
             Some(leader) => {
                 // If the previous leader never answered, the new one is told first, so that it reserves the lock for a
                 // program on that node, which may still hold it.
-                let silent = self.state.lock().silent_leader.other_than(leader);
+                let silent = self.state.lock().unresponsive_leader.other_than(leader);
                 if let Some(silent) = silent
-                    && !calls.report_silent_leader(now.term, leader, silent).await
+                    && !calls.report_unresponsive_leader(now.term, leader, silent).await
                 {
                     LockAnswer::NotLeader
                 } else {
@@ -339,12 +342,12 @@ impl Database {
             }
             None => LockAnswer::NotLeader,
         };
-        self.state.lock().silent_leader.note_answer(now.leader, answer);
+        self.state.lock().unresponsive_leader.note_answer(now.leader, answer);
         match answer {
             LockAnswer::Granted { index } => {
                 return self.step(Event::Granted { ticket, term: now.term, index });
             }
-            LockAnswer::Waiting => self.learn_who_writes(now),
+            LockAnswer::Waiting => self.refresh_lock_holder(now),
             LockAnswer::NotLeader => {
                 let _either = tokio::time::timeout(LEADER_RETRY_DELAY, leadership.changed()).await;
             }
@@ -353,7 +356,7 @@ impl Database {
     }
 
     /// Tells the gate when this node's log has applied the entry of this index.
-    fn tell_when_applied(self: &Arc<Self>, index: u64) {
+    fn step_when_applied(self: &Arc<Self>, index: u64) {
         let database = Arc::clone(self);
         let mut applied = self.shared.applied.subscribe();
         self.shared.runtime.spawn(async move {
@@ -368,13 +371,13 @@ impl Database {
     }
 
     /// Finds out in the background which program on which other node holds the lock.
-    fn learn_who_writes(self: &Arc<Self>, now: Leadership) {
+    fn refresh_lock_holder(self: &Arc<Self>, now: Leadership) {
         let Some(leader) = now.leader else { return };
         let database = Arc::clone(self);
         self.shared.runtime.spawn(async move {
             let found =
-                LeaderCalls::new(&database.shared, &database.name).ask_who_writes(leader).await;
-            let holder = found.map(|(node, program)| LockHolder::of(node, program));
+                LeaderCalls::new(&database.shared, &database.name).ask_lock_holder(leader).await;
+            let holder = found.map(|(node, program)| LockHolder::from_program(node, program));
             database.state.lock().holders.set_remote(holder);
         });
     }
@@ -398,5 +401,55 @@ fn conditions(storage: &Storage, state: &State) -> Conditions {
         ticket,
         lock_wait: shared.settings.now().lock_wait,
         turn: turn(shared.other_nodes.load(Ordering::Relaxed)),
+    }
+}
+
+/// Ends a transaction in WAL mode when its write lock is released, and returns whether a checkpoint is due.
+///
+/// If the writer was killed before it updated the wal-index, the daemon does that here. Otherwise the committed
+/// transaction would stay invisible, and the next writer would overwrite it.
+pub fn publish_commit(
+    storage: &Storage,
+    checkpointer: &Checkpointer,
+    state: &mut State,
+    pid: u32,
+    committed: bool,
+) -> bool {
+    let Some(transaction) = state.transaction.take() else { return false };
+    let WriteTracker::Wal(capture) = &transaction.tracker else { return false };
+    if state.gate.life == gate::Life::Deleted {
+        // Its files may be closed, and nobody reads it any more.
+        return false;
+    }
+    // This also repairs a header of the wal-index that a dying writer left half-written.
+    let published = if transaction.has_own_index {
+        storage.store().exclusive_use().index_for_application(capture.tip())
+    } else {
+        storage.store().history().publish_if_needed()
+    };
+    if let Err(error) = published {
+        storage.log().stop_after_quorum("publishing a committed transaction", &error);
+    }
+    stop_if_uncommitted_is_visible(storage, pid, capture);
+    if !committed {
+        return false;
+    }
+    let is_checkpoint_due = checkpointer.is_due(storage);
+    state.lock_caches.offer_read_mark(storage, state.gate.locks(), None);
+    is_checkpoint_due
+}
+
+/// Stops the process if the writer has put a transaction into the wal-index that was not committed. Otherwise the writer
+/// would rely on a transaction that no other node will ever have. It is too late to fail its COMMIT, which only
+/// [`super::syncs::wal_sync`] can do.
+fn stop_if_uncommitted_is_visible(storage: &Storage, pid: u32, capture: &WalCapture) {
+    let missed = storage.store().wal_tip().map(|live| capture.missed(live));
+    if !matches!(missed, Ok(false)) {
+        tracing::error!(
+            database = %storage.name(), pid, ?missed,
+            "a transaction was made visible here that the cluster has not committed: please report \
+             this with the program's version of SQLite; stopping, the next start takes it back"
+        );
+        stop_to_recover();
     }
 }

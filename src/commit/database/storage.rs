@@ -127,7 +127,7 @@ impl Storage {
     /// Returns whether an extension keeps bytes at the end of each page, such as a checksum (SQLite file format, 1.3.4),
     /// and records the result. A change by the daemon would invalidate those bytes, so only its programs switch such a
     /// database to WAL mode.
-    pub(super) fn find_sealed_pages(&self) -> bool {
+    pub(super) fn check_reserved_bytes(&self) -> bool {
         let header = self.store.handles().header().ok().flatten();
         let is_sealed = header.is_some_and(|header| header.reserved > 0);
         self.keeps_journal.store(is_sealed, Ordering::Relaxed);

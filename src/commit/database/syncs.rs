@@ -14,9 +14,9 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use super::deferred::Deferred;
 use super::lifecycle::Database;
-use super::open_transaction::{Follow, OpenTransaction, changes_anything};
+use super::monitor::Deferred;
+use super::open_transaction::{OpenTransaction, WriteTracker, changes_anything};
 use super::state::State;
 use super::storage::{Storage, Wal};
 use crate::consensus::wait_limit::WaitLimit;
@@ -41,7 +41,7 @@ pub fn wal_sync(database: &Arc<Database>, handle: Handle, reply: Reply<()>) {
             hold.has_pending_commit() && state.transaction.as_ref().is_some_and(is_writer)
         });
         if writer.is_some() && !state.gate.tail.is_refused() {
-            database.step_in(state, Event::WriterSyncs, deferred);
+            database.step_locked(state, Event::WriterSyncs, deferred);
         }
         wait_for_tail(database, state, writer.map_or(0, |hold| hold.pid), reply, deferred);
     });
@@ -93,7 +93,7 @@ fn wait_for_tail(
 /// SQLite syncs before it updates the wal-index (`walFrames`, wal.c), so its COMMIT then fails and nobody sees it.
 fn check_recognised(storage: &Storage, state: &mut State, handle: Handle) -> Result<(), Errno> {
     // Another connection syncs for its checkpoint at any moment, also in the middle of the writer's frame.
-    let Some(OpenTransaction { follow: Follow::Wal(capture), .. }) =
+    let Some(OpenTransaction { tracker: WriteTracker::Wal(capture), .. }) =
         state.transaction.as_ref().filter(|transaction| transaction.wal_handle == Some(handle))
     else {
         return Ok(());
@@ -146,8 +146,8 @@ pub fn database_sync(database: &Arc<Database>, handle: Handle, reply: Reply<()>)
 fn committing_process(database: &Database, handle: Handle) -> Option<u32> {
     let state = database.state.lock();
     let hold = state.gate.hold.filter(|hold| hold.handle == handle && hold.pid != 0)?;
-    let Follow::Journal(follow) = &state.transaction.as_ref()?.follow else { return None };
-    let JournalEvent::CommitPoint(commit) = follow.capture.event_at_end() else { return None };
+    let WriteTracker::Journal(tracker) = &state.transaction.as_ref()?.tracker else { return None };
+    let JournalEvent::CommitPoint(commit) = tracker.capture.event_at_end() else { return None };
     let commits =
         hold.phase == Phase::Writing && changes_anything(&database.store, &commit).ok()?;
     commits.then_some(hold.pid)

@@ -19,15 +19,15 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::SystemTime;
 
-use super::deferred::Deferred;
 use super::lifecycle::Database;
 use super::locking;
-use super::ltx_builder::{LtxBuilder, Source};
+use super::ltx_builder::{LtxBuilder, PageSource};
+use super::monitor::Deferred;
 use super::staging::payload_bytes;
 use super::state::State;
 use crate::counters::count;
 use crate::file_api::{Errno, FileKind};
-use crate::pending::{Inherited, Part, PendingChanges, PendingDatabase, Suspension};
+use crate::pending::{BundlePart, InheritedCommits, PendingChanges, PendingDatabase, Suspension};
 use litefs_py_base::{EntryId, TransactionId};
 use litefs_py_logic::capture::WalTransaction;
 use litefs_py_logic::gate::{Event, Tail};
@@ -46,7 +46,7 @@ pub struct CommitFrameWrite<'a> {
 impl Database {
     /// Returns the write-behind queue that takes this transaction, if it may be pending. Otherwise its COMMIT waits for
     /// the verdict, and reports whatever is wrong with it.
-    pub(super) fn admitting(
+    pub(super) fn write_behind_queue(
         &self,
         state: &State,
         write: CommitFrameWrite<'_>,
@@ -54,8 +54,8 @@ impl Database {
         let CommitFrameWrite { transaction, offset, data } = write;
         let epoch = self.shared.own_epoch(self.name.as_str().as_bytes())?;
         let bytes = transaction.latest.len() as u64 * u64::from(transaction.page_size);
-        let changes = self.shared.pending.admitting(epoch, &self.name, bytes)?;
-        let source = Source::Write { transaction, offset, data };
+        let changes = self.shared.pending.write_behind_queue(epoch, &self.name, bytes)?;
+        let source = PageSource::Write { transaction, offset, data };
         let may_pend = self.may_pend(state, transaction)
             && self.store.history().tail().is_none_or(|tail| tail.epoch == epoch)
             && source.leaves_a_database(&self.store);
@@ -76,7 +76,7 @@ impl Database {
 
     /// Performs the write that completes a transaction of an application with write-behind, and adds the commit to the
     /// queue `changes`. Returns the number of bytes written.
-    pub(super) fn pend(
+    pub(super) fn add_pending_commit(
         self: &Arc<Self>,
         state: &mut State,
         changes: &Arc<PendingChanges>,
@@ -89,8 +89,8 @@ impl Database {
         }
         let written = self.add_to_tail(state, changes.epoch(), write, deferred)?;
         let frames = Frames::of(write.transaction);
-        if !changes.add_commit(&self.name, Weak::clone(&self.me) as _, frames) {
-            self.refuse_in(state, deferred);
+        if !changes.add_commit(&self.name, Weak::clone(&self.weak_self) as _, frames) {
+            self.refuse_tail(state, deferred);
             return Err(Errno(libc::EIO));
         }
         Ok(written)
@@ -112,11 +112,11 @@ impl Database {
             .map_err(|error| self.storage.log().errno(&error))
             .and_then(|()| self.storage.write_bytes(FileKind::Wal, offset, data));
         if let Err(errno) = written {
-            self.step_in(state, Event::Refused, deferred);
+            self.step_locked(state, Event::Refused, deferred);
             return Err(errno);
         }
         self.store.history().add_pending(epoch, first_frame, tip);
-        self.step_in(state, Event::Pending { last_frame }, deferred);
+        self.step_locked(state, Event::Pending { last_frame }, deferred);
         self.offer_next_read_mark(state, tip);
         Ok(data.len() as u32)
     }
@@ -138,7 +138,7 @@ impl Database {
             transaction.base = change.position;
         }
         let event = Event::TailCommitted { last_frame: tip.frame, index: entry.index };
-        self.step_in(state, event, deferred);
+        self.step_locked(state, event, deferred);
     }
 
     /// Keeps further commits from becoming pending, until the result is dropped.
@@ -155,12 +155,12 @@ impl Database {
     }
 
     /// Marks the tail as refused, and fences the programs that can have seen it. The caller holds the mutex.
-    fn refuse_in(self: &Arc<Self>, state: &mut State, deferred: &mut Deferred) {
+    fn refuse_tail(self: &Arc<Self>, state: &mut State, deferred: &mut Deferred) {
         count(&self.shared.counters.refused);
         state.handles.fence_all();
         self.is_writer_fenced.store(true, Ordering::SeqCst);
         self.store.history().set_tail_stage(TailStage::Refused);
-        self.step_in(state, Event::TailRefused, deferred);
+        self.step_locked(state, Event::TailRefused, deferred);
     }
 
     /// Undoes a refused tail with further frames that restore the committed pages. The gate has locked out all writers.
@@ -175,10 +175,10 @@ impl Database {
             }
             self.storage.log().stop_after_quorum("undoing refused commits", &error);
         }
-        self.forget_kept_tail();
+        self.forget_synced_tail();
         self.with_state(|state, deferred| {
             self.end_group(state);
-            self.step_in(state, Event::TailUndone, deferred);
+            self.step_locked(state, Event::TailUndone, deferred);
         });
     }
 
@@ -201,18 +201,20 @@ impl Database {
     }
 
     /// Removes the marker that [`PendingDatabase::sync_to_disk`] has written, now that the tail has ended.
-    fn forget_kept_tail(&self) {
-        if self.is_tail_kept.swap(false, Ordering::SeqCst) {
+    fn forget_synced_tail(&self) {
+        if self.is_tail_synced.swap(false, Ordering::SeqCst) {
             self.store.tail().forget_kept();
         }
     }
 
     /// The commits of write-behind that the previous daemon has left pending, with their epoch. Returns `None` if there
     /// are none, or if they were refused, in which case they are undone.
-    pub(crate) fn inherited_tail(self: &Arc<Self>) -> Result<Option<(u64, Inherited)>, StoreError> {
+    pub(crate) fn inherited_tail(
+        self: &Arc<Self>,
+    ) -> Result<Option<(u64, InheritedCommits)>, StoreError> {
         let tail = self.store.history().tail().filter(|tail| !tail.is_group());
         let Some(WalTail { epoch, base_frame, tip, stage, .. }) = tail else { return Ok(None) };
-        self.is_tail_kept.store(true, Ordering::SeqCst);
+        self.is_tail_synced.store(true, Ordering::SeqCst);
         let frames_to = |tip| self.store.tail().between(base_frame, tip);
         let sent = match stage {
             TailStage::Unsent => None,
@@ -222,17 +224,17 @@ impl Database {
                 return Ok(None);
             }
         };
-        let database = Weak::clone(&self.me) as _;
+        let database = Weak::clone(&self.weak_self) as _;
         Ok(Some((
             epoch,
-            Inherited { name: self.name.clone(), database, frames: frames_to(tip)?, sent },
+            InheritedCommits { name: self.name.clone(), database, frames: frames_to(tip)?, sent },
         )))
     }
 }
 
 impl PendingDatabase for Database {
-    fn part_of(&self, frames: &Frames) -> Option<Part> {
-        let source = Source::Frames(frames);
+    fn build_part(&self, frames: &Frames) -> Option<BundlePart> {
+        let source = PageSource::Frames(frames);
         let base = self.store.head();
         let built = LtxBuilder { storage: &self.storage, source, base, keeps_time: false }.build();
         if self.state.is_deleted() {
@@ -243,7 +245,7 @@ impl PendingDatabase for Database {
             self.storage.log().stop_after_quorum("reading pending commits", &"see above");
         };
         let database = self.name.clone();
-        Some(Part {
+        Some(BundlePart {
             database,
             incarnation,
             payload: built.payload,
@@ -256,29 +258,29 @@ impl PendingDatabase for Database {
         self.store.history().set_tail_stage(TailStage::Sent { id, tip });
     }
 
-    fn accept(self: Arc<Self>, part: &Part, entry: EntryId) {
+    fn accept(self: Arc<Self>, part: &BundlePart, entry: EntryId) {
         self.with_state(|state, deferred| {
             let bytes = payload_bytes(&part.payload);
             self.shared.counters.committed_bytes.fetch_add(bytes, Ordering::Relaxed);
             self.accept_tail(state, &part.change, entry, part.tip, deferred);
             if state.gate.tail == Tail::Empty {
-                self.forget_kept_tail();
+                self.forget_synced_tail();
             }
         });
     }
 
     fn refuse(self: Arc<Self>) {
-        self.with_state(|state, deferred| self.refuse_in(state, deferred));
+        self.with_state(|state, deferred| self.refuse_tail(state, deferred));
     }
 
-    fn keep(&self) {
+    fn sync_to_disk(&self) {
         let kept = self.store.tail().keep();
-        self.is_tail_kept.store(true, Ordering::SeqCst);
+        self.is_tail_synced.store(true, Ordering::SeqCst);
         if let Err(error) = kept {
             tracing::warn!(database = %self.name, %error, "commits that only this node has cannot be synced to its disk");
         }
         if self.store.history().tail().is_none() {
-            self.forget_kept_tail();
+            self.forget_synced_tail();
         }
     }
 }

@@ -12,7 +12,7 @@
 //! a transaction.
 
 use super::exclusive_use;
-use super::open_transaction::{Follow, OpenTransaction};
+use super::open_transaction::{OpenTransaction, WriteTracker};
 use super::state::State;
 use super::storage::{Storage, Wal};
 use super::withheld::JournalEnd;
@@ -23,7 +23,7 @@ use litefs_py_logic::gate::{Hold, Phase};
 use litefs_py_logic::sqlite::wal::HEADER_SIZE;
 
 /// Checks a write to the WAL, and says whether it is the commit point.
-pub fn follow_wal(
+pub fn track_wal_write(
     storage: &Storage,
     state: &mut State,
     writer: Writer<'_>,
@@ -41,7 +41,7 @@ pub fn follow_wal(
         return Err(Errno(libc::EPERM));
     };
     let phase = state.gate.hold.as_ref().map(|hold| hold.phase);
-    let Some(OpenTransaction { follow: Follow::Wal(capture), stage, has_own_index, .. }) =
+    let Some(OpenTransaction { tracker: WriteTracker::Wal(capture), stage, has_own_index, .. }) =
         &mut state.transaction
     else {
         return Err(Errno(libc::EIO));
@@ -65,7 +65,7 @@ pub fn follow_wal(
         // A writer that is alone keeps its lock, so this write is the only sign that its next transaction has begun.
         Err(CaptureError::SecondTransaction { .. }) if committed && alone.is_some() => {
             exclusive_use::begin_next(storage, state, LockFile::Shm)?;
-            follow_wal(storage, state, writer, offset, data)
+            track_wal_write(storage, state, writer, offset, data)
         }
         Ok(event) if has_own_index && offset < HEADER_SIZE as u64 => {
             // The application restarts the WAL, and is about to overwrite frames that the wal-index refers to.
@@ -115,7 +115,7 @@ fn wal_writer(state: &mut State, writer: Writer<'_>) -> Option<u32> {
 
 /// Passes an operation on the rollback journal to the capture, by calling `event`. Returns what the operation means, and
 /// the writer's process id. `end` describes any write as `Zero`.
-pub fn follow_journal(
+pub fn track_journal_operation(
     storage: &Storage,
     state: &mut State,
     end: &JournalEnd,
@@ -130,27 +130,29 @@ pub fn follow_journal(
         }
         exclusive_use::begin_next(storage, state, LockFile::Database)?;
     }
-    let Some(OpenTransaction { follow: Follow::Journal(follow), .. }) = &mut state.transaction
+    let Some(OpenTransaction { tracker: WriteTracker::Journal(tracker), .. }) =
+        &mut state.transaction
     else {
         return Err(Errno(libc::EIO));
     };
-    Ok((event(&mut follow.capture, end), pid))
+    Ok((event(&mut tracker.capture, end), pid))
 }
 
 /// Passes a change of the database file to the capture of a transaction with a rollback journal.
-pub fn follow_database(
+pub fn track_database_change(
     storage: &Storage,
     state: &mut State,
     event: impl FnOnce(&mut JournalCapture) -> JournalEvent,
 ) -> Result<(), Errno> {
-    let Some(OpenTransaction { follow: Follow::Journal(follow), .. }) = &mut state.transaction
+    let Some(OpenTransaction { tracker: WriteTracker::Journal(tracker), .. }) =
+        &mut state.transaction
     else {
         return Err(Errno(libc::EIO));
     };
-    if let JournalEvent::Refuse(reason) = event(&mut follow.capture) {
+    if let JournalEvent::Refuse(reason) = event(&mut tracker.capture) {
         return Err(refuse_writer(storage, state, 0, &reason));
     }
-    follow.dirty = true;
+    tracker.dirty = true;
     Ok(())
 }
 
@@ -172,7 +174,7 @@ pub fn checkpoint_write(
     offset: u64,
     data: &[u8],
 ) -> Result<(), Errno> {
-    refuse_if_read_beside(storage, state)?;
+    refuse_if_daemon_reads(storage, state)?;
     if !state.gate.locks().app_checkpoints() {
         storage.log().refuse(
             "write beside the WAL",
@@ -187,7 +189,7 @@ pub fn checkpoint_write(
 
 /// Fails an application's checkpoint while the daemon reads the files without locks, which it has to do beside an
 /// application that has the database to itself.
-fn refuse_if_read_beside(storage: &Storage, state: &State) -> Result<(), Errno> {
+fn refuse_if_daemon_reads(storage: &Storage, state: &State) -> Result<(), Errno> {
     if !state.gate.locks().is_read_beside() {
         return Ok(());
     }
@@ -202,12 +204,13 @@ fn refuse_if_read_beside(storage: &Storage, state: &State) -> Result<(), Errno> 
 
 /// Performs the truncation with which SQLite sets the file's size once it has copied the whole WAL (`walCheckpoint`).
 pub fn checkpoint_truncate(storage: &Storage, state: &State, len: u64) -> Result<(), Errno> {
-    refuse_if_read_beside(storage, state)?;
+    refuse_if_daemon_reads(storage, state)?;
     storage.set_len(FileKind::Database, len)?;
     let has_own_index =
         state.transaction.as_ref().is_some_and(|transaction| transaction.has_own_index);
     // An application with a wal-index in its own memory does not update the shared one.
-    let indexed = if has_own_index { storage.store().exclusive_use().all_is_copied() } else { Ok(()) };
+    let indexed =
+        if has_own_index { storage.store().exclusive_use().all_is_copied() } else { Ok(()) };
     indexed.map_err(|error| storage.log().errno(&error))
 }
 

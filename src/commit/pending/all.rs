@@ -25,9 +25,8 @@ use futures::FutureExt;
 use futures::future::{BoxFuture, join_all};
 use parking_lot::Mutex;
 
-use super::changes::{Inherited, PendingChanges};
-use super::record_store::BATCH_BYTES_MAX;
-use super::surroundings::Surroundings;
+use super::changes::{InheritedCommits, PendingChanges};
+use super::ports::{BATCH_BYTES_MAX, NodeContext};
 use litefs_py_base::applications::is_within;
 use litefs_py_base::{DatabaseName, TransactionId};
 use litefs_py_logic::cluster::Batch;
@@ -54,7 +53,7 @@ impl Drop for Suspension {
 
 /// The queues of all applications on this node.
 pub struct AllPending {
-    pub(crate) node: Arc<Surroundings>,
+    pub(crate) context: Arc<NodeContext>,
     /// The API's socket, beside which the guards find their counters.
     socket: PathBuf,
     by_epoch: Mutex<BTreeMap<u64, Arc<PendingChanges>>>,
@@ -65,13 +64,13 @@ pub struct AllPending {
 
 impl AllPending {
     /// Creates the registry, with a queue for each file of counters that the previous daemon has left.
-    pub(crate) fn new(node: Surroundings, socket: PathBuf) -> Self {
-        let node = Arc::new(node);
-        let resume = |(epoch, file)| (epoch, PendingChanges::new(epoch, &node, Some(file)));
+    pub(crate) fn new(context: NodeContext, socket: PathBuf) -> Self {
+        let context = Arc::new(context);
+        let resume = |(epoch, file)| (epoch, PendingChanges::new(epoch, &context, Some(file)));
         let by_epoch: BTreeMap<_, _> = find_counters(&socket).into_iter().map(resume).collect();
         let inherited_epochs = by_epoch.keys().copied().collect();
         let suspensions = Suspensions::default();
-        Self { node, socket, by_epoch: Mutex::new(by_epoch), inherited_epochs, suspensions }
+        Self { context, socket, by_epoch: Mutex::new(by_epoch), inherited_epochs, suspensions }
     }
 
     fn all(&self) -> Vec<Arc<PendingChanges>> {
@@ -87,7 +86,7 @@ impl AllPending {
 
     /// The queue of any epoch, which is made on demand.
     fn queue(&self, epoch: u64) -> Arc<PendingChanges> {
-        let new = || PendingChanges::new(epoch, &self.node, None);
+        let new = || PendingChanges::new(epoch, &self.context, None);
         Arc::clone(self.by_epoch.lock().entry(epoch).or_insert_with(new))
     }
 
@@ -98,7 +97,7 @@ impl AllPending {
     pub fn open(&self, epoch: u64) -> io::Result<Arc<PendingChanges>> {
         let mut all = self.by_epoch.lock();
         let changes =
-            all.entry(epoch).or_insert_with(|| PendingChanges::new(epoch, &self.node, None));
+            all.entry(epoch).or_insert_with(|| PendingChanges::new(epoch, &self.context, None));
         if !changes.is_counted() {
             let file = CountersFile::create(&counters_path(&self.socket, epoch))?;
             changes.begin_counting(Some(file));
@@ -122,16 +121,16 @@ impl AllPending {
 
     /// Whether the applied log has a grant of this epoch.
     pub fn is_granted(&self, epoch: u64) -> bool {
-        self.node.is_granted(epoch)
+        self.context.is_granted(epoch)
     }
 
     /// Whether the applied log has ended the grant of this epoch.
     pub fn has_ended(&self, epoch: u64) -> bool {
-        self.node.has_ended(epoch)
+        self.context.has_ended(epoch)
     }
 
     /// Takes over the pending commits that the previous daemon has left in the databases. It blocks the thread.
-    pub(crate) fn inherit(&self, by_epoch: &BTreeMap<u64, Vec<Inherited>>) {
+    pub(crate) fn inherit(&self, by_epoch: &BTreeMap<u64, Vec<InheritedCommits>>) {
         for (epoch, inherited) in by_epoch {
             self.of_any(*epoch).inherit(inherited);
         }
@@ -148,7 +147,7 @@ impl AllPending {
     }
 
     /// The queue that takes a commit of this size, or `None` if the commit must wait for the log itself.
-    pub(crate) fn admitting(
+    pub(crate) fn write_behind_queue(
         &self,
         epoch: u64,
         database: &DatabaseName,
@@ -177,23 +176,25 @@ impl AllPending {
         if all.is_empty() {
             return None;
         }
-        let applications = Arc::clone(&self.node.applications.borrow());
+        let applications = Arc::clone(&self.context.applications.borrow());
         if let Some((_, owner)) = applications.owner_of(path) {
             let directory = owner.options.directory.as_bytes();
             all.retain(|changes| {
                 changes.has_commit_in(|name| is_within(name.as_str().as_bytes(), directory))
             });
         }
-        let waits: Vec<_> =
-            all.iter().filter_map(|changes| changes.want(u64::MAX, Waiter::Operation)).collect();
+        let waits: Vec<_> = all
+            .iter()
+            .filter_map(|changes| changes.flush_commits(u64::MAX, Waiter::Operation))
+            .collect();
         (!waits.is_empty()).then(|| join_all(waits).map(|all| !all.contains(&false)).boxed())
     }
 
     /// The uncommitted records that a change at this path must not overtake, each with its application's directory. In the
     /// directory of an application these are its own, and elsewhere all.
     fn records_with_directories(&self, path: &[u8]) -> Vec<(String, UncommittedRecords)> {
-        let mut all = self.node.records().map_or_default(|store| store.uncommitted());
-        if !all.is_empty() && self.node.applications.borrow().owner_of(path).is_some() {
+        let mut all = self.context.records().map_or_default(|store| store.uncommitted());
+        if !all.is_empty() && self.context.applications.borrow().owner_of(path).is_some() {
             all.retain(|(directory, _)| is_within(path, directory.as_bytes()));
         }
         all
@@ -227,7 +228,7 @@ impl AllPending {
             [(directory, own)]
                 if is_within(path, directory.as_bytes()) && own.bytes <= BATCH_BYTES_MAX =>
             {
-                let announced = self.node.records().and_then(|it| it.announce_batch(own.epoch));
+                let announced = self.context.records().and_then(|it| it.announce_batch(own.epoch));
                 Ok(announced.map(|announced| announced.batch))
             }
             _ => Err(earlier.into_iter().map(|(_, records)| records).collect()),
@@ -241,8 +242,8 @@ impl AllPending {
 
     /// Sends these records at once. The future says whether all of them are committed, or set aside because their epoch has
     /// ended.
-    pub(crate) fn want_records(&self, all: &[UncommittedRecords]) -> BoxFuture<'static, bool> {
-        let waits = all.iter().map(|it| self.queue(it.epoch).want_record(it.last_number));
+    pub(crate) fn flush_records(&self, all: &[UncommittedRecords]) -> BoxFuture<'static, bool> {
+        let waits = all.iter().map(|it| self.queue(it.epoch).flush_records(it.last_number));
         join_all(waits).map(|all| !all.contains(&false)).boxed()
     }
 
@@ -253,7 +254,8 @@ impl AllPending {
 
     /// The databases of the applications whose oldest commit has been pending for this long.
     pub fn overdue(&self, age: Duration) -> Vec<String> {
-        let is_overdue = |changes: &Arc<PendingChanges>| changes.age().is_some_and(|oldest| oldest >= age);
+        let is_overdue =
+            |changes: &Arc<PendingChanges>| changes.age().is_some_and(|oldest| oldest >= age);
         let overdue = self.all().into_iter().filter(is_overdue);
         overdue.flat_map(|changes| changes.database_names()).map(|name| name.to_string()).collect()
     }

@@ -32,9 +32,9 @@ use tokio::sync::{oneshot, watch};
 use tokio::time::{sleep, sleep_until};
 
 use super::draft_writes::DraftWrites;
-use super::port::{Part, PendingDatabase};
-use super::record_store::{AnnouncedBatch, BATCH_BYTES_MAX, RecordStore};
-use super::surroundings::Surroundings;
+use super::ports::{
+    AnnouncedBatch, BATCH_BYTES_MAX, BundlePart, NodeContext, PendingDatabase, RecordStore,
+};
 use crate::consensus::propose::{Event, OnEvent};
 use crate::consensus::wait_limit::WaitLimit;
 use litefs_py_base::{DatabaseName, EntryId, TransactionId, panics};
@@ -61,7 +61,7 @@ pub enum Unsettled {
 }
 
 /// The pending commits that the previous daemon has left in one database.
-pub struct Inherited {
+pub struct InheritedCommits {
     pub name: DatabaseName,
     pub database: Weak<dyn PendingDatabase>,
     /// The frames of all pending commits.
@@ -71,7 +71,7 @@ pub struct Inherited {
 }
 
 /// The encoded transactions of a bundle, each with the database that gets the verdict.
-type Parts = Vec<(Arc<dyn PendingDatabase>, Part)>;
+type BundleParts = Vec<(Arc<dyn PendingDatabase>, BundlePart)>;
 
 /// Whether records and writes to open files are counted for an output gate.
 enum Counting {
@@ -111,7 +111,7 @@ struct State {
 /// - The databases learn of a verdict before those who wait for it.
 pub struct PendingChanges {
     epoch: u64,
-    node: Arc<Surroundings>,
+    context: Arc<NodeContext>,
     state: DiskMutex<State>,
     /// Publishes how far the changes are decided, to those who wait for them.
     progress: watch::Sender<Progress>,
@@ -121,7 +121,7 @@ impl PendingChanges {
     /// Creates the queue. With the previous daemon's `counters`, the numbering continues from those.
     pub(super) fn new(
         epoch: u64,
-        node: &Arc<Surroundings>,
+        context: &Arc<NodeContext>,
         counters: Option<CountersFile>,
     ) -> Arc<Self> {
         let (made, settled) = counters
@@ -138,7 +138,12 @@ impl PendingChanges {
             timer: None,
             sent_id: None,
         };
-        Arc::new(Self { epoch, node: Arc::clone(node), state: DiskMutex::new(state), progress })
+        Arc::new(Self {
+            epoch,
+            context: Arc::clone(context),
+            state: DiskMutex::new(state),
+            progress,
+        })
     }
 
     pub(crate) fn epoch(&self) -> u64 {
@@ -146,12 +151,12 @@ impl PendingChanges {
     }
 
     fn now(&self) -> Duration {
-        self.node.started.elapsed()
+        self.context.started.elapsed()
     }
 
     /// The largest size of a bundle, which has to fit into its log entry.
     fn bytes_max(&self) -> u64 {
-        self.node.settings.now().staged_above
+        self.context.settings.now().staged_above
     }
 
     /// Runs `work` on the locked state, and then calls [`Self::act_on`].
@@ -167,7 +172,8 @@ impl PendingChanges {
         state.share_counters();
         self.send_if_due(state);
         let progress = state.pending.progress();
-        self.progress.send_if_modified(|published| std::mem::replace(published, progress) != progress);
+        self.progress
+            .send_if_modified(|published| std::mem::replace(published, progress) != progress);
     }
 
     /// Whether the changes are counted for an output gate.
@@ -242,19 +248,19 @@ impl PendingChanges {
 
     /// Takes over the commits of the previous daemon, and asks the log for the verdict on those that it has sent. Call it
     /// before the log is replayed. It blocks the thread.
-    pub(super) fn inherit(self: &Arc<Self>, all: &[Inherited]) {
+    pub(super) fn inherit(self: &Arc<Self>, all: &[InheritedCommits]) {
         // Only the highest id can still be undecided: an earlier one was given up before that was taken.
         let sent_id = all.iter().filter_map(|one| Some(one.sent.as_ref()?.0)).max();
         let is_sent = |(id, _): &&(TransactionId, Frames)| Some(*id) == sent_id;
         let sent = self.change(|state| {
             // The commits of the sent bundle are added first, and then the frames that followed them in each database.
-            for Inherited { name, database, sent, .. } in all {
+            for InheritedCommits { name, database, sent, .. } in all {
                 state.databases.insert(name.clone(), Weak::clone(database));
                 if let Some((_, frames)) = sent.as_ref().filter(is_sent) {
                     state.pending.add_sent_commit(name, frames.clone(), self.now());
                 }
             }
-            for Inherited { name, frames, sent, .. } in all {
+            for InheritedCommits { name, frames, sent, .. } in all {
                 let sent_frame = sent.as_ref().filter(is_sent).map_or(0, |(_, it)| it.tip.frame);
                 if sent_frame < frames.tip.frame {
                     let mut unsent = frames.clone();
@@ -266,14 +272,14 @@ impl PendingChanges {
             state.sent_frames()
         });
         let Some(id) = sent_id else { return };
-        let Some(parts) = parts_of(sent) else { return self.refuse() };
-        self.node.proposer.settle(id, None, WaitLimit::NONE, self.on_event(Arc::new(parts), 0));
+        let Some(parts) = build_parts(sent) else { return self.refuse() };
+        self.context.proposer.settle(id, None, WaitLimit::NONE, self.on_event(Arc::new(parts), 0));
     }
 
     /// Sends what is due now, or sets the timer for it.
     fn send_if_due(self: &Arc<Self>, state: &mut State) {
         let now = self.now();
-        let due = match self.node.records() {
+        let due = match self.context.records() {
             Some(store) if state.pending.may_send_records() => {
                 self.send_records_if_due(state, &*store, now)
             }
@@ -284,10 +290,10 @@ impl PendingChanges {
         let Some(due) = due else { return };
         if state.timer.is_none_or(|timer| due < timer) {
             state.timer = Some(due);
-            let me = Arc::clone(self);
-            self.node.runtime.spawn(async move {
-                sleep_until(me.node.started + due).await;
-                me.change(|state| state.timer.take_if(|timer| *timer == due));
+            let this = Arc::clone(self);
+            self.context.runtime.spawn(async move {
+                sleep_until(this.context.started + due).await;
+                this.change(|state| state.timer.take_if(|timer| *timer == due));
             });
         }
     }
@@ -309,8 +315,8 @@ impl PendingChanges {
         if batch.is_none() {
             state.pending.decide_all_records();
         }
-        let (me, frames) = (Arc::clone(self), state.sent_frames());
-        self.node.runtime.spawn_blocking(panics::watch(move || me.send(frames, batch)));
+        let (this, frames) = (Arc::clone(self), state.sent_frames());
+        self.context.runtime.spawn_blocking(panics::watch(move || this.send(frames, batch)));
         None
     }
 
@@ -334,19 +340,19 @@ impl PendingChanges {
         let batch =
             if records.bytes <= BATCH_BYTES_MAX { store.announce_batch(self.epoch) } else { None };
         let last_number = batch.as_ref().map_or(records.last_number, |it| it.batch.last_number);
-        let me = Arc::clone(self);
-        self.node.runtime.spawn(async move {
+        let this = Arc::clone(self);
+        self.context.runtime.spawn(async move {
             // The second branch never ends. It syncs the records to the local disk for as long as the first one waits.
             let is_decided = tokio::select! {
                 biased;
-                is_decided = me.log_or_fold(batch) => is_decided,
-                () = me.keep_records_while(|_| true) => false,
+                is_decided = this.log_or_fold(batch) => is_decided,
+                () = this.sync_records_while(|_| true) => false,
             };
             if is_decided {
-                me.change(|state| state.pending.finish_records(last_number));
+                this.change(|state| state.pending.finish_records(last_number));
             } else {
-                me.change(|state| state.pending.fail_records(me.now()));
-                me.keep_records().await;
+                this.change(|state| state.pending.fail_records(this.now()));
+                this.sync_records().await;
             }
         });
         None
@@ -362,13 +368,13 @@ impl PendingChanges {
     /// `lost+found` if the epoch has ended. Returns whether they are decided in one of these ways.
     async fn log_or_fold(&self, batch: Option<AnnouncedBatch>) -> bool {
         // A proposal would keep a node without a quorum from stopping at once.
-        self.node.proposer.contact.until_heard().await;
+        self.context.proposer.contact.until_quorum_returns().await;
         if let Some(AnnouncedBatch { batch, announced }) = batch {
             let (sender, event) = oneshot::channel();
             let mut sender = Some(sender);
-            let on_event = Box::new(move |_, event| drop(sender.take().map(|it| it.send(event))));
+            let on_event = Box::new(move |_, event| _ = sender.take().map(|it| it.send(event)));
             let make = move |id| Command::Records { id, batch };
-            self.node.proposer.submit(None, make, WaitLimit::NONE, on_event);
+            self.context.proposer.submit(None, make, WaitLimit::NONE, on_event);
             // The batch was also announced to the other nodes, whose readers wait for it. That has to be complete too.
             if let Ok(Event::Verdict { verdict: Verdict::Accepted { .. }, .. }) =
                 join(event, announced).await.0
@@ -376,51 +382,51 @@ impl PendingChanges {
                 return true;
             }
         }
-        let Some(store) = self.node.records() else { return false };
+        let Some(store) = self.context.records() else { return false };
         store.fold().await
     }
 
     /// Encodes the frames, and proposes them with the batch as one bundle. It blocks the thread.
     fn send(self: &Arc<Self>, frames: Vec<SentFrames>, batch: Option<Batch>) {
-        let Some(parts) = parts_of(frames).map(Arc::new) else { return self.refuse() };
+        let Some(parts) = build_parts(frames).map(Arc::new) else { return self.refuse() };
         let last_record = batch.as_ref().map_or(0, |batch| batch.last_number);
         let on_event = self.on_event(Arc::clone(&parts), last_record);
-        let me = Arc::clone(self);
+        let this = Arc::clone(self);
         let make = move |id| {
             parts.iter().for_each(|(database, part)| database.note_sent(id, part.tip));
-            me.state.lock().sent_id = Some(id);
-            me.keep_when_overdue(id);
+            this.state.lock().sent_id = Some(id);
+            this.sync_when_overdue(id);
             let commits = parts.iter().map(|(_, part)| part.commit(id)).collect();
-            Command::Bundle { id, epoch: me.epoch, batch, commits }
+            Command::Bundle { id, epoch: this.epoch, batch, commits }
         };
-        self.node.proposer.submit(None, make, WaitLimit::NONE, on_event);
+        self.context.proposer.submit(None, make, WaitLimit::NONE, on_event);
     }
 
     /// Returns the callback that handles the verdict on a bundle. `last_record` is the number of the bundle's last record,
     /// or 0 if it is not known to have records.
-    fn on_event(self: &Arc<Self>, parts: Arc<Parts>, last_record: i64) -> OnEvent {
-        let me = Arc::clone(self);
+    fn on_event(self: &Arc<Self>, parts: Arc<BundleParts>, last_record: i64) -> OnEvent {
+        let this = Arc::clone(self);
         Box::new(move |id, event| match event {
             Event::Verdict { verdict: Verdict::Accepted { index, .. }, entry, .. } => {
                 for (database, part) in parts.iter() {
                     Arc::clone(database).accept(part, EntryId { index, ..entry });
                 }
-                me.change(|State { pending, databases, sent_id, .. }| {
+                this.change(|State { pending, databases, sent_id, .. }| {
                     *sent_id = None;
-                    pending.accept(me.now());
+                    pending.accept(this.now());
                     pending.decide_records(last_record);
                     databases.retain(|name, _| pending.has_commits_of(name));
                 });
             }
             // The bundle never reached the log, so its changes count as unsent again.
             Event::Verdict { verdict: Verdict::Refused(Refusal::Abandoned), .. }
-            | Event::NotProposed => me.change(|state| {
+            | Event::NotProposed => this.change(|state| {
                 state.sent_id = None;
                 state.pending.abandon();
             }),
             Event::Verdict { verdict: Verdict::Refused(reason), .. } => {
-                tracing::warn!(epoch = me.epoch, %id, %reason, "commits that had returned are refused");
-                me.refuse();
+                tracing::warn!(epoch = this.epoch, %id, %reason, "commits that had returned are refused");
+                this.refuse();
             }
             Event::TimedOut => {}
         })
@@ -439,33 +445,33 @@ impl PendingChanges {
     }
 
     /// Syncs the changes to this node's disk if the bundle `id` has no verdict after [`OVERDUE_TIME`].
-    fn keep_when_overdue(self: &Arc<Self>, id: TransactionId) {
-        let me = Arc::clone(self);
-        self.node.runtime.spawn(async move {
+    fn sync_when_overdue(self: &Arc<Self>, id: TransactionId) {
+        let this = Arc::clone(self);
+        self.context.runtime.spawn(async move {
             sleep(OVERDUE_TIME).await;
-            if me.sent_id() == Some(id) {
-                let queue = Arc::clone(&me);
+            if this.sent_id() == Some(id) {
+                let queue = Arc::clone(&this);
                 let _panicked = tokio::task::spawn_blocking(move || queue.sync_commits()).await;
-                me.keep_records().await;
-                me.keep_records_while(|state| state.sent_id == Some(id)).await;
+                this.sync_records().await;
+                this.sync_records_while(|state| state.sent_id == Some(id)).await;
             }
         });
     }
 
     /// Syncs the records to this node's disk once a second, for as long as `is_open` says that their proposal is undecided.
-    async fn keep_records_while(&self, is_open: impl Fn(&State) -> bool) {
+    async fn sync_records_while(&self, is_open: impl Fn(&State) -> bool) {
         loop {
             sleep(OVERDUE_TIME).await;
             if !is_open(&self.state.lock()) {
                 return;
             }
-            self.keep_records().await;
+            self.sync_records().await;
         }
     }
 
     /// Syncs the records to this node's disk once.
-    async fn keep_records(&self) {
-        if let Some(store) = self.node.records() {
+    async fn sync_records(&self) {
+        if let Some(store) = self.context.records() {
             let _panicked = tokio::task::spawn_blocking(move || store.keep()).await;
         }
     }
@@ -562,12 +568,12 @@ impl PendingChanges {
 
     /// Turns all writes to open files in the application's directory into records or transactions.
     async fn publish_drafts(&self) -> Result<(), Unsettled> {
-        let is_published = match (self.node.drafts(), self.node.directory_of(self.epoch)) {
+        let is_published = match (self.context.drafts(), self.context.directory_of(self.epoch)) {
             (Some(drafts), Some(directory)) => drafts.publish_drafts(directory).await,
             _ => false,
         };
         // Only while the grant lasts does the absence of drafts mean that they are published.
-        if self.node.has_ended(self.epoch) {
+        if self.context.has_ended(self.epoch) {
             Err(Unsettled::Lost)
         } else if is_published {
             Ok(())
@@ -593,7 +599,7 @@ impl PendingChanges {
         if let Some(committed) = self.flush_commits(made, Waiter::Operation) {
             committed.await;
         }
-        let store = self.node.records().ok_or(Unsettled::NotYet)?;
+        let store = self.context.records().ok_or(Unsettled::NotYet)?;
         let records = self.uncommitted_records(&*store);
         drop(store);
         let is_decided = match records {
@@ -601,10 +607,10 @@ impl PendingChanges {
             None => true,
         };
         // Only while the grant lasts does the absence of records mean that they are committed.
-        if self.is_refused() || self.node.has_ended(self.epoch) {
+        if self.is_refused() || self.context.has_ended(self.epoch) {
             return Err(Unsettled::Lost);
         }
-        if !is_decided || !self.node.is_granted(self.epoch) {
+        if !is_decided || !self.context.is_granted(self.epoch) {
             return Err(Unsettled::NotYet);
         }
         self.change(|state| state.pending.settle(made));
@@ -648,15 +654,19 @@ impl State {
 
     fn sent_frames(&self) -> Vec<SentFrames> {
         let sent = self.pending.sent().into_iter().flat_map(|bundle| &bundle.databases);
-        sent.map(|(name, frames)| SentFrames { database: self.databases.get(name).cloned(), frames: frames.clone() }).collect()
+        sent.map(|(name, frames)| SentFrames {
+            database: self.databases.get(name).cloned(),
+            frames: frames.clone(),
+        })
+        .collect()
     }
 }
 
 /// Encodes each database's frames as a transaction. Returns `None` if one of the databases is gone. It blocks the thread.
-fn parts_of(frames: Vec<SentFrames>) -> Option<Parts> {
+fn build_parts(frames: Vec<SentFrames>) -> Option<BundleParts> {
     let part = |SentFrames { database, frames }| {
         let database = database?.upgrade()?;
-        database.part_of(&frames).map(|part| (database, part))
+        database.build_part(&frames).map(|part| (database, part))
     };
     frames.into_iter().map(part).collect()
 }

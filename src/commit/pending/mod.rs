@@ -28,13 +28,9 @@
 mod all;
 mod changes;
 mod draft_writes;
-mod port;
-mod record_store;
-mod surroundings;
+mod ports;
 
 pub use all::{AllPending, Suspension};
-pub use changes::{Inherited, PendingChanges, Unsettled};
+pub use changes::{InheritedCommits, PendingChanges, Unsettled};
 pub use draft_writes::DraftSource;
-pub use port::{Part, PendingDatabase};
-pub use record_store::{AnnouncedBatch, RecordStore};
-pub use surroundings::Surroundings;
+pub use ports::{AnnouncedBatch, BundlePart, NodeContext, PendingDatabase, RecordStore};

@@ -7,9 +7,15 @@
 //! [`DivergedData`] lists, exports and removes the groups for the API. The functions below it set a database aside, when a
 //! snapshot is installed or the check at the start fails.
 
+use std::sync::Arc;
+use std::time::SystemTime;
+
+use crate::catalog::Catalog;
+use crate::counters::count;
+use crate::database::Database;
 use litefs_py_base::DatabaseName;
 use litefs_py_base::transfer::{Diverged, DivergedDatabase, Export, TransferError};
-use litefs_py_store::{AsideDatabase, AsideGroup, Store, StoreError};
+use litefs_py_store::{Aside, AsideDatabase, AsideGroup, Store, StoreError};
 
 /// The operator's access to what the store has set aside.
 #[derive(Clone, Copy)]
@@ -27,7 +33,13 @@ impl<'a> DivergedData<'a> {
     /// # Errors
     /// The directory cannot be read.
     pub fn list(self) -> Result<Vec<Diverged>, TransferError> {
-        Ok(self.store.aside_groups().map_err(|error| store_error(&error))?.iter().map(describe).collect())
+        Ok(self
+            .store
+            .aside_groups()
+            .map_err(|error| store_error(&error))?
+            .iter()
+            .map(describe)
+            .collect())
     }
 
     /// Opens a database of the group `id` for reading. `database` may be `None` if the group has only one. It blocks the
@@ -104,6 +116,43 @@ fn describe(kept: &AsideGroup) -> Diverged {
         block_bytes: kept.block_bytes,
         databases: kept.databases.iter().map(database).collect(),
     }
+}
+
+/// Sets a database aside to make room for a snapshot, in such a way that it can be taken back if the snapshot is interrupted.
+/// A *lost* database, which only waits to be fetched from another node, has no data and is just removed.
+pub fn give_way(catalog: &Catalog, database: &Arc<Database>) -> Result<(), StoreError> {
+    if database.state().is_lost() {
+        catalog.remove(&database.name);
+        return Ok(());
+    }
+    let why = "a snapshot of the cluster has another history in its place";
+    catalog.withdraw(&database.name);
+    let aside = catalog.store().give_way(database.store(), SystemTime::now(), why)?;
+    report(catalog, database, &aside, why);
+    database.release_files();
+    Ok(())
+}
+
+/// Stops serving a database, which frees its name, and sets its files aside.
+pub fn put_aside(catalog: &Catalog, database: &Arc<Database>, why: &str) -> Result<(), StoreError> {
+    catalog.withdraw(&database.name);
+    keep_aside(catalog, database, why)
+}
+
+/// Sets aside the files of a database that is no longer served.
+pub fn keep_aside(catalog: &Catalog, database: &Database, why: &str) -> Result<(), StoreError> {
+    let aside = catalog.store().set_aside(database.store(), SystemTime::now(), why)?;
+    report(catalog, database, &aside, why);
+    database.release_files();
+    Ok(())
+}
+
+fn report(catalog: &Catalog, database: &Database, aside: &Aside, why: &str) {
+    count(&catalog.shared().counters.set_aside);
+    tracing::warn!(
+        database = %database.name, kept = %aside.directory.display(), why,
+        "another history takes the database's place; what was here is set aside"
+    );
 }
 
 #[cfg(test)]

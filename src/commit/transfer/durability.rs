@@ -38,7 +38,7 @@ pub(crate) fn all_durable(databases: &[Arc<Database>], up_to: EntryId) -> Result
 /// Syncs a database up to an entry, so that a purge of the log drops nothing that its file lacks.
 pub(crate) fn durable(database: &Database, up_to: EntryId) -> Result<(), StoreError> {
     // A database without a commit has nothing to sync. Nor has a lost one, which the next start finds missing again.
-    if database.state().is_nowhere_else() || database.state().is_lost() {
+    if database.state().is_only_here() || database.state().is_lost() {
         return Ok(());
     }
     database.storage().last_commit().save(database.store());

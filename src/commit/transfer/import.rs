@@ -19,14 +19,14 @@ use futures::stream::FuturesUnordered;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout};
 
-use super::errors::disk;
 use crate::catalog::Catalog;
 use crate::consensus::propose::Event;
 use crate::consensus::stage::StagedPayload;
 use crate::consensus::wait_limit::WaitLimit;
 use crate::database::Shared;
 use crate::database::commit_time::NO_WRITER;
-use crate::database::staging::{Target, payload_bytes};
+use crate::database::staging::{LtxOutput, payload_bytes};
+use crate::errors::disk_error;
 use litefs_py_base::clock::signed_unix_ms;
 use litefs_py_base::engine::{JournalMode, WorkStage};
 use litefs_py_base::transfer::{Imported, TransferError, Upload};
@@ -64,8 +64,9 @@ pub(crate) struct Prepared {
 /// One of the checks fails, or the file cannot be read.
 // RENAME look_through -> verify_upload
 pub fn look_through(upload: &Upload, data: &Path) -> Result<SqliteFile, TransferError> {
-    let sha256 =
-        File::open(data).and_then(sha256_of).map_err(|error| disk(&upload.database, &error))?;
+    let sha256 = File::open(data)
+        .and_then(sha256_of)
+        .map_err(|error| disk_error(&upload.database, &error))?;
     if sha256 != upload.sha256 {
         return Err(TransferError::Unfit(format!(
             "{}: the upload does not have the announced SHA-256 hash: the file was changed meanwhile, or damaged \
@@ -90,9 +91,9 @@ pub(crate) fn prepare_file(
     from: ImportedFrom,
 ) -> Result<Prepared, TransferError> {
     let invalid = |error| file_error(database, error);
-    let full = |error: io::Error| disk(database, &error);
+    let full = |error: io::Error| disk_error(database, &error);
     let name = format!("making-{id}");
-    let target = Target::new(shared, file.bytes(), &name).map_err(full)?;
+    let target = LtxOutput::new(shared, file.bytes(), &name).map_err(full)?;
     // A file from the mount is marked as a copy that no program has written, so the daemon leaves its journal mode alone.
     let node = if from == ImportedFrom::Mount { NO_WRITER } else { shared.group.me().0 };
     let as_wal = from != ImportedFrom::Mount && shared.settings.now().turn_to_wal;
@@ -136,8 +137,8 @@ impl<'a> Import<'a> {
         let Prepared { encoded, payload } = prepared;
         let len = payload_bytes(&payload);
         let limit = shared.settings.now().stall_timeout() + Duration::from_secs(len / SPEED_MIN);
-        if let Some(staged) = StagedPayload::of(&payload) {
-            self.give_to_all(staged, len).await?;
+        if let Some(staged) = StagedPayload::from_payload(&payload) {
+            self.stage_on_all_nodes(staged, len).await?;
             if !staged.to_leader(&shared.group, limit).await {
                 return Err(unavailable(
                     self.name,
@@ -159,7 +160,7 @@ impl<'a> Import<'a> {
                 payload,
             })
         };
-        let (incarnation, index) = self.judged(make, limit).await?;
+        let (incarnation, index) = self.propose_and_wait(make, limit).await?;
         self.until_shown(incarnation, index, limit).await;
         let journal = match mode {
             store::JournalMode::Wal => JournalMode::Wal,
@@ -177,7 +178,11 @@ impl<'a> Import<'a> {
     }
 
     /// Sends the staged file to all nodes, and succeeds if a quorum has it.
-    async fn give_to_all(self, staged: StagedPayload, len: u64) -> Result<(), TransferError> {
+    async fn stage_on_all_nodes(
+        self,
+        staged: StagedPayload,
+        len: u64,
+    ) -> Result<(), TransferError> {
         let shared = self.catalog.shared();
         let group = &shared.group;
         let others = group.others();
@@ -223,21 +228,21 @@ impl<'a> Import<'a> {
 
     /// Proposes the import, and waits until this node's own log has accepted or refused it. Returns the new database's
     /// incarnation, which identifies this life of its name, and the index of its entry.
-    async fn judged(
+    async fn propose_and_wait(
         self,
         make: impl FnOnce(litefs_py_base::TransactionId) -> Command,
         limit: Duration,
     ) -> Result<(Incarnation, u64), TransferError> {
-        let (tell, told) = oneshot::channel();
-        let mut tell = Some(tell);
+        let (sender, receiver) = oneshot::channel();
+        let mut sender = Some(sender);
         let on_event = Box::new(move |_, event| {
-            if let Some(tell) = tell.take() {
+            if let Some(sender) = sender.take() {
                 // The client may be gone.
-                let _ = tell.send(event);
+                let _ = sender.send(event);
             }
         });
-        self.catalog.shared().proposer.submit_from_outside(make, WaitLimit::after(limit), on_event);
-        match told.await {
+        self.catalog.shared().proposer.submit_external(make, WaitLimit::after(limit), on_event);
+        match receiver.await {
             Ok(Event::Verdict { verdict: Verdict::Accepted { incarnation, index }, .. }) => {
                 Ok((incarnation, index))
             }
@@ -290,12 +295,12 @@ fn unavailable(name: &DatabaseName, why: &str) -> TransferError {
 fn file_error(name: &DatabaseName, error: SqliteFileError) -> TransferError {
     // The message names the database, not the node's temporary file.
     let why = match error {
-        SqliteFileError::Io { source, .. } => return disk(name, &source),
+        SqliteFileError::Io { source, .. } => return disk_error(name, &source),
         SqliteFileError::Ltx {
             source: litefs_py_logic::ltx::LtxError::Write { source, .. },
             ..
         } => {
-            return disk(name, &source);
+            return disk_error(name, &source);
         }
         SqliteFileError::NotADatabase { source, .. } => source.to_string(),
         SqliteFileError::Empty(_) => "it is empty: no database yet".to_owned(),

@@ -19,11 +19,11 @@ use std::time::Duration;
 
 use tokio::time::timeout;
 
-use super::aside::{keep_aside, put_aside};
+use super::diverged::{keep_aside, put_aside};
 use super::snapshots::install_one;
 use crate::catalog::{Catalog, serve_when_ready};
 use crate::database::Database;
-use crate::database::installation::hold_to_apply;
+use crate::database::installation::lock_for_install;
 use litefs_py_base::{DatabaseName, EntryId, Incarnation, NodeId};
 use litefs_py_logic::cluster;
 use litefs_py_raft::IncomingDatabase;
@@ -123,7 +123,7 @@ impl<'a> LostDatabases<'a> {
         for database in self.catalog.all() {
             // This node has no files of it.
             if database.state().is_lost() && database.store().incarnation().is_none() {
-                self.tell_of_lost(&database.name, "its files are missing");
+                self.log_lost(&database.name, "its files are missing");
                 continue;
             }
             match serve_when_ready(&database) {
@@ -148,7 +148,7 @@ impl<'a> LostDatabases<'a> {
         // one.
         self.lose(&database.name, incarnation, bytes)?;
         database.delete();
-        self.tell_of_lost(&database.name, "its files are not what the log says");
+        self.log_lost(&database.name, "its files are not what the log says");
         keep_aside(self.catalog, database, why)
     }
 
@@ -166,7 +166,7 @@ impl<'a> LostDatabases<'a> {
         Ok(())
     }
 
-    fn tell_of_lost(self, name: &DatabaseName, why: &str) {
+    fn log_lost(self, name: &DatabaseName, why: &str) {
         let others = self.catalog.shared().group.others().len();
         if others == 0 {
             tracing::error!(
@@ -271,7 +271,7 @@ fn put_in_place(
     let term = catalog.shared().applied.borrow().term;
     let entry = EntryId { term, index: incoming.index };
     let gone = || io::Error::other("deleted meanwhile");
-    let held = hold_to_apply(database, incoming.incarnation, None, &|| true).ok_or_else(gone)?;
+    let held = lock_for_install(database, incoming.incarnation, None, &|| true).ok_or_else(gone)?;
     install_one(catalog, database, held, incoming, term).map_err(io::Error::other)?;
     database.make_durable(entry).map_err(io::Error::other)
 }

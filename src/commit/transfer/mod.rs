@@ -6,15 +6,11 @@
 //! - Files that are replaced are set aside and not deleted. [`diverged`] does that, and gives the operator access to them.
 //! - For operators, there are [`import`] with its [`uploads`], and [`export`], which also checks a database.
 
-mod aside;
-pub mod check;
 pub mod diverged;
 pub mod durability;
-mod errors;
 pub mod export;
 pub mod import;
 pub mod lost;
-mod pages;
 pub mod repair;
 pub mod snapshot_source;
 pub mod snapshots;

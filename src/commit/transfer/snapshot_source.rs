@@ -11,11 +11,11 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::pages::{Aside, BUSY_TIMEOUT, Live, Reading};
 use crate::catalog::Catalog;
 use crate::retry::{retry_while_busy, wait_until};
 use litefs_py_base::{DatabaseName, Incarnation};
 use litefs_py_raft::{Offered, Pages};
+use litefs_py_store::{self as store, Snapshot};
 
 /// How long a node that is asked for a database waits to reach the requested entry. It is shorter than the asking
 /// node's timeout.
@@ -49,14 +49,14 @@ impl<'a> SnapshotSource<'a> {
             database.state().shows(at_least)
         })?;
         let store = Arc::clone(database.store());
-        let mut reading = Reading::Locked;
+        let mut reading = ReadMode::Locked;
         let found = retry_while_busy(BUSY_TIMEOUT, || {
             // A program with `locking_mode=EXCLUSIVE` may keep its lock for months, and the other node must not wait for that.
             if database.state().has_lone_writer() {
-                reading = Reading::BesideWriter;
+                reading = ReadMode::BesideWriter;
                 store.readers().snapshot_beside_writers()
             } else {
-                reading = Reading::Locked;
+                reading = ReadMode::Locked;
                 store.readers().snapshot_with_sums()
             }
         });
@@ -69,7 +69,7 @@ impl<'a> SnapshotSource<'a> {
         let position = held.position;
         let page_size = held.page_size();
 
-        let pages = Box::new(Live::new(store, held, reading));
+        let pages = Box::new(LivePages::new(store, held, reading));
         Ok(Offered { index, position, page_size, sums, pages })
     }
 
@@ -82,11 +82,102 @@ impl<'a> SnapshotSource<'a> {
             // A writer with a rollback journal may keep readers out until this very snapshot decides its COMMIT.
             let begin = || store.readers().snapshot_beside_writers();
             let (held, _) = retry_while_busy(BUSY_TIMEOUT, begin).ok()?;
-            return Some(Box::new(Live::new(store, held, Reading::BesideWriter)));
+            return Some(Box::new(LivePages::new(store, held, ReadMode::BesideWriter)));
         }
         let aside = self.catalog.store().pages_aside(name).ok().flatten()?;
-        Some(Box::new(Aside::new(aside)))
+        Some(Box::new(SetAsidePages::new(aside)))
     }
+}
+
+/// How a database with a rollback journal is read.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ReadMode {
+    /// The reader takes SQLite's locks, and waits for writers.
+    Locked,
+    /// The reader takes no lock, so a writer may change pages beneath it. The receiver compares each page with its checksum.
+    BesideWriter,
+}
+
+/// How long writers may block the start of a read transaction.
+pub const BUSY_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The pages of a database that this node serves.
+pub struct LivePages {
+    database: Arc<store::Database>,
+    incarnation: Option<Incarnation>,
+    page_size: u32,
+    /// The read transaction, or `None` while it is released.
+    held: Option<Snapshot>,
+    reading: ReadMode,
+}
+
+impl LivePages {
+    /// Begins with `held`, which is a read transaction of `database`.
+    pub fn new(database: Arc<store::Database>, held: Snapshot, reading: ReadMode) -> Self {
+        let incarnation = held.incarnation;
+        let page_size = held.page_size();
+        Self { database, incarnation, page_size, held: Some(held), reading }
+    }
+}
+
+impl Pages for LivePages {
+    fn page_size(&self) -> u32 {
+        self.page_size
+    }
+
+    fn read(&mut self, pgno: u32, page: &mut Vec<u8>) -> io::Result<bool> {
+        let held = self.held.as_ref().ok_or_else(|| io::Error::other("nothing is held"))?;
+        if pgno == 0 || pgno > held.pages {
+            return Ok(false);
+        }
+        held.page(pgno, page).map(|()| true).map_err(io::Error::other)
+    }
+
+    fn hold(&mut self) -> io::Result<()> {
+        self.held = None;
+        let begin = || {
+            if self.reading == ReadMode::BesideWriter {
+                return self.database.readers().snapshot_beside_writers().map(|(held, _)| held);
+            }
+            self.database.readers().snapshot(0, 0)
+        };
+        let held = retry_while_busy(BUSY_TIMEOUT, begin).map_err(io::Error::other)?;
+        if held.incarnation != self.incarnation || held.page_size() != self.page_size {
+            let name = self.database.name();
+            return Err(io::Error::other(format!("{name} became another database meanwhile")));
+        }
+        self.held = Some(held);
+        Ok(())
+    }
+
+    fn let_go(&mut self) {
+        self.held = None;
+    }
+}
+
+/// The pages of a database that was set aside, and therefore does not change.
+pub struct SetAsidePages(store::PagesAside);
+
+impl SetAsidePages {
+    pub fn new(pages: store::PagesAside) -> Self {
+        Self(pages)
+    }
+}
+
+impl Pages for SetAsidePages {
+    fn page_size(&self) -> u32 {
+        self.0.page_size()
+    }
+
+    fn read(&mut self, pgno: u32, page: &mut Vec<u8>) -> io::Result<bool> {
+        self.0.read(pgno, page)
+    }
+
+    fn hold(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+
+    fn let_go(&mut self) {}
 }
 
 #[cfg(test)]

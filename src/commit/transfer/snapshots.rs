@@ -18,12 +18,12 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::aside::give_way;
+use super::diverged::give_way;
 use super::durability::durable;
 use crate::catalog::{Catalog, serve_when_ready};
 use crate::counters::count;
 use crate::database::Database;
-use crate::database::installation::{self, Installing, hold_to_apply};
+use crate::database::installation::{self, InstallLock, lock_for_install};
 use litefs_py_base::{EntryId, Incarnation, Position};
 use litefs_py_logic::cluster::{Refusal, State, Verdict};
 use litefs_py_logic::gate::Event;
@@ -138,7 +138,7 @@ impl<'a> SnapshotInstall<'a> {
     fn install(self, incoming: IncomingDatabase) -> Result<(), StoreError> {
         let state = self.state;
         let position = state.database(&incoming.name).map(|now| now.position);
-        if self.begin_with(&incoming, state.applied().term)? {
+        if self.create_from_received(&incoming, state.applied().term)? {
             return Ok(());
         }
         let (database, held) = loop {
@@ -150,7 +150,7 @@ impl<'a> SnapshotInstall<'a> {
                     database = self.catalog.find_or_create(&incoming.name)?;
                 }
                 // These files come from `litefs-py convert`, and no log entry has created them.
-                Some(Incarnation::UNNAMED) => tell_of_more(&database, position),
+                Some(Incarnation::UNNAMED) => warn_if_unlike_founder(&database, position),
                 _ => {}
             }
             if !needs_install(&database, state, &incoming) {
@@ -161,7 +161,9 @@ impl<'a> SnapshotInstall<'a> {
                 needs_install(&database, state, &incoming)
             };
             let page_size = incoming.content.page_size();
-            if let Some(held) = hold_to_apply(&database, incoming.incarnation, page_size, &is_needed) {
+            if let Some(held) =
+                lock_for_install(&database, incoming.incarnation, page_size, &is_needed)
+            {
                 break (database, held);
             }
             // The lock was not taken, so the checks are repeated. An application may have removed the file that it had created
@@ -173,7 +175,11 @@ impl<'a> SnapshotInstall<'a> {
     }
 
     /// If no database has that name, makes one of the received file. Returns whether it did.
-    fn begin_with(self, incoming: &IncomingDatabase, term: u64) -> Result<bool, StoreError> {
+    fn create_from_received(
+        self,
+        incoming: &IncomingDatabase,
+        term: u64,
+    ) -> Result<bool, StoreError> {
         let Content::Pages(pages) = &incoming.content else { return Ok(false) };
         if self.catalog.find(&incoming.name).is_some() {
             return Ok(false);
@@ -195,7 +201,7 @@ impl<'a> SnapshotInstall<'a> {
 pub fn install_one(
     catalog: &Catalog,
     database: &Arc<Database>,
-    held: Installing,
+    held: InstallLock,
     incoming: IncomingDatabase,
     term: u64,
 ) -> Result<(), StoreError> {
@@ -220,7 +226,7 @@ fn needs_install(database: &Database, state: &State, incoming: &IncomingDatabase
 
 /// Warns if the data that was converted on this node is ahead of, or has diverged from, that of the node which founded the
 /// cluster. It is not set aside, because the directory that it was converted from still has it.
-fn tell_of_more(database: &Database, founders: Option<Position>) {
+fn warn_if_unlike_founder(database: &Database, founders: Option<Position>) {
     let here = database.store().head();
     if founders.is_some_and(|at| here.txid >= at.txid && here != at) {
         tracing::warn!(

@@ -25,7 +25,7 @@ use parking_lot::Mutex;
 use sha2::{Digest, Sha256};
 use tokio::sync::watch;
 
-use super::errors::disk;
+use crate::errors::disk_error;
 use litefs_py_base::transfer::{Imported, PIECE_MAX, TransferError, Upload, UploadId, Uploaded};
 use litefs_py_base::{DatabaseName, hex};
 
@@ -61,12 +61,12 @@ pub trait Intake: Send + Sync + 'static {
 /// The unfinished uploads to this node.
 pub struct Uploads {
     directory: PathBuf,
-    intake: Arc<dyn Intake>,
-    known: Mutex<HashMap<UploadId, Arc<Known>>>,
+    importer: Arc<dyn Intake>,
+    states: Mutex<HashMap<UploadId, Arc<UploadState>>>,
 }
 
 /// The state of one upload in this process.
-struct Known {
+struct UploadState {
     /// Held while the upload's files are changed, so that one piece is written at a time.
     writing: Mutex<()>,
     outcome: watch::Sender<Outcome>,
@@ -78,9 +78,9 @@ enum Outcome {
     /// The upload waits for more pieces, or for the call that finishes it.
     Open,
     /// The upload is complete, and is being imported.
-    AtWork,
+    Importing,
     /// The import has ended with this result.
-    Over(Result<Imported, TransferError>),
+    Finished(Result<Imported, TransferError>),
 }
 
 impl Uploads {
@@ -88,10 +88,10 @@ impl Uploads {
     ///
     /// # Errors
     /// The directory cannot be made.
-    pub fn open(directory: &Path, intake: Arc<dyn Intake>) -> io::Result<Arc<Self>> {
+    pub fn open(directory: &Path, importer: Arc<dyn Intake>) -> io::Result<Arc<Self>> {
         fs::create_dir_all(directory)?;
-        let known = Mutex::default();
-        let uploads = Arc::new(Self { directory: directory.to_owned(), intake, known });
+        let states = Mutex::default();
+        let uploads = Arc::new(Self { directory: directory.to_owned(), importer, states });
         uploads.remove_old()?;
         Ok(uploads)
     }
@@ -112,17 +112,17 @@ impl Uploads {
             let why = "sha256: 64 hexadecimal digits, in lower case".to_owned();
             return Err(TransferError::Unfit(why));
         }
-        let id = name_of(upload)?;
-        let known = self.known(&id);
-        if matches!(*known.outcome.borrow(), Outcome::AtWork) {
+        let id = upload_id(upload)?;
+        let state = self.upload_state(&id);
+        if matches!(*state.outcome.borrow(), Outcome::Importing) {
             return Ok(Uploaded { upload: id, received: upload.bytes });
         }
-        self.intake.must_be_free(&upload.database)?;
+        self.importer.must_be_free(&upload.database)?;
         // An earlier outcome belongs to a database that has been removed since.
-        known.outcome.send_replace(Outcome::Open);
-        let failed = |error: io::Error| disk(&upload.database, &error);
+        state.outcome.send_replace(Outcome::Open);
+        let failed = |error: io::Error| disk_error(&upload.database, &error);
         self.remove_old().map_err(failed)?;
-        let _one = known.writing.lock();
+        let _one = state.writing.lock();
         let directory = self.directory_of(&id);
         fs::create_dir_all(&directory).map_err(failed)?;
         let text = serde_json::to_vec(upload).map_err(|error| failed(error.into()))?;
@@ -154,14 +154,14 @@ impl Uploads {
         offset: u64,
         piece: &[u8],
     ) -> Result<Uploaded, TransferError> {
-        let known = self.known(id);
-        let _one = known.writing.lock();
+        let state = self.upload_state(id);
+        let _one = state.writing.lock();
         let upload = self.read(id)?;
-        let failed = |error: io::Error| disk(&upload.database, &error);
+        let failed = |error: io::Error| disk_error(&upload.database, &error);
         let data = open_data(&self.directory_of(id)).map_err(failed)?;
         let received = data.metadata().map_err(failed)?.len();
         let end = offset.saturating_add(piece.len() as u64);
-        if matches!(*known.outcome.borrow(), Outcome::AtWork) {
+        if matches!(*state.outcome.borrow(), Outcome::Importing) {
             let why = "the upload is complete, and is being imported".to_owned();
             return Err(TransferError::OutOfStep(why));
         }
@@ -184,10 +184,10 @@ impl Uploads {
     /// # Errors
     /// There is no such upload, or it is being imported.
     pub fn forget(&self, id: &UploadId) -> Result<Uploaded, TransferError> {
-        let known = self.known(id);
-        let _one = known.writing.lock();
+        let state = self.upload_state(id);
+        let _one = state.writing.lock();
         self.read(id)?;
-        if matches!(*known.outcome.borrow(), Outcome::AtWork) {
+        if matches!(*state.outcome.borrow(), Outcome::Importing) {
             return Err(TransferError::OutOfStep("the upload is being imported".to_owned()));
         }
         self.remove(id);
@@ -205,31 +205,31 @@ impl Uploads {
         id: UploadId,
         timeout: Duration,
     ) -> Result<Option<Imported>, TransferError> {
-        let known = self.known(&id);
-        let mut outcome = known.outcome.subscribe();
-        if !matches!(*outcome.borrow(), Outcome::AtWork | Outcome::Over(Ok(_))) {
+        let state = self.upload_state(&id);
+        let mut outcome = state.outcome.subscribe();
+        if !matches!(*outcome.borrow(), Outcome::Importing | Outcome::Finished(Ok(_))) {
             let upload = self.read(&id)?;
-            let begun = known.outcome.send_if_modified(|outcome| {
-                let idle = !matches!(outcome, Outcome::AtWork);
+            let begun = state.outcome.send_if_modified(|outcome| {
+                let idle = !matches!(outcome, Outcome::Importing);
                 if idle {
-                    *outcome = Outcome::AtWork;
+                    *outcome = Outcome::Importing;
                 }
                 idle
             });
             if begun {
                 let uploads = Arc::clone(self);
-                let known = Arc::clone(&known);
+                let state = Arc::clone(&state);
                 tokio::spawn(async move {
                     let result = uploads.import(&id, upload).await;
-                    known.outcome.send_replace(Outcome::Over(result));
+                    state.outcome.send_replace(Outcome::Finished(result));
                 });
             }
         }
-        let over = outcome.wait_for(|outcome| matches!(outcome, Outcome::Over(_)));
+        let over = outcome.wait_for(|outcome| matches!(outcome, Outcome::Finished(_)));
         match tokio::time::timeout(timeout, over).await {
             Ok(Ok(outcome)) => match &*outcome {
-                Outcome::Over(result) => result.clone().map(Some),
-                Outcome::Open | Outcome::AtWork => Ok(None),
+                Outcome::Finished(result) => result.clone().map(Some),
+                Outcome::Open | Outcome::Importing => Ok(None),
             },
             Ok(Err(_)) | Err(_) => Ok(None),
         }
@@ -244,7 +244,7 @@ impl Uploads {
         let data = self.directory_of(id).join("data");
         let received = fs::metadata(&data).map_or(0, |data| data.len());
         let result = if received == upload.bytes {
-            Arc::clone(&self.intake).take_in(id.clone(), upload, data).await
+            Arc::clone(&self.importer).take_in(id.clone(), upload, data).await
         } else {
             let why = format!("only {received} of {} bytes are here", upload.bytes);
             Err(TransferError::OutOfStep(why))
@@ -258,14 +258,16 @@ impl Uploads {
 
     /// Returns the in-memory state of an upload, which is created on demand. When there are too many, those are dropped that
     /// nobody is using.
-    fn known(&self, id: &UploadId) -> Arc<Known> {
-        let mut known = self.known.lock();
-        if known.len() > OUTCOMES_MAX {
-            known.retain(|_, one| Arc::strong_count(one) > 1);
+    fn upload_state(&self, id: &UploadId) -> Arc<UploadState> {
+        let mut states = self.states.lock();
+        if states.len() > OUTCOMES_MAX {
+            states.retain(|_, one| Arc::strong_count(one) > 1);
         }
-        let new =
-            || Known { writing: Mutex::default(), outcome: watch::Sender::new(Outcome::Open) };
-        Arc::clone(known.entry(id.clone()).or_insert_with(|| Arc::new(new())))
+        let new = || UploadState {
+            writing: Mutex::default(),
+            outcome: watch::Sender::new(Outcome::Open),
+        };
+        Arc::clone(states.entry(id.clone()).or_insert_with(|| Arc::new(new())))
     }
 
     fn directory_of(&self, id: &UploadId) -> PathBuf {
@@ -314,7 +316,7 @@ fn free_bytes(directory: &Path) -> io::Result<u64> {
 }
 
 /// Derives the id of an upload. The same bytes under the same name get the same id, so that a client can resume.
-fn name_of(upload: &Upload) -> Result<UploadId, TransferError> {
+fn upload_id(upload: &Upload) -> Result<UploadId, TransferError> {
     let Upload { database, bytes, sha256, .. } = upload;
     let digits = hex(&Sha256::digest(format!("{database}\0{bytes}\0{sha256}"))[..16]);
     UploadId::try_from(digits).map_err(|error| TransferError::Unfit(error.to_string()))

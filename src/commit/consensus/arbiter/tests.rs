@@ -38,7 +38,7 @@ impl Clock for SetClock {
 
 struct HoldsNothing;
 
-impl Holder for HoldsNothing {
+impl LocalHolder for HoldsNothing {
     fn recall(&self, _: u64, _: &DatabaseName, _: Ticket) {}
 
     fn held(&self, _: u64) -> Vec<(DatabaseName, Ticket)> {
@@ -66,7 +66,7 @@ async fn a_proposal_from_before_the_first_entry_of_a_term_counts_as_in_flight() 
     let elected = Leadership { term: 7, leader: Some(ME), ready: false };
     let leadership = watch::Sender::new(elected);
     let group: SharedGroup = Arc::new(TestGroup::new(leadership.clone()));
-    let holder: Arc<dyn Holder> = Arc::new(HoldsNothing);
+    let holder: Arc<dyn LocalHolder> = Arc::new(HoldsNothing);
     let clock = Arc::new(SystemClock::default());
     let arbiter =
         Arbiter::new(group, Handle::current(), clock, Arc::new(|_| 9), Arc::downgrade(&holder));
@@ -95,13 +95,13 @@ struct Leading {
     clock: Arc<SetClock>,
     arbiter: Arc<Arbiter>,
     running: tokio::task::JoinHandle<()>,
-    _holder: Arc<dyn Holder>,
+    _holder: Arc<dyn LocalHolder>,
 }
 
 async fn leading() -> Leading {
     let leading = Leadership { term: 7, leader: Some(ME), ready: true };
     let group = Arc::new(TestGroup::new(watch::Sender::new(leading)));
-    let holder: Arc<dyn Holder> = Arc::new(HoldsNothing);
+    let holder: Arc<dyn LocalHolder> = Arc::new(HoldsNothing);
     let clock = Arc::new(SetClock::default());
     let in_group = Arc::clone(&group) as _;
     let its_clock = Arc::clone(&clock) as _;
@@ -182,7 +182,7 @@ async fn a_recall_is_repeated_until_the_lock_is_released() {
     assert!(futures::poll!(waiter.as_mut()).is_pending());
 
     let recall =
-        RecallCall::write_request(&Hold { term: 7, database: name.clone(), ticket }).unwrap();
+        RecallCall::write_request(&LockTicket { term: 7, database: name.clone(), ticket }).unwrap();
     let mut calls = group.calls.subscribe();
     let repeated = calls.wait_for(|calls| calls.iter().filter(|call| **call == recall).count() > 1);
     assert!(timeout(10 * RECALL_INTERVAL, repeated).await.is_ok(), "it was recalled only once");

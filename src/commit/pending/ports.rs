@@ -1,0 +1,149 @@
+//! What the write-behind queue of an application ([`super::PendingChanges`]) needs from the rest of its node.
+//!
+//! The queue sends an application's changes to the Raft log after its calls have returned. One log entry, a *bundle*, has a
+//! transaction for each database and a *batch* of *records*, which describe changes of ordinary files. A queue belongs to one
+//! *epoch*, a period in which this node has the right (the *grant*) to run the application.
+//!
+//! - [`PendingDatabase`] is a database with commits that the log has not accepted yet, which are called *pending*.
+//! - [`RecordStore`] has the records.
+//! - [`NodeContext`] is the part of the node that all queues share.
+
+use std::sync::{Arc, OnceLock, Weak};
+
+use futures::future::BoxFuture;
+use tokio::runtime::Handle as Runtime;
+use tokio::sync::watch;
+use tokio::time::Instant;
+
+use super::draft_writes::DraftSource;
+use crate::consensus::propose::Proposer;
+use crate::settings::LiveSettings;
+use litefs_py_base::{DatabaseName, EntryId, Incarnation, TransactionId};
+use litefs_py_logic::cluster::applications::Applications;
+use litefs_py_logic::cluster::{Batch, Commit, Payload};
+use litefs_py_logic::pending::{Frames, UncommittedRecords};
+use litefs_py_logic::sqlite::WalTip;
+use litefs_py_store::Preview;
+
+/// The transaction that one database has in a bundle.
+pub struct BundlePart {
+    pub database: DatabaseName,
+    /// Which life of the database's name this is.
+    pub incarnation: Incarnation,
+    /// The changed pages, as an LTX file.
+    pub payload: Payload,
+    /// What the transaction does to the database's position and checksums.
+    pub change: Preview,
+    /// The end of the transaction's frames in the WAL.
+    pub tip: WalTip,
+}
+
+impl BundlePart {
+    /// The transaction as the log's command has it.
+    pub fn commit(&self, id: TransactionId) -> Commit {
+        Commit {
+            id,
+            database: self.database.clone(),
+            incarnation: Some(self.incarnation),
+            base: self.change.base,
+            new: self.change.position,
+            page_size: self.change.page_size,
+            pages: self.change.pages,
+            payload: self.payload.clone(),
+        }
+    }
+}
+
+/// A database with pending commits, as its queue sees it.
+///
+/// No method is called with the queue's lock held, because a database takes that lock under its own mutex.
+pub trait PendingDatabase: Send + Sync {
+    /// Encodes the frames as one transaction. Returns `None` if the database is gone. It blocks the thread.
+    fn build_part(&self, frames: &Frames) -> Option<BundlePart>;
+
+    /// Records the bundle's id before it can be committed, so that the next daemon can ask the log what became of it.
+    fn note_sent(&self, id: TransactionId, tip: WalTip);
+
+    /// Reports that the log has accepted the part as `entry`.
+    fn accept(self: Arc<Self>, part: &BundlePart, entry: EntryId);
+
+    /// Reports that none of the database's pending commits will be committed.
+    fn refuse(self: Arc<Self>);
+
+    /// Syncs the pending commits to this node's disk, so that they survive a power loss. It blocks the thread.
+    fn sync_to_disk(&self);
+}
+
+/// Records of more bytes than this are not sent as a batch, but folded at once ([`RecordStore::fold`]), so that their content
+/// passes through the log only once.
+pub(super) const BATCH_BYTES_MAX: usize = 256 << 10;
+
+/// A batch of records, of which the other nodes are being told so that their readers wait for it.
+pub struct AnnouncedBatch {
+    pub batch: Batch,
+    /// This future ends when the other nodes know. They are told even if it is dropped.
+    pub announced: BoxFuture<'static, ()>,
+}
+
+/// The records that this node has made, which the crate `files` keeps. The first two methods are called with locks that every
+/// COMMIT takes, so they must not wait for long.
+pub trait RecordStore: Send + Sync {
+    /// The uncommitted records of each epoch, with the directory of its application.
+    fn uncommitted(&self) -> Vec<(String, UncommittedRecords)>;
+
+    /// Makes a batch of all uncommitted records of this epoch, and announces it. Returns `None` if there are none.
+    fn announce_batch(&self, epoch: u64) -> Option<AnnouncedBatch>;
+
+    /// Commits all records in a transaction of the internal database of directories and files, which sets those of ended
+    /// epochs aside. The future says whether that has succeeded.
+    fn fold(self: Arc<Self>) -> BoxFuture<'static, bool>;
+
+    /// Syncs the records to this node's disk, so that they survive a power loss. It blocks the thread.
+    // RENAME keep -> sync_to_disk
+    fn keep(&self);
+}
+
+/// The parts of the node that the queues of all applications use.
+pub struct NodeContext {
+    pub proposer: Arc<Proposer>,
+    pub runtime: Runtime,
+    pub settings: LiveSettings,
+    /// The origin of the queues' clock.
+    pub started: Instant,
+    /// The last log entry that this node has applied.
+    pub applied: watch::Receiver<EntryId>,
+    /// The applications with their grants.
+    pub applications: watch::Receiver<Arc<Applications>>,
+    /// The records that this node has made, which a COMMIT must not overtake.
+    pub record_store: OnceLock<Weak<dyn RecordStore>>,
+    /// The open files of this node, whose writes an application's answer to a client must not overtake.
+    pub draft_source: OnceLock<Weak<dyn DraftSource>>,
+}
+
+impl NodeContext {
+    /// The record store. It is `None` before that is set at the start, and after it is dropped at the end.
+    pub fn records(&self) -> Option<Arc<dyn RecordStore>> {
+        self.record_store.get().and_then(Weak::upgrade)
+    }
+
+    pub fn drafts(&self) -> Option<Arc<dyn DraftSource>> {
+        self.draft_source.get().and_then(Weak::upgrade)
+    }
+
+    /// The directory of the application that has the grant of this epoch.
+    pub fn directory_of(&self, epoch: u64) -> Option<String> {
+        self.applications.borrow().in_epoch(epoch).map(|it| it.options.directory.clone())
+    }
+
+    /// Whether the applied log has a grant of this epoch.
+    pub fn is_granted(&self, epoch: u64) -> bool {
+        self.applications.borrow().in_epoch(epoch).is_some()
+    }
+
+    /// Whether the epoch is over. An epoch is the log index of its grant, so that is the case if the applied log has reached
+    /// that index, and has no such grant.
+    pub fn has_ended(&self, epoch: u64) -> bool {
+        let applied = self.applied.borrow().index;
+        applied >= epoch && !self.is_granted(epoch)
+    }
+}
