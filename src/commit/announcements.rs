@@ -3,12 +3,12 @@
 //! Directories and ordinary files are stored in a replicated database, the *tree*. A follower applies a change of it a
 //! moment after the writer got its answer, so a program there could still find the old size of a file that was just
 //! closed. To close that gap, a node *announces* each change to the others while the Raft log commits it. The
-//! announcement lists *keys*, numbers that stand for the names and files that will change. A reader that asks for one of
-//! them waits until its node *shows* the change, that is, until a new reader sees it. Nothing but the freshness of reads
-//! depends on this.
+//! announcement lists *keys*, numbers that stand for the names and files that will change. A reader that asks for one
+//! of them waits until its node *shows* the change, that is, until a new reader sees it. Nothing but the freshness of
+//! reads depends on this.
 //!
-//! [`Announcements`] sends announcements and stores the received ones. [`AnnouncedChanges`] compares those with the tree,
-//! for the mount's readers.
+//! [`Announcements`] sends announcements and stores the received ones. [`AnnouncedChanges`] compares those with the
+//! tree, for the mount's readers.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, OnceLock};
@@ -37,8 +37,8 @@ const LIFETIME: Duration = Duration::from_millis(500);
 pub enum Announced {
     /// The transaction of the tree with this TXID.
     Transaction(u64),
-    /// The *records* of a node in an application's directory, up to this number. A record describes one change of files,
-    /// and is logged without a transaction of the tree.
+    /// The *records* of a node in an application's directory, up to this number. A record describes one change of
+    /// files, and is logged without a transaction of the tree.
     Records { node: NodeId, directory: String, number: i64 },
 }
 
@@ -89,8 +89,8 @@ impl Announcements {
         Some((last.change.clone(), last.until.checked_duration_since(now)?))
     }
 
-    /// Sends an announcement to all reachable nodes. The returned task ends when those that usually answer have received
-    /// it. Returns `None` if nothing is sent.
+    /// Sends an announcement to all reachable nodes. The returned task ends when those that usually answer have
+    /// received it. Returns `None` if nothing is sent.
     pub(super) fn send(
         self: &Arc<Self>,
         shared: &Shared,
@@ -206,7 +206,8 @@ mod tests {
     use super::*;
     use crate::testing::{TIMEOUT, TestNode};
 
-    /// A reader waits for a key that another node has just changed, until the change is shown or the announcement expires.
+    /// A reader waits for a key that another node has just changed, until the change is shown or the announcement
+    /// expires.
     #[test]
     fn only_what_was_announced_is_waited_for() {
         let announcements = Announcements::default();

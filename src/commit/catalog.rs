@@ -1,11 +1,11 @@
 //! The [`Catalog`]: finds the databases of this node by name, and adds and removes them.
 //!
-//! A database appears when the node starts, when an application creates it, or when the Raft log or a snapshot brings it.
-//! A name can be deleted and created again, and each such life is an *incarnation*. The catalog also keeps two indexes
-//! into the log: the last entry that changed each database ([`LastEntries`]), and the recent [`Deletions`].
+//! A database appears when the node starts, when an application creates it, or when the Raft log or a snapshot brings
+//! it. A name can be deleted and created again, and each such life is an *incarnation*. The catalog also keeps two
+//! indexes into the log: the last entry that changed each database ([`LastEntries`]), and the recent [`Deletions`].
 //!
-//! For the leader's table of cluster-wide write locks, the catalog stands for this node as a holder ([`LocalHolder`]). It asks
-//! each database's *gate*, the state machine with its locks.
+//! For the leader's table of cluster-wide write locks, the catalog stands for this node as a holder ([`LocalHolder`]).
+//! It asks each database's *gate*, the state machine with its locks.
 
 use std::collections::{BTreeMap, HashMap};
 use std::ops::Bound;
@@ -274,8 +274,9 @@ impl LastEntries {
 /// Remembers the deletions of databases that the *tree*, the internal database of directories and files, may not have
 /// caught up with.
 ///
-/// A deletion takes effect when the log is applied, while the tree's earlier transactions may still be queued. Until the
-/// tree's readers see them, it has an empty file where the database was. So a lookup of that name waits for the tree.
+/// A deletion takes effect when the log is applied, while the tree's earlier transactions may still be queued. Until
+/// the tree's readers see them, it has an empty file where the database was. So a lookup of that name waits for the
+/// tree.
 #[derive(Default)]
 pub struct Deletions(Mutex<DeletionIndexes>);
 

@@ -1,5 +1,5 @@
-//! [`ClusterView`], the interface through which the code for directories and ordinary files (the crate `files`) uses its
-//! node and the cluster. Nearly every method forwards to [`Shared`], of which that crate needs no other part.
+//! [`ClusterView`], the interface through which the code for directories and ordinary files (the crate `files`) uses
+//! its node and the cluster. Nearly every method forwards to [`Shared`], of which that crate needs no other part.
 //!
 //! Directories and files are stored in a replicated database, the *tree*. The methods use these further terms:
 //!
@@ -157,7 +157,8 @@ impl<'a> ClusterView<'a> {
         let _ = self.shared.pending.context.draft_source.set(source);
     }
 
-    /// Counts a write to the open file at this path, if its application has an output gate. Call it with the draft's lock.
+    /// Counts a write to the open file at this path, if its application has an output gate. Call it with the draft's
+    /// lock.
     pub fn add_draft_write(self, path: &[u8]) {
         if let Some(changes) = self.own_epoch(path).and_then(|epoch| self.shared.pending.of(epoch))
         {
@@ -170,8 +171,8 @@ impl<'a> ClusterView<'a> {
         &self.shared.pending
     }
 
-    /// Waits until the log has decided the pending commits that a change at this path must not overtake. Returns whether
-    /// they were committed. It can be awaited on any executor.
+    /// Waits until the log has decided the pending commits that a change at this path must not overtake. Returns
+    /// whether they were committed. It can be awaited on any executor.
     pub async fn commit_pending(
         self,
         path: &[u8],
@@ -180,8 +181,8 @@ impl<'a> ClusterView<'a> {
         self.shared.commit_pending(path, timeout).await
     }
 
-    /// Sends these records, and returns whether all of them are committed, or set aside because their epoch has ended. It
-    /// can be awaited on any executor.
+    /// Sends these records, and returns whether all of them are committed, or set aside because their epoch has ended.
+    /// It can be awaited on any executor.
     pub async fn commit_records(
         self,
         records: &[UncommittedRecords],

@@ -1,12 +1,12 @@
 //! [`AllDatabases`], the entry point of the write path for the FUSE mount, for Raft and for the node's services.
 //!
-//! It is mostly a facade. It starts the databases, creates and deletes them for the mount, and hands out short-lived views
-//! for each other job. Its comments use these terms:
+//! It is mostly a facade. It starts the databases, creates and deletes them for the mount, and hands out short-lived
+//! views for each other job. Its comments use these terms:
 //!
 //! - A *verdict* is the Raft log's decision to accept or refuse a proposal. A *pending* commit has returned to its
 //!   application before that, as it does with write-behind, and the frames of such commits are the WAL's *tail*.
-//! - A *lost* database has damaged or missing files, and is fetched from another node. Files that are *set aside* are moved
-//!   out of the way and kept for the operator.
+//! - A *lost* database has damaged or missing files, and is fetched from another node. Files that are *set aside* are
+//!   moved out of the way and kept for the operator.
 //! - The *arbiter* is the leader's table of the cluster-wide write locks.
 
 use std::collections::BTreeMap;
@@ -165,8 +165,8 @@ impl AllDatabases {
     /// Returns the databases whose files are of another history than `log`, which is the state of this node's own log.
     /// Programs cannot use them from now on. It blocks the thread.
     ///
-    /// That can happen because a snapshot brings files that are ahead of the log, and a quorum that is restored from older
-    /// copies may then continue that log differently.
+    /// That can happen because a snapshot brings files that are ahead of the log, and a quorum that is restored from
+    /// older copies may then continue that log differently.
     pub fn compare_with_log(&self, log: &State) -> Vec<DatabaseName> {
         if self.shared().applied.borrow().index >= log.applied().index {
             let foreign = self.all().into_iter().filter(|one| one.compare_with_log(log));
@@ -191,8 +191,8 @@ impl AllDatabases {
         self.shared().applied.subscribe()
     }
 
-    /// Marks the node as catching up: its readers do not yet see everything that was committed when it started. A program
-    /// may then see older data than it saw on this node before.
+    /// Marks the node as catching up: its readers do not yet see everything that was committed when it started. A
+    /// program may then see older data than it saw on this node before.
     pub fn begin_catching_up(&self) {
         self.catching_up.store(true, Ordering::Release);
     }
@@ -217,9 +217,9 @@ impl AllDatabases {
         self.catalog.find(name)
     }
 
-    /// Forbids all database handles that are open in a directory to write again, so that an old instance of an application
-    /// cannot overwrite a later one. Returns an id that is above those of all transactions that were made through these
-    /// handles. It blocks the thread.
+    /// Forbids all database handles that are open in a directory to write again, so that an old instance of an
+    /// application cannot overwrite a later one. Returns an id that is above those of all transactions that were made
+    /// through these handles. It blocks the thread.
     pub fn fence_directory(&self, directory: &str) -> TransactionId {
         for database in self.catalog.databases_in(directory) {
             database.fence_open_handles();
@@ -232,8 +232,8 @@ impl AllDatabases {
         check(&self.catalog, name, timeout)
     }
 
-    /// Begins to read a consistent image of a database. `directory` takes a temporary copy if one is needed. It blocks the
-    /// thread.
+    /// Begins to read a consistent image of a database. `directory` takes a temporary copy if one is needed. It blocks
+    /// the thread.
     ///
     /// # Errors
     /// The database does not exist, it stays busy for longer than `timeout`, or the disk is full.
@@ -373,7 +373,8 @@ impl file_api::Databases for AllDatabases {
         let gone = name.clone();
         let make = move |id| Command::Delete { id, database: gone, incarnation };
         let mut reply = Some(reply);
-        // A pending commit behind the deletion would be refused, and with it all commits that are sent together with it.
+        // A pending commit behind the deletion would be refused, and with it all commits that are sent together with
+        // it.
         let no_tail = database.suspend_pending();
         let on_event = Box::new(move |_, event| {
             let _until_the_verdict = &no_tail;

@@ -1,15 +1,15 @@
 //! The interface between the FUSE mount and the write path: the operations on the files of SQLite databases.
 //!
-//! [`Databases`] finds, creates and deletes databases, and [`DatabaseFiles`] has the operations on one of them. The mount
-//! calls these traits for the requests of programs, and this crate implements them.
+//! [`Databases`] finds, creates and deletes databases, and [`DatabaseFiles`] has the operations on one of them. The
+//! mount calls these traits for the requests of programs, and this crate implements them.
 //!
-//! Every call either returns at once or answers later through its [`Reply`]. A reply comes within a known time, unless it
-//! waits for a quorum of the Raft cluster. Then it also comes when its caller is killed. The most important such wait is
-//! at the *commit point*, the operation that completes a transaction. It is answered only after the *verdict*, the log's
-//! decision to accept or refuse the transaction.
+//! Every call either returns at once or answers later through its [`Reply`]. A reply comes within a known time, unless
+//! it waits for a quorum of the Raft cluster. Then it also comes when its caller is killed. The most important such
+//! wait is at the *commit point*, the operation that completes a transaction. It is answered only after the *verdict*,
+//! the log's decision to accept or refuse the transaction.
 //!
-//! The *native library* is an optional part of this project that programs load into SQLite to save requests. *shm* is the
-//! `-shm` file, SQLite's wal-index.
+//! The *native library* is an optional part of this project that programs load into SQLite to save requests. *shm* is
+//! the `-shm` file, SQLite's wal-index.
 
 use std::any::Any;
 use std::fs::File;
@@ -132,8 +132,9 @@ impl WalRead {
 pub trait DatabaseFiles: Send + Sync {
     fn name(&self) -> DatabaseName;
 
-    /// A number that identifies this database while the daemon runs. A later database of the same name gets another one.
-    /// The mount derives inode numbers from it, so that the kernel never takes old cached pages for those of a new file.
+    /// A number that identifies this database while the daemon runs. A later database of the same name gets another
+    /// one. The mount derives inode numbers from it, so that the kernel never takes old cached pages for those of a new
+    /// file.
     fn slot(&self) -> u64;
 
     /// The position (transaction number and checksum) that a new reader sees, which is the content of `<db>-pos`.
@@ -150,8 +151,9 @@ pub trait DatabaseFiles: Send + Sync {
     /// Registers a handle with which an application opens a file, or refuses the open.
     fn open(&self, kind: FileKind, handle: Handle, access: Access) -> Result<(), Errno>;
 
-    /// The *unproven* processes: those that have locked the database in WAL mode, and have not looked into its directory
-    /// since. Such a process may see the file alone, as in a container, and would then commit into a WAL of its own.
+    /// The *unproven* processes: those that have locked the database in WAL mode, and have not looked into its
+    /// directory since. Such a process may see the file alone, as in a container, and would then commit into a WAL of
+    /// its own.
     fn unproven_processes(&self) -> Vec<u32> {
         Vec::new()
     }
@@ -175,8 +177,8 @@ pub trait DatabaseFiles: Send + Sync {
     fn read(&self, kind: FileKind, handle: Handle, offset: u64, len: u32)
     -> Result<Vec<u8>, Errno>;
 
-    /// Answers a program's read of the WAL. Unlike [`Self::read`], it waits if the frame belongs to a group of commits that has
-    /// no verdict yet.
+    /// Answers a program's read of the WAL. Unlike [`Self::read`], it waits if the frame belongs to a group of commits
+    /// that has no verdict yet.
     fn read_wal(&self, read: WalRead, reply: Reply<Vec<u8>>);
 
     /// Reads from the database file once its corrupt pages are repaired, or fails with `EIO`.

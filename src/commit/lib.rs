@@ -10,7 +10,8 @@
 //! 4. This node's own applied log accepts or refuses the transaction, which is its *verdict*. Only then is the withheld
 //!    write performed and answered. The other nodes apply the same entry beneath their open readers.
 //!
-//! The mount's directories and ordinary files are stored in an internal database, the *tree*, which takes the same path.
+//! The mount's directories and ordinary files are stored in an internal database, the *tree*, which takes the same
+//! path.
 //!
 //! [`AllDatabases`] is the entry point, and hands its work to these modules:
 //!
@@ -35,7 +36,8 @@
 //!   transaction before it is committed, because its last write is withheld until the verdict.
 //! - `one-history`: all nodes apply the same transactions in the same order. Each transaction carries the *position*
 //!   (transaction number and checksum) on which it was made, and the log refuses a stale one.
-//! - `bounded-answer`: no request hangs for ever. Only the wait for a verdict has no deadline, and it ends with its caller.
+//! - `bounded-answer`: no request hangs for ever. Only the wait for a verdict has no deadline, and it ends with its
+//!   caller.
 //! - `readers-go-on`: in WAL mode, replication does not block readers, and nothing here waits for a reader.
 #![forbid(unsafe_code)]
 

@@ -1,4 +1,5 @@
-//! Asks the other members whether their programs use a path, and when a database was last committed to. All calls block.
+//! Asks the other members whether their programs use a path, and when a database was last committed to. All calls
+//! block.
 
 use std::sync::Arc;
 
@@ -52,8 +53,8 @@ impl<'a> MemberSurvey<'a> {
         Ok(answers.find(|(_, usage)| counts(*usage)).map(|(node, _)| self.shared.name_or_id(node)))
     }
 
-    /// Asks the other nodes when a database was last committed to, and stores the newest time. Returns whether all of them
-    /// answered.
+    /// Asks the other nodes when a database was last committed to, and stores the newest time. Returns whether all of
+    /// them answered.
     pub fn ask_commit_time(self, database: &Database) -> Result<bool, TransferError> {
         // An incarnation is the index of the entry that created the database. Earlier times belong to a deleted one.
         let first_index =

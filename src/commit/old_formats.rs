@@ -1,6 +1,7 @@
 //! Reads what the daemon of release 0.4.0 records for a restart. No other module knows that format.
 
-/// Turns version 1 of the record of a database's users, which has all fields but the version number, into a whole record.
+/// Turns version 1 of the record of a database's users, which has all fields but the version number, into a whole
+/// record.
 pub fn users(bytes: &[u8]) -> Vec<u8> {
     [bytes, &[1]].concat()
 }

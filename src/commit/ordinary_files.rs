@@ -1,9 +1,9 @@
 //! The database side of turning an ordinary file of the mount into a replicated database, and back.
 //!
-//! The mount stores SQLite databases and ordinary files differently, but a path may change its kind. A file that was copied
-//! in becomes a database when SQLite first locks it, and a database becomes a file to be renamed or overwritten. The crate
-//! `files` drives such a conversion. It calls [`OrdinaryFiles`] to check that nobody in the cluster uses the old form, and
-//! to create or delete the database. All calls block.
+//! The mount stores SQLite databases and ordinary files differently, but a path may change its kind. A file that was
+//! copied in becomes a database when SQLite first locks it, and a database becomes a file to be renamed or overwritten.
+//! The crate `files` drives such a conversion. It calls [`OrdinaryFiles`] to check that nobody in the cluster uses the
+//! old form, and to create or delete the database. All calls block.
 
 use std::sync::{Arc, OnceLock};
 
@@ -64,8 +64,9 @@ impl OrdinaryFiles {
         }
     }
 
-    /// Returns the name of a node whose use of this path satisfies `counts`, or `None` if there is none. The local programs
-    /// in `except` do not count. An unreachable node is ignored, because the log refuses its commits to a deleted database.
+    /// Returns the name of a node whose use of this path satisfies `counts`, or `None` if there is none. The local
+    /// programs in `except` do not count. An unreachable node is ignored, because the log refuses its commits to a
+    /// deleted database.
     pub fn user_of(
         &self,
         name: &DatabaseName,
@@ -85,7 +86,8 @@ impl OrdinaryFiles {
         MemberSurvey::new(shared).user_elsewhere(name, counts)
     }
 
-    /// Makes a database of a file that the caller has checked. Its bytes stay as they are, and so does its journal mode.
+    /// Makes a database of a file that the caller has checked. Its bytes stay as they are, and so does its journal
+    /// mode.
     pub fn import_file(&self, name: &DatabaseName, file: &SqliteFile) -> Result<(), TransferError> {
         let shared = self.catalog.shared();
         let prepared = prepare_file(
@@ -102,8 +104,9 @@ impl OrdinaryFiles {
         )?
     }
 
-    /// Deletes a database on all nodes, and returns whether it did. The log refuses that if the database is no longer at
-    /// the position `base` (transaction number and checksum), or if the name has another `incarnation` (life) by then.
+    /// Deletes a database on all nodes, and returns whether it did. The log refuses that if the database is no longer
+    /// at the position `base` (transaction number and checksum), or if the name has another `incarnation` (life) by
+    /// then.
     pub fn delete_at(
         &self,
         name: &DatabaseName,
@@ -117,8 +120,8 @@ impl OrdinaryFiles {
             .find(name)
             .filter(|database| database.is_open())
             .and_then(|database| database.store().files().ok());
-        // With write-behind, a COMMIT returns before the log has it. The log has to know of all those before it compares
-        // the position, and no further one may return early.
+        // With write-behind, a COMMIT returns before the log has it. The log has to know of all those before it
+        // compares the position, and no further one may return early.
         let _no_tail = self.catalog.find(name).map(|database| database.suspend_pending());
         let timeout = shared.settings.now().unlink_timeout;
         block_on(shared.commit_pending(name.as_str().as_bytes(), timeout))?;

@@ -1,12 +1,12 @@
 //! Commits the daemon's own transactions and commands, which no program has written through the mount.
 //!
-//! The main user is the *tree*, the internal database that stores the mount's directories and ordinary files. The daemon on
-//! any node changes it with its bundled SQLite, in three steps of [`OwnDatabases`]:
+//! The main user is the *tree*, the internal database that stores the mount's directories and ordinary files. The
+//! daemon on any node changes it with its bundled SQLite, in three steps of [`OwnDatabases`]:
 //!
 //! 1. `reserve` gets the cluster-wide write lock, and waits until this node has caught up.
 //! 2. `begin` and `end` enclose the SQL, whose changed pages stay in memory.
-//! 3. `commit` proposes them to the Raft log through [`OwnProposals`], and waits for the *verdict*, the log's decision to
-//!    accept or refuse them. It returns when this node *shows* the transaction, that is, when a new reader sees it.
+//! 3. `commit` proposes them to the Raft log through [`OwnProposals`], and waits for the *verdict*, the log's decision
+//!    to accept or refuse them. It returns when this node *shows* the transaction, that is, when a new reader sees it.
 //!
 //! The log refuses a transaction that is not based on the database's last state, and that alone keeps all nodes on one
 //! history. The cluster's write lock only makes the nodes take turns. Without it, the leader would win every race. The
@@ -41,8 +41,8 @@ const READ_RETRY_DELAY: Duration = Duration::from_micros(100);
 /// The interval for polling conditions that no step of the gate announces, such as a lost quorum.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// How long this node may keep the write lock for its transaction after the leader has asked for it back. A disk that hangs
-/// holds up the other nodes' changes for this long, so it is far shorter than the lease of their file locks.
+/// How long this node may keep the write lock for its transaction after the leader has asked for it back. A disk that
+/// hangs holds up the other nodes' changes for this long, so it is far shorter than the lease of their file locks.
 const TURN_MAX: Duration = Duration::from_secs(2);
 
 /// Proof that this node has the cluster's write lock, and shows all that was committed before. The lock is not given to
@@ -162,8 +162,9 @@ impl<'a> OwnDatabases<'a> {
                         state.gate.reserve(shared.now() + TURN_MAX);
                         return Ok(WriteReservation(Some(Arc::clone(&database))));
                     }
-                    // The lock was granted again, and this node has caught up with the earlier grant at least. So it is slow,
-                    // but not stuck, and keeps the lock to catch up. Otherwise it would never commit while others do.
+                    // The lock was granted again, and this node has caught up with the earlier grant at least. So it is
+                    // slow, but not stuck, and keeps the lock to catch up. Otherwise it would never commit while others
+                    // do.
                     let missed = *missed_index.get_or_insert(held.index);
                     if missed < held.index && applied >= missed && state.gate.shows(missed) {
                         state.gate.reserve(shared.now() + TURN_MAX);
@@ -279,8 +280,8 @@ impl<'a> OwnProposals<'a> {
         Self { shared }
     }
 
-    /// Tells the cluster that the tree contains all changes of files that the log has as separate records up to the entry
-    /// `index`, so that the state machine can drop those.
+    /// Tells the cluster that the tree contains all changes of files that the log has as separate records up to the
+    /// entry `index`, so that the state machine can drop those.
     pub async fn commit_folded(self, index: u64, timeout: Duration) -> Result<(), TransferError> {
         if !self.shared.hears_majority() {
             return Err(unavailable("no quorum answers in time"));

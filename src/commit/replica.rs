@@ -1,9 +1,9 @@
-//! Connects Raft to the databases: implements [`Replica`], through which Raft applies entries, makes them durable before it
-//! purges its log, and sends and installs snapshots.
+//! Connects Raft to the databases: implements [`Replica`], through which Raft applies entries, makes them durable
+//! before it purges its log, and sends and installs snapshots.
 //!
 //! By the time an entry arrives here, the cluster's state machine has accepted or refused its command, which is the
-//! *verdict*. [`LogEntries`] passes that to the local writer that waits for it, whose pages are in the files already. Any
-//! other accepted transaction goes into the queue of its database, and is written to the files later.
+//! *verdict*. [`LogEntries`] passes that to the local writer that waits for it, whose pages are in the files already.
+//! Any other accepted transaction goes into the queue of its database, and is written to the files later.
 //!
 //! Directories and ordinary files are stored in an internal database, the *tree*. Some of their changes are logged as
 //! batches of *records* instead, which a later transaction *folds* into the tree. An *incarnation* is one life of a
@@ -103,7 +103,8 @@ impl Replica for AllDatabases {
     }
 }
 
-/// Converts an error of the store, with an `ErrorKind` that distinguishes temporary errors from those that stop the node.
+/// Converts an error of the store, with an `ErrorKind` that distinguishes temporary errors from those that stop the
+/// node.
 fn not_yet(error: StoreError) -> io::Error {
     match error {
         StoreError::Busy { .. } | StoreError::Unpublished { .. } => {
@@ -114,8 +115,8 @@ fn not_yet(error: StoreError) -> io::Error {
     }
 }
 
-/// Hands each applied entry to the proposer that waits for it, or to the queue of its database. Only the one thread that
-/// applies the log uses it.
+/// Hands each applied entry to the proposer that waits for it, or to the queue of its database. Only the one thread
+/// that applies the log uses it.
 #[derive(Clone, Copy)]
 pub struct LogEntries<'a> {
     catalog: &'a Catalog,
@@ -126,8 +127,8 @@ impl<'a> LogEntries<'a> {
         Self { catalog }
     }
 
-    /// Handles the next entry of the log. `effect` is what the state machine has made of its command. Slow work is queued,
-    /// not done here.
+    /// Handles the next entry of the log. `effect` is what the state machine has made of its command. Slow work is
+    /// queued, not done here.
     pub fn apply(self, entry: EntryId, command: Option<&Command>, effect: Option<Effect>) {
         if let (Some(command), Some(effect)) = (command, effect) {
             self.apply_command(entry, command, effect);
@@ -158,9 +159,10 @@ impl<'a> LogEntries<'a> {
                     database.storage().last_commit().note_commit(shared, entry.index, commit);
                 }
             }
-            // Even if a local writer waited, the files may lack the pages in two cases, and `enqueue` skips those that have
-            // them. After a restart, only some databases of an entry with several commits may still have had their frames.
-            // And a first transaction is accepted even if a deletion has taken its writer's database away meanwhile.
+            // Even if a local writer waited, the files may lack the pages in two cases, and `enqueue` skips those that
+            // have them. After a restart, only some databases of an entry with several commits may still have had their
+            // frames. And a first transaction is accepted even if a deletion has taken its writer's database away
+            // meanwhile.
             let may_be_missing = commits.len() > 1 || commits[0].incarnation.is_none();
             if !shared.proposer.decide(command.id(), verdict, entry) || may_be_missing {
                 for commit in commits {

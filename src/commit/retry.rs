@@ -30,7 +30,8 @@ pub(super) fn retry_while_busy<T>(
     }
 }
 
-/// Polls a condition of a database until the timeout. `what` completes the error's message, which begins with "waited 10s".
+/// Polls a condition of a database until the timeout. `what` completes the error's message, which begins with "waited
+/// 10s".
 pub(super) fn wait_until(
     name: &DatabaseName,
     timeout: Duration,

@@ -116,8 +116,8 @@ impl Service {
         local_holder(self.databases.shared(), &database.state().lock().gate)
     }
 
-    /// Stores an announcement, whose `keys` identify what will change. It returns when the kernel's cache of those names has
-    /// expired, so that the other node's writer is not answered before that.
+    /// Stores an announcement, whose `keys` identify what will change. It returns when the kernel's cache of those
+    /// names has expired, so that the other node's writer is not answered before that.
     async fn receive(&self, change: Announced, keys: Vec<u64>) {
         let databases = &self.databases;
         let is_shown = |change: &Announced| databases.announced_changes().is_shown(change);

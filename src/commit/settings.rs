@@ -7,11 +7,11 @@ use std::time::Duration;
 /// The timeouts and size thresholds of the write path.
 #[derive(Debug, Clone, Copy)]
 pub struct Settings {
-    /// How long a lock request may wait before it is answered with `EAGAIN`. It is short, because a waiting request also
-    /// stops the process's other threads. SQLite's busy timeout does the longer waiting.
+    /// How long a lock request may wait before it is answered with `EAGAIN`. It is short, because a waiting request
+    /// also stops the process's other threads. SQLite's busy timeout does the longer waiting.
     pub lock_wait: Duration,
-    /// How long a COMMIT waits for the log's decision. With `None` it waits until that comes, so that it never reports a
-    /// failure for a transaction that is committed afterwards.
+    /// How long a COMMIT waits for the log's decision. With `None` it waits until that comes, so that it never reports
+    /// a failure for a transaction that is committed afterwards.
     pub commit_timeout: Option<Duration>,
     /// This takes the place of a `commit_timeout` for an unlink, whose wait blocks every open in the directory.
     pub unlink_timeout: Duration,
@@ -45,8 +45,8 @@ impl Settings {
         self.commit_timeout.unwrap_or(STALL_TIMEOUT)
     }
 
-    /// How long a call that keeps a directory locked waits for the log's decision. It is `None`, for no limit, unless the
-    /// operator has set a `commit_timeout`.
+    /// How long a call that keeps a directory locked waits for the log's decision. It is `None`, for no limit, unless
+    /// the operator has set a `commit_timeout`.
     pub fn directory_timeout(&self) -> Option<Duration> {
         self.commit_timeout.is_some().then_some(self.unlink_timeout)
     }
@@ -90,8 +90,8 @@ pub const RECLAIM_TIME: Duration = Duration::from_millis(150);
 /// A node that is silent for this long loses its locks.
 pub const NODE_SILENT: Duration = Duration::from_secs(1);
 
-/// How long programs that write without a pause keep the cluster's lock from other nodes. Moving the lock takes about 3 ms, so
-/// a turn is as long as it can be while those of up to four other nodes fit into the default `lock_wait`.
+/// How long programs that write without a pause keep the cluster's lock from other nodes. Moving the lock takes about 3
+/// ms, so a turn is as long as it can be while those of up to four other nodes fit into the default `lock_wait`.
 pub fn turn(other_nodes: usize) -> Duration {
     Duration::from_millis(36) / other_nodes.clamp(2, 4) as u32
 }

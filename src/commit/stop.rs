@@ -1,7 +1,7 @@
 //! Stops the process after a failure that only recovery can repair, such as a failed write of a committed transaction.
 //!
-//! If the wal-index is mapped through the mount, the kernel waits for an answer from this process while it tears the process
-//! down, and never gets one. So the mount is ended first.
+//! If the wal-index is mapped through the mount, the kernel waits for an answer from this process while it tears the
+//! process down, and never gets one. So the mount is ended first.
 
 use parking_lot::Mutex;
 

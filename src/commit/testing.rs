@@ -1,8 +1,9 @@
 //! A test harness for this crate and those above it: nodes in one process, over a log in memory.
 //!
-//! A [`TestNode`] has the real write path, locks, state machine and store, but no Raft, no network and no FUSE mount. Its
-//! [`TestGroup`] stands in for Raft, and appends each proposal to a [`TestLog`] that all nodes share and apply at once. A test
-//! injects [`Faults`] there. [`JournalWriter`] plays an application, by making the file operations that SQLite would.
+//! A [`TestNode`] has the real write path, locks, state machine and store, but no Raft, no network and no FUSE mount.
+//! Its [`TestGroup`] stands in for Raft, and appends each proposal to a [`TestLog`] that all nodes share and apply at
+//! once. A test injects [`Faults`] there. [`JournalWriter`] plays an application, by making the file operations that
+//! SQLite would.
 #![allow(clippy::unwrap_used, clippy::missing_panics_doc, clippy::missing_errors_doc)]
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -82,7 +83,8 @@ pub struct TestLog {
     pub refused: AtomicUsize,
     /// The number of fetches of staged files that have begun.
     pub stagings: AtomicUsize,
-    /// A sync of the commit mark, the log's commit index on disk, waits for this lock. A test holds it to delay the sync.
+    /// A sync of the commit mark, the log's commit index on disk, waits for this lock. A test holds it to delay the
+    /// sync.
     pub mark: Mutex<()>,
     /// The number of syncs of the commit mark that have begun.
     pub mark_syncs: AtomicUsize,
@@ -125,8 +127,8 @@ impl TestLog {
     }
 }
 
-/// One node's access to a [`TestLog`]. It records the node's proposals and calls. A call to a member that is no [`TestNode`]
-/// gets an empty answer of success.
+/// One node's access to a [`TestLog`]. It records the node's proposals and calls. A call to a member that is no
+/// [`TestNode`] gets an empty answer of success.
 pub struct TestGroup {
     me: NodeId,
     pub log: Arc<TestLog>,

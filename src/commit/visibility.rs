@@ -1,12 +1,12 @@
 //! Waits until readers on this node see what the Raft log has committed.
 //!
-//! Reads are local, so a node can be behind in two ways: its log may not have applied an entry yet, and an applied entry may
-//! still wait in its database's queue, for example behind a local writer. A database *shows* an entry when a new reader sees
-//! it. A *barrier* waits until all databases show everything that was committed before it began, which makes the following
-//! reads linearizable. [`Visibility`] has the barrier and several narrower waits.
+//! Reads are local, so a node can be behind in two ways: its log may not have applied an entry yet, and an applied
+//! entry may still wait in its database's queue, for example behind a local writer. A database *shows* an entry when a
+//! new reader sees it. A *barrier* waits until all databases show everything that was committed before it began, which
+//! makes the following reads linearizable. [`Visibility`] has the barrier and several narrower waits.
 //!
-//! The *tree* is the internal database of directories and ordinary files. A *pending* commit is one that write-behind has
-//! answered before the log has it.
+//! The *tree* is the internal database of directories and ordinary files. A *pending* commit is one that write-behind
+//! has answered before the log has it.
 //!
 //! # Rules
 //! - **Applied means visible.** A transaction counts as applied only when a new reader sees it. Without this, a barrier
@@ -63,8 +63,8 @@ impl<'a> Visibility<'a> {
         Self { catalog }
     }
 
-    /// Waits until a new reader on this node sees all that was committed before the call. Returns the index of the log entry
-    /// that it waited for.
+    /// Waits until a new reader on this node sees all that was committed before the call. Returns the index of the log
+    /// entry that it waited for.
     ///
     /// # Errors
     /// The error names the step that did not finish within `timeout`.
@@ -96,8 +96,8 @@ impl<'a> Visibility<'a> {
         shown.map_err(|_| BarrierError::NotShown { name: name.to_string(), index })
     }
 
-    /// The first half of a barrier: asks the leader for its commit index, waits until this node's log has applied that, and
-    /// returns it. It does not wait for the databases, which a program may hold back.
+    /// The first half of a barrier: asks the leader for its commit index, waits until this node's log has applied that,
+    /// and returns it. It does not wait for the databases, which a program may hold back.
     pub async fn until_applied(self, timeout: Duration) -> Result<u64, BarrierError> {
         let shared = self.catalog.shared();
         let deadline = Instant::now() + timeout;
@@ -173,8 +173,8 @@ impl<'a> Visibility<'a> {
             shared.runtime.spawn(async move { tokio::time::timeout(timeout, shown).await }).await;
     }
 
-    /// Waits until the databases in an application's directory show everything up to this entry of the log, so that a new
-    /// instance of the application reads no old data.
+    /// Waits until the databases in an application's directory show everything up to this entry of the log, so that a
+    /// new instance of the application reads no old data.
     pub async fn until_directory_shows(self, directory: &str, index: u64) {
         // It fails only when the node stops.
         let _ =
@@ -186,8 +186,8 @@ impl<'a> Visibility<'a> {
         }
     }
 
-    /// If a database at this path was deleted recently, waits until the tree shows all entries before that deletion. Until
-    /// then, a lookup would find an empty file in its place.
+    /// If a database at this path was deleted recently, waits until the tree shows all entries before that deletion.
+    /// Until then, a lookup would find an empty file in its place.
     ///
     /// # Errors
     /// The tree has not caught up in time.
@@ -212,8 +212,8 @@ impl<'a> Visibility<'a> {
     /// Blocks until the tree's pages contain all committed changes of files, and returns whether they do. For any other
     /// database, it returns true at once.
     ///
-    /// Some changes of files are logged as separate records, which a later transaction *folds* into the tree. A copy of the
-    /// tree has only its pages, so it has to wait for that. Without a quorum, nobody can fold.
+    /// Some changes of files are logged as separate records, which a later transaction *folds* into the tree. A copy of
+    /// the tree has only its pages, so it has to wait for that. Without a quorum, nobody can fold.
     pub(crate) fn wait_for_fold_of(self, name: &DatabaseName, timeout: Duration) -> bool {
         let shared = self.catalog.shared();
         let index = shared.applied.borrow().index;

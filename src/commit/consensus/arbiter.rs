@@ -1,18 +1,18 @@
 //! The Raft leader's side of the cluster-wide write locks: decides which node may write which database next.
 //!
-//! Before SQLite gets its write lock on any node, that node asks the leader's [`Arbiter`] for the database's lock. It keeps
-//! the lock until the arbiter *recalls* it, because another node is waiting. Each request has a *ticket*, which
+//! Before SQLite gets its write lock on any node, that node asks the leader's [`Arbiter`] for the database's lock. It
+//! keeps the lock until the arbiter *recalls* it, because another node is waiting. Each request has a *ticket*, which
 //! identifies it so that a repeated call keeps its place in the queue. All proposals of transactions also pass through
 //! the arbiter, which counts them as *in flight* until they are applied.
 //!
-//! The lock table itself is a pure state machine ([`WriteLocks`]). The arbiter connects it to a clock and the network, and
-//! creates a new one for each term. The table is only in the leader's memory, and safety does not depend on it: each
-//! transaction names the state of the database on which it is based, and the log refuses a stale one. The lock only
-//! spares writers that refusal.
+//! The lock table itself is a pure state machine ([`WriteLocks`]). The arbiter connects it to a clock and the network,
+//! and creates a new one for each term. The table is only in the leader's memory, and safety does not depend on it:
+//! each transaction names the state of the database on which it is based, and the log refuses a stale one. The lock
+//! only spares writers that refusal.
 //!
 //! A leader grants a lock only after it has applied the first entry of its term, after the other nodes have had time to
-//! report the locks that they hold, and while no proposal for that database is in flight. Otherwise two nodes could hold
-//! one lock, or a holder could begin on a stale state.
+//! report the locks that they hold, and while no proposal for that database is in flight. Otherwise two nodes could
+//! hold one lock, or a holder could begin on a stale state.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::{Arc, Weak};
@@ -109,7 +109,8 @@ struct InFlight {
 ///
 /// # Invariants
 /// - In the table, a database's lock has at most one holder. A request of another term changes nothing.
-/// - A lock gets no new holder while a proposal for its database is in flight, or the holder would begin on a stale base.
+/// - A lock gets no new holder while a proposal for its database is in flight, or the holder would begin on a stale
+///   base.
 /// - A proposal does not stay in flight for ever. If its node stops repeating it, the arbiter proposes an *abandon*
 ///   entry, after which the log refuses the transaction unless it has it already.
 /// - A grant names the last entry that changed the database, which the holder has to apply first.
@@ -284,7 +285,8 @@ impl Arbiter {
         }
     }
 
-    /// Runs one step of the table and performs its actions. Returns false, and does nothing, unless this node leads `term`.
+    /// Runs one step of the table and performs its actions. Returns false, and does nothing, unless this node leads
+    /// `term`.
     fn with_table(
         &self,
         term: u64,
@@ -364,8 +366,8 @@ impl Arbiter {
         let Some(arbiter) = self.weak_self.upgrade() else { return };
         self.runtime.spawn(async move {
             let request = LockTicket { term, database: database.clone(), ticket };
-            // The table recalls each hold only once, and the node sends its release only once. That release can be lost,
-            // and a daemon that has just started does not know the leader yet.
+            // The table recalls each hold only once, and the node sends its release only once. That release can be
+            // lost, and a daemon that has just started does not know the leader yet.
             while arbiter.holds(term, &database, node, ticket) {
                 match RecallCall::call(&*arbiter.group, node, &request, CALL_TIMEOUT).await {
                     Ok(()) => tokio::time::sleep(RECALL_INTERVAL).await,
@@ -425,7 +427,8 @@ impl Arbiter {
     }
 
     /// Takes the lock away from its holder if that node may no longer change the database, because the application has
-    /// moved. That happens even if a program there is in the middle of a transaction, or the new instance could not write.
+    /// moved. That happens even if a program there is in the middle of a transaction, or the new instance could not
+    /// write.
     fn revoke_if_fenced(&self, term: u64, database: &DatabaseName, asking: NodeId) {
         let held = self.leading.lock().as_ref().and_then(|leading| leading.table.hold(database));
         let Some((node, ticket)) = held else { return };
@@ -471,8 +474,9 @@ impl Arbiter {
         self.leading.lock().as_ref().map(|leading| leading.table.status())
     }
 
-    /// Records that a node was waiting for a lock when the previous `leader` died. A program on that leader may have held
-    /// it, so the lock is reserved for its next daemon. Returns false if this node does not lead `term`, or not yet.
+    /// Records that a node was waiting for a lock when the previous `leader` died. A program on that leader may have
+    /// held it, so the lock is reserved for its next daemon. Returns false if this node does not lead `term`, or not
+    /// yet.
     pub fn was_waited_for(&self, term: u64, database: &DatabaseName, leader: NodeId) -> bool {
         self.with_table(term, |table, now| {
             table.was_waited_for(now, database, leader);
@@ -553,9 +557,9 @@ impl Arbiter {
 
     /// Abandons orphaned proposals for as long as this node leads `term`.
     ///
-    /// No lock of a database is granted while one of its transactions is in flight. A proposer repeats its proposal until
-    /// the log has decided it. If it stops, the leader abandons the transaction for it. A transaction that is already in
-    /// the log comes before the abandon entry, and so still counts.
+    /// No lock of a database is granted while one of its transactions is in flight. A proposer repeats its proposal
+    /// until the log has decided it. If it stops, the leader abandons the transaction for it. A transaction that is
+    /// already in the log comes before the abandon entry, and so still counts.
     async fn settle_orphaned(&self, term: u64) {
         loop {
             let _either = timeout(SETTLE_INTERVAL, self.orphaned.notified()).await;

@@ -5,9 +5,9 @@
 //! connection. A change that is not proposed can fail at once.
 //!
 //! # Rules
-//! - **Ask before locking a directory.** A call that keeps a directory locked proposes its change only after a quorum has
-//!   just answered. Without this, a `rename` that begins during an outage keeps all new connections out of its directory
-//!   until the quorum returns.
+//! - **Ask before locking a directory.** A call that keeps a directory locked proposes its change only after a quorum
+//!   has just answered. Without this, a `rename` that begins during an outage keeps all new connections out of its
+//!   directory until the quorum returns.
 
 use std::time::Duration;
 

@@ -1,5 +1,5 @@
-//! [`Group`], the write path's interface to the Raft cluster: who leads, how to propose a command, and how to call other
-//! nodes.
+//! [`Group`], the write path's interface to the Raft cluster: who leads, how to propose a command, and how to call
+//! other nodes.
 //!
 //! The crate `members` implements it on top of Raft and the TLS connections between the nodes. Tests and the simulation
 //! have their own implementations. A *staged* file is a transaction that is too large for a log entry, and is sent
@@ -53,8 +53,8 @@ impl From<RaftError> for GroupError {
 pub struct Leadership {
     pub term: u64,
     pub leader: Option<NodeId>,
-    /// This node leads and has applied the first entry of its own term. Before that, it may lack committed transactions,
-    /// and so must not grant a write lock.
+    /// This node leads and has applied the first entry of its own term. Before that, it may lack committed
+    /// transactions, and so must not grant a write lock.
     pub ready: bool,
 }
 
@@ -72,8 +72,8 @@ pub trait Group: Send + Sync + 'static {
         QuorumSet::of(self.others().into_iter().chain([self.me()]))
     }
 
-    /// Whether this node is one of two, and has borrowed the vote of their witness (a tie-breaker without data), so that
-    /// it needs no other node.
+    /// Whether this node is one of two, and has borrowed the vote of their witness (a tie-breaker without data), so
+    /// that it needs no other node.
     fn works_alone(&self) -> bool {
         false
     }
@@ -130,8 +130,8 @@ pub trait Group: Send + Sync + 'static {
         len: u64,
     ) -> BoxFuture<'_, Result<(), GroupError>>;
 
-    /// Fetches a database from another node, as of the entry `at_least` or later, to replace a damaged copy. `incarnation`
-    /// says which life of the name is meant.
+    /// Fetches a database from another node, as of the entry `at_least` or later, to replace a damaged copy.
+    /// `incarnation` says which life of the name is meant.
     fn fetch_database(
         &self,
         from: NodeId,

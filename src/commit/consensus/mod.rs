@@ -1,5 +1,5 @@
-//! A node's side of the consensus: it gets the right to write, proposes transactions to the Raft leader, and learns from
-//! its own applied log whether they were accepted or refused, which is their *verdict*.
+//! A node's side of the consensus: it gets the right to write, proposes transactions to the Raft leader, and learns
+//! from its own applied log whether they were accepted or refused, which is their *verdict*.
 //!
 //! - [`arbiter`] runs on the leader, and grants the cluster's write lock of each database.
 //! - [`propose`] sends a command to the current leader until the applied log has a verdict on it. [`transaction_ids`]

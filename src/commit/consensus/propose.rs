@@ -1,11 +1,12 @@
 //! Puts a command into the Raft log, and waits for its *verdict*: the state machine's decision to accept or refuse it.
 //!
-//! Each COMMIT of this node goes through the [`Proposer`], which gives it an id and sends it to the leader. If no answer
-//! comes, or the leader changes, the same id is proposed again to the current leader. That is always safe, because the
-//! state machine never judges an id twice. The thread that applies the log delivers the verdict ([`Proposer::decide`]).
+//! Each COMMIT of this node goes through the [`Proposer`], which gives it an id and sends it to the leader. If no
+//! answer comes, or the leader changes, the same id is proposed again to the current leader. That is always safe,
+//! because the state machine never judges an id twice. The thread that applies the log delivers the verdict
+//! ([`Proposer::decide`]).
 //!
-//! A proposer that gives up proposes [`Command::Abandon`] for the same id instead, and whichever of the two comes first in
-//! the log counts. So an outcome can be unknown for a while, but not for ever. It gives up in two cases:
+//! A proposer that gives up proposes [`Command::Abandon`] for the same id instead, and whichever of the two comes first
+//! in the log counts. So an outcome can be unknown for a while, but not for ever. It gives up in two cases:
 //!
 //! - A leader that it can reach does not commit the proposal. The caller goes on waiting for the verdict.
 //! - Its [`WaitLimit`] is reached, because the caller is killed or a timeout has passed. The caller then gets an answer
@@ -14,8 +15,8 @@
 //! # Rules
 //! - **Only the applied log gives a verdict.** It comes from this node's own applied log, and the leader's answer only
 //!   confirms that the proposal arrived. Each proposal is also fenced to a term: a leader appends it only in the term
-//!   for which it was sent. Without this, a leader pauses, another one is elected, and the writer is told that it failed.
-//!   Then the first leader is elected again and appends the transaction.
+//!   for which it was sent. Without this, a leader pauses, another one is elected, and the writer is told that it
+//!   failed. Then the first leader is elected again and appends the transaction.
 
 use std::collections::{HashMap, VecDeque};
 use std::pin::pin;
@@ -155,8 +156,8 @@ impl Proposer {
         self.ids.take()
     }
 
-    /// Moves the next id beyond this node's last one in `state`. Call it when that state takes the place of log entries,
-    /// as a snapshot does.
+    /// Moves the next id beyond this node's last one in `state`. Call it when that state takes the place of log
+    /// entries, as a snapshot does.
     pub(crate) fn note_state(&self, state: &State) {
         if let Some(id) = state.last_transaction_of(self.group.me()) {
             self.ids.note_used(id);
@@ -165,8 +166,8 @@ impl Proposer {
 
     /// Builds a command for a new id with `make`, and proposes it until there is a verdict.
     ///
-    /// If there is a `preparation`, the command is proposed only after that has returned true. `on_event` is called from
-    /// the thread that applies the log, or from a timer for the other events.
+    /// If there is a `preparation`, the command is proposed only after that has returned true. `on_event` is called
+    /// from the thread that applies the log, or from a timer for the other events.
     pub fn submit(
         self: &Arc<Self>,
         preparation: Option<BoxFuture<'static, bool>>,
@@ -194,9 +195,9 @@ impl Proposer {
         });
     }
 
-    /// Like [`Self::submit`], for a command whose pages may not be in this node's files, such as an import or a group of
-    /// commits. When it is accepted, this node applies it like another node's transaction, unless `on_event` has put it
-    /// into the files.
+    /// Like [`Self::submit`], for a command whose pages may not be in this node's files, such as an import or a group
+    /// of commits. When it is accepted, this node applies it like another node's transaction, unless `on_event` has put
+    /// it into the files.
     pub(crate) fn submit_external(
         self: &Arc<Self>,
         make: impl FnOnce(TransactionId) -> Command,
@@ -206,8 +207,8 @@ impl Proposer {
         self.propose(make, limit, on_event, Origin::External);
     }
 
-    /// Asks the log what became of a transaction that this node proposed before it was restarted, by proposing to abandon
-    /// it. So if it is not in the log, it never will be.
+    /// Asks the log what became of a transaction that this node proposed before it was restarted, by proposing to
+    /// abandon it. So if it is not in the log, it never will be.
     pub(crate) fn settle(
         self: &Arc<Self>,
         id: TransactionId,
@@ -264,8 +265,8 @@ impl Proposer {
         });
     }
 
-    /// Delivers a verdict of the log. Returns true if a local writer was still waiting for it, so that the transaction's
-    /// pages are already in this node's files. Otherwise the caller has to apply an accepted transaction.
+    /// Delivers a verdict of the log. Returns true if a local writer was still waiting for it, so that the
+    /// transaction's pages are already in this node's files. Otherwise the caller has to apply an accepted transaction.
     pub fn decide(&self, id: TransactionId, verdict: Verdict, entry: EntryId) -> bool {
         self.deliver_verdict(id, verdict, entry, VerdictSource::Log)
     }
@@ -340,10 +341,11 @@ impl Proposer {
         self.waiting.lock().iter().map(|(id, waiting)| (*id, waiting.database.clone())).collect()
     }
 
-    /// Makes the proposals indeterminate that would create this database. Call it when the database is no longer served.
+    /// Makes the proposals indeterminate that would create this database. Call it when the database is no longer
+    /// served.
     ///
-    /// Such a transaction may still be accepted, as the first one of a new database of this name, and is then applied from
-    /// the log. Transactions on the old database can only be refused.
+    /// Such a transaction may still be accepted, as the first one of a new database of this name, and is then applied
+    /// from the log. Transactions on the old database can only be refused.
     pub(crate) fn time_out_creations(&self, database: &DatabaseName) {
         let ids: Vec<TransactionId> = self
             .waiting

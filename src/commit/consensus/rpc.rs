@@ -1,12 +1,12 @@
-//! The remote procedure calls that the write path makes between nodes, with their wire format. [`crate::Service`] answers
-//! them.
+//! The remote procedure calls that the write path makes between nodes, with their wire format. [`crate::Service`]
+//! answers them.
 //!
 //! They propose transactions to the Raft leader, manage the cluster-wide write lock of each database, send large
 //! transactions ahead as *staged* files, and ask what programs on another node are doing.
 //!
-//! In the table below, `Name = 64: Versioned<Request> as N => Versioned<Answer> as M` declares a call. All share the method
-//! number 64. A message is a version byte, the tag `N` or `M` if it has one, and the value in postcard's encoding. So the
-//! tags, and the order of fields and variants, must never change.
+//! In the table below, `Name = 64: Versioned<Request> as N => Versioned<Answer> as M` declares a call. All share the
+//! method number 64. A message is a version byte, the tag `N` or `M` if it has one, and the value in postcard's
+//! encoding. So the tags, and the order of fields and variants, must never change.
 
 use serde::{Deserialize, Serialize};
 
@@ -49,7 +49,8 @@ calls! {
     pub AnnounceRecordsCall = 64: Versioned<(String, i64, Vec<u64>)> as 14 => Versioned<()> as 0;
 }
 
-/// Identifies one node's request for the write lock of a database, and later its hold of it, under the leader of `term`.
+/// Identifies one node's request for the write lock of a database, and later its hold of it, under the leader of
+/// `term`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LockTicket {
     pub term: u64,
@@ -57,7 +58,8 @@ pub struct LockTicket {
     pub ticket: Ticket,
 }
 
-/// A type without values. A variant that contains it is a placeholder, which keeps the numbers of the variants after it.
+/// A type without values. A variant that contains it is a placeholder, which keeps the numbers of the variants after
+/// it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Never {}
 

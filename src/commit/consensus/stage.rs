@@ -1,8 +1,9 @@
 //! Sends a large transaction to the other nodes as a file, before it is proposed to the Raft log.
 //!
-//! Such a transaction is *staged*: its log entry has only the hash and the length of the file. A node that meets the entry
-//! without the file has to fetch it before it takes any later entry, and so holds up all databases. So the proposer first
-//! asks the other nodes to fetch the file from it. Each answers `Waiting` until it has the file, and is asked again.
+//! Such a transaction is *staged*: its log entry has only the hash and the length of the file. A node that meets the
+//! entry without the file has to fetch it before it takes any later entry, and so holds up all databases. So the
+//! proposer first asks the other nodes to fetch the file from it. Each answers `Waiting` until it has the file, and is
+//! asked again.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -77,8 +78,8 @@ impl StagedPayload {
         self.to_leader(group, limit).await
     }
 
-    /// Sends the file to all reachable nodes. Once a quorum has it, this waits for the slower nodes for at most the same
-    /// time again. It also returns when all transfers have ended, with or without a quorum.
+    /// Sends the file to all reachable nodes. Once a quorum has it, this waits for the slower nodes for at most the
+    /// same time again. It also returns when all transfers have ended, with or without a quorum.
     async fn to_quorum(self, group: &SharedGroup) {
         let send = async |node: NodeId| self.transfer(group, node).await.ok().map(|()| node);
         let began = Instant::now();
@@ -100,8 +101,8 @@ impl StagedPayload {
         StageCall::call(&**group, node, &(self.sha256, self.len), CALL_TIMEOUT).await
     }
 
-    /// Asks the current leader to fetch the file, and returns true when it has it. Returns false if no leader has reported
-    /// progress for `limit`.
+    /// Asks the current leader to fetch the file, and returns true when it has it. Returns false if no leader has
+    /// reported progress for `limit`.
     pub async fn to_leader(self, group: &SharedGroup, limit: Duration) -> bool {
         let mut deadline = Instant::now() + limit;
         let mut leadership = group.leadership();

@@ -1,8 +1,8 @@
-//! Gives out the ids of this node's transactions, which consist of the node, a boot number and a sequence number. No id is
-//! used twice, or the Raft log's decision on one transaction would be taken for that on another.
+//! Gives out the ids of this node's transactions, which consist of the node, a boot number and a sequence number. No id
+//! is used twice, or the Raft log's decision on one transaction would be taken for that on another.
 //!
-//! The boot number comes from the data directory and the clock. Both go back when a machine is restored from an image, so
-//! the log may already have transactions with this boot number, or with a higher one.
+//! The boot number comes from the data directory and the clock. Both go back when a machine is restored from an image,
+//! so the log may already have transactions with this boot number, or with a higher one.
 
 use parking_lot::Mutex;
 

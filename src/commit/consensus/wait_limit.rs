@@ -5,13 +5,13 @@
 //!
 //! The kernel cannot end a process before its FUSE requests are answered, so a pidfd would never become readable. It
 //! reports only the first signal of a request, fatal or not (`request_wait_answer`, fs/fuse/dev.c). So one thread reads
-//! the pending signals from `/proc` for all waiting calls, usually one file for each process. It sleeps in proportion to
-//! its work, and ends with the last call.
+//! the pending signals from `/proc` for all waiting calls, usually one file for each process. It sleeps in proportion
+//! to its work, and ends with the last call.
 //!
 //! # Rules
-//! - **No answer before the verdict.** A call whose change may still be committed gets no answer before its verdict. Only
-//!   the death of the caller, the end of the daemon or the operator's timeout ends that wait, and Ctrl-C that of a `close`
-//!   or an `fsync`. An exit counts as a `close`. Without this, a COMMIT fails during an outage and is committed
+//! - **No answer before the verdict.** A call whose change may still be committed gets no answer before its verdict.
+//!   Only the death of the caller, the end of the daemon or the operator's timeout ends that wait, and Ctrl-C that of a
+//!   `close` or an `fsync`. An exit counts as a `close`. Without this, a COMMIT fails during an outage and is committed
 //!   afterwards, and the program pays twice.
 
 use std::collections::BTreeMap;
@@ -37,8 +37,8 @@ pub struct WaitLimit {
     pub timeout: Option<Duration>,
     /// Watches the waiting program. It is `None` if no program waits.
     pub until_killed: Option<UntilKilled>,
-    /// Says whether the caller's lock on an ordinary file has expired. Its proposal is then given up, and it still waits
-    /// for the verdict.
+    /// Says whether the caller's lock on an ordinary file has expired. Its proposal is then given up, and it still
+    /// waits for the verdict.
     pub has_lost_lock: Option<Arc<dyn Fn() -> bool + Send + Sync>>,
 }
 
@@ -74,7 +74,8 @@ impl WaitLimit {
     }
 }
 
-/// How long a call waits before its caller is watched, and the shortest pause between two rounds of the watching thread.
+/// How long a call waits before its caller is watched, and the shortest pause between two rounds of the watching
+/// thread.
 pub const CALLER_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// The longest pause between two rounds.
 const SLEEP_MAX: Duration = Duration::from_secs(5);
@@ -200,7 +201,8 @@ impl Callers {
     }
 }
 
-/// Answers and removes the waiters that are interrupted. It asks `/proc` about each process and each caller at most once.
+/// Answers and removes the waiters that are interrupted. It asks `/proc` about each process and each caller at most
+/// once.
 fn answer_interrupted(waiters: &mut Vec<Waiter>, round: Round) {
     let mut may_have_signal = BTreeMap::new();
     let mut interruptions = BTreeMap::new();

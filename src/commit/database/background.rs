@@ -123,7 +123,8 @@ impl Database {
             }
             let page_size = self.store.page_size();
             let resizes = state.gate.next_resizes(page_size);
-            // A change of the page size excludes all readers, so the read locks that programs have cached are taken back.
+            // A change of the page size excludes all readers, so the read locks that programs have cached are taken
+            // back.
             self.recall(state, |_| resizes.then_some(READ_LOCKS), deferred);
             let next = state.gate.begin_to_apply(self.storage.gate_mode(), page_size);
             if next.is_none() {
@@ -144,8 +145,8 @@ impl Database {
     /// Runs a checkpoint for the application that has asked for SQLite's checkpoint lock, and then grants that lock.
     /// `id` is its lock request.
     pub(super) fn checkpoint_for(self: &Arc<Self>, id: RequestId) {
-        // The application may write the same pages into the file, which must not get ahead of what the log replays after
-        // a power loss. So it gets its lock only after a successful checkpoint, and never while one is running.
+        // The application may write the same pages into the file, which must not get ahead of what the log replays
+        // after a power loss. So it gets its lock only after a successful checkpoint, and never while one is running.
         let lock = self.checkpointer.try_lock_for(self.shared.settings.now().lock_wait);
         let done = match lock {
             Some(lock) => self.file_upkeep().run_checkpoint(&lock),
@@ -220,8 +221,8 @@ impl Database {
         });
     }
 
-    /// Switches a new database to WAL mode while nobody uses it ([`super::journal_mode`]). The daemon changes the header
-    /// in a transaction of its own, which is replicated like an application's.
+    /// Switches a new database to WAL mode while nobody uses it ([`super::journal_mode`]). The daemon changes the
+    /// header in a transaction of its own, which is replicated like an application's.
     pub(super) fn switch_to_wal(self: &Arc<Self>) {
         if self.storage.check_reserved_bytes() {
             return self.step(Event::ConversionEnds);

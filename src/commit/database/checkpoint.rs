@@ -13,10 +13,11 @@
 //! and closing them when they are idle.
 //!
 //! # Rules
-//! A *pending* commit is in the WAL although the log has not accepted it yet. The frames of such commits are the *tail*.
+//! A *pending* commit is in the WAL although the log has not accepted it yet. The frames of such commits are the
+//! *tail*.
 //!
-//! - **No checkpoint while there is a tail.** While a database has a tail, the daemon holds SQLite's checkpoint lock. So
-//!   nothing is copied into the database file, the WAL is not restarted, and no program gets the database to itself.
+//! - **No checkpoint while there is a tail.** While a database has a tail, the daemon holds SQLite's checkpoint lock.
+//!   So nothing is copied into the database file, the WAL is not restarted, and no program gets the database to itself.
 //!   Without this, the file gets pages that the log lacks, or a pending frame is overwritten before it is sent.
 
 use std::fmt;
@@ -201,8 +202,9 @@ impl<'a> FileUpkeep<'a> {
         self.restart_busy_wal()
     }
 
-    /// A writer restarts the WAL only if a checkpoint has copied all of it (`walRestartLog`, wal.c). Writers that queue leave no
-    /// time for that, so they are refused for a moment when the WAL has grown long, unless a reader holds it back anyway.
+    /// A writer restarts the WAL only if a checkpoint has copied all of it (`walRestartLog`, wal.c). Writers that queue
+    /// leave no time for that, so they are refused for a moment when the WAL has grown long, unless a reader holds it
+    /// back anyway.
     fn restart_busy_wal(self) -> Result<(), StoreError> {
         let store = self.storage.store();
         let due_frames = self.storage.shared().settings.now().checkpoint_frames;

@@ -5,7 +5,8 @@
 //! application's thread waits in the kernel while these steps run:
 //!
 //! 1. The COMMIT waits until the WAL has no *tail*, that is, no earlier commits that returned before the log had them.
-//! 2. The changed pages are encoded as an LTX file. A large one is *staged*: sent to the other nodes ahead of its entry.
+//! 2. The changed pages are encoded as an LTX file. A large one is *staged*: sent to the other nodes ahead of its
+//!    entry.
 //! 3. The transaction is proposed to the leader.
 //! 4. This node's applied log accepts or refuses it, which is the *verdict*. If it is accepted, the withheld operation
 //!    is performed and answered. Otherwise the application gets `EIO`, and SQLite rolls back.
@@ -237,8 +238,8 @@ impl Database {
         self.shared.proposer.submit(preparation, make, limit, on_event);
     }
 
-    /// Returns what ends the wait of the process `pid` for a verdict: the timeout, or the death of the process. `pid` is
-    /// 0 if the process is outside the daemon's PID namespace.
+    /// Returns what ends the wait of the process `pid` for a verdict: the timeout, or the death of the process. `pid`
+    /// is 0 if the process is outside the daemon's PID namespace.
     pub(super) fn wait_limit(self: &Arc<Self>, pid: u32, timeout: Option<Duration>) -> WaitLimit {
         let this = Arc::clone(self);
         let until_killed = move || Arc::clone(&this).until_killed(pid).boxed();
@@ -259,8 +260,8 @@ impl Database {
         }
     }
 
-    /// Answers the withheld operation with `EINTR`, so that a writer that has been killed can die. A live writer repeats
-    /// its request.
+    /// Answers the withheld operation with `EINTR`, so that a writer that has been killed can die. A live writer
+    /// repeats its request.
     fn interrupt_writer(self: &Arc<Self>) {
         self.with_state(|state, deferred| {
             let withheld = state.stage().and_then(CommitStage::withheld);
@@ -370,7 +371,8 @@ impl Database {
                 let is_next =
                     state.transaction.as_ref().is_some_and(|transaction| transaction.is_next);
                 if is_next || leaves_wal.is_some() {
-                    // The daemon may have adjusted the first page, but the kernel caches it as the application wrote it.
+                    // The daemon may have adjusted the first page, but the kernel caches it as the application wrote
+                    // it.
                     deferred.task(self, move |database| {
                         database.storage.kernel_cache().invalidate(0, 1);
                         answer.give(Ok(()));
@@ -393,8 +395,8 @@ impl Database {
         self.end_failed(state, gate::Event::Refused, deferred);
     }
 
-    /// Tells the gate how a COMMIT that got an error has ended. A writer that has the database to itself keeps its lock,
-    /// so the tracking of its next transaction begins here.
+    /// Tells the gate how a COMMIT that got an error has ended. A writer that has the database to itself keeps its
+    /// lock, so the tracking of its next transaction begins here.
     fn end_failed(
         self: &Arc<Self>,
         state: &mut State,

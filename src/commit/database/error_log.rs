@@ -30,13 +30,14 @@ impl ErrorLog {
         self.notices.is_due(kind)
     }
 
-    /// Logs why an operation of the process `pid` is refused, at most once in [`REPEAT_INTERVAL`] for each `kind`. `pid`
-    /// is 0 if the process is unknown.
+    /// Logs why an operation of the process `pid` is refused, at most once in [`REPEAT_INTERVAL`] for each `kind`.
+    /// `pid` is 0 if the process is unknown.
     pub fn refuse(&self, kind: &'static str, pid: u32, why: &str) {
         self.notices.refuse(self.name.as_str(), kind, pid, why);
     }
 
-    /// Logs the refusal of a connection that sees the database file without its directory, and would use a WAL of its own.
+    /// Logs the refusal of a connection that sees the database file without its directory, and would use a WAL of its
+    /// own.
     pub fn refuse_foreign_index(&self, pid: u32) {
         self.refuse(
             "a database file without its directory",
@@ -75,8 +76,8 @@ impl ErrorLog {
         Errno(libc::EIO)
     }
 
-    /// Logs a failure that came after a quorum had committed, and stops the process. Such a failure can be neither undone
-    /// nor reported to the application, and the next start recovers from the Raft log.
+    /// Logs a failure that came after a quorum had committed, and stops the process. Such a failure can be neither
+    /// undone nor reported to the application, and the next start recovers from the Raft log.
     pub fn stop_after_quorum(&self, what: &str, error: &dyn fmt::Display) -> ! {
         tracing::error!(
             database = %self.name, %error,

@@ -63,8 +63,8 @@ pub enum TransactionEnd {
     Failed,
 }
 
-/// Starts over from the committed state when a transaction has ended without a commit. It does nothing unless the writer
-/// has exclusive use.
+/// Starts over from the committed state when a transaction has ended without a commit. It does nothing unless the
+/// writer has exclusive use.
 pub fn start_over(storage: &Storage, state: &mut State, ending: TransactionEnd) {
     let has_journal = ending == TransactionEnd::Failed;
     let hold = state.gate.hold;
@@ -109,7 +109,8 @@ pub fn empty_wal(storage: &Storage, state: &mut State) -> Result<(), Errno> {
     Ok(())
 }
 
-/// Returns a request for the write lock that an application needs but will not ask for, if there is such an application.
+/// Returns a request for the write lock that an application needs but will not ask for, if there is such an
+/// application.
 ///
 /// It has locked the database to remove the WAL, which concerns only this node and needs no cluster-wide lock. It keeps
 /// that lock because of `locking_mode=EXCLUSIVE`, and then begins to write with a journal.

@@ -3,7 +3,8 @@
 //! Each method is one operation of a program on the database file, its journal, its WAL or its wal-index (`-shm`), or a
 //! question that the mount asks about them. The trait documents each. Simple ones are answered here, and the others go
 //! to [`locking`], [`file_writes`] and [`syncs`]. The locks are kept by the *gate*, the state machine that decides who
-//! may use the files next. Each change of the open files is recorded, so that a restarted daemon can continue with them.
+//! may use the files next. Each change of the open files is recorded, so that a restarted daemon can continue with
+//! them.
 //!
 //! # Rules
 //! - **A connection must see the directory.** In WAL mode, a connection can neither begin to read nor write a database
@@ -78,8 +79,8 @@ fn unproven_process(database: &Database, handle: Handle) -> Option<u32> {
     state.handles.unproven_reader(state.gate.locks(), handle)
 }
 
-/// Fails if `process` names an unproven process. Writes need this check too, because such a connection writes if it finds
-/// a journal of its own to roll back (`hasHotJournal`, pager.c).
+/// Fails if `process` names an unproven process. Writes need this check too, because such a connection writes if it
+/// finds a journal of its own to roll back (`hasHotJournal`, pager.c).
 fn refuse_unproven(database: &Database, process: Option<u32>) -> Result<(), Errno> {
     let Some(pid) = process else { return Ok(()) };
     database.storage.log().refuse_foreign_index(pid);
@@ -155,8 +156,8 @@ impl DatabaseFiles for Database {
     }
 
     fn size(&self, kind: FileKind) -> Result<u64, Errno> {
-        // A lost database, whose damaged files are being fetched again, must not look empty. The size of the wal-index is
-        // read without the database's mutex: the daemon itself may ask, through the mount, while it holds that.
+        // A lost database, whose damaged files are being fetched again, must not look empty. The size of the wal-index
+        // is read without the database's mutex: the daemon itself may ask, through the mount, while it holds that.
         let lost = if kind == FileKind::Database { self.state.lost_bytes() } else { None };
         let len = lost.map_or_else(|| self.storage.len_of(kind), Ok)?;
         Ok(if kind == FileKind::Wal { len.max(EMPTY_WAL.len() as u64) } else { len })
@@ -470,8 +471,8 @@ impl DatabaseFiles for Database {
 
     fn use_shm(&self, through_mount: File) -> Result<(), Errno> {
         let Some(this) = self.weak_self.upgrade() else { return Err(Errno(libc::EIO)) };
-        // The daemon must not write meanwhile: no application here would see what is written to the old mapping after the
-        // new one was read. Its next transaction would then be based on older pages than the daemon assumes.
+        // The daemon must not write meanwhile: no application here would see what is written to the old mapping after
+        // the new one was read. Its next transaction would then be based on older pages than the daemon assumes.
         let used =
             while_quiescent(&this, SHM_TIMEOUT, || self.store.handles().use_shm(through_mount));
         used.map_err(|error| self.storage.log().errno(&error))

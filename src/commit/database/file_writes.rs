@@ -24,8 +24,8 @@ use litefs_py_logic::gate::Phase;
 
 /// Handles a write to the WAL.
 ///
-/// A writer gets `EIO` if it has lost the cluster's write lock, or makes a second transaction under one lock, because it
-/// would commit on top of an unknown state.
+/// A writer gets `EIO` if it has lost the cluster's write lock, or makes a second transaction under one lock, because
+/// it would commit on top of an unknown state.
 pub fn wal_write(
     database: &Arc<Database>,
     handle: Handle,
@@ -100,8 +100,8 @@ pub fn database_write(
 }
 
 /// Handles the first write of an application's checkpoint. The Raft log's commit mark (its commit index on disk) is
-/// synced first, so that the file does not get ahead of what the log replays after a power loss. That may block. By this
-/// time it is settled which frames the checkpoint copies.
+/// synced first, so that the file does not get ahead of what the log replays after a power loss. That may block. By
+/// this time it is settled which frames the checkpoint copies.
 fn mark_and_write(
     database: &Arc<Database>,
     handle: Handle,

@@ -4,8 +4,8 @@
 //! connection that has loaded this project's native library (`src/native/connections.c`) can instead wait after it has
 //! released the lock. The life of such a commit:
 //!
-//! 1. Its connection has promised to wait, and other writers are queuing. So the commit frame is written and answered at
-//!    once. The commit is then *pending*, and its frames belong to the *tail* of the WAL.
+//! 1. Its connection has promised to wait, and other writers are queuing. So the commit frame is written and answered
+//!    at once. The commit is then *pending*, and its frames belong to the *tail* of the WAL.
 //! 2. One proposal at a time is on its way. The next one has all commits that were made meanwhile, as one transaction.
 //! 3. The connection releases the write lock, and asks for the verdict with a read of the WAL at a special offset. That
 //!    needs no state, so the kernel can send it to the next daemon after a restart.
@@ -45,15 +45,15 @@ use litefs_py_store::{Preview, TailStage, WalTail};
 /// A group is withdrawn when its oldest commit has waited this long, so that a lost quorum does not block readers.
 const PENDING_TIME_MAX: Duration = SILENCE_MAX;
 
-/// A request for a verdict gets `EINTR` after this time. SQLite repeats it (`seekAndRead`, `os_unix.c`), unless its program has
-/// been killed meanwhile.
+/// A request for a verdict gets `EINTR` after this time. SQLite repeats it (`seekAndRead`, `os_unix.c`), unless its
+/// program has been killed meanwhile.
 const INTERRUPT_INTERVAL: Duration = Duration::from_millis(250);
 
 /// What a program gets for a withdrawn frame. After `EIO`, SQLite would report a malformed database (`unixRead`).
 const WITHDRAWN: Errno = Errno(libc::ECANCELED);
 
-/// The in-memory state of a database's group. Its frames and the stage of its proposal are kept by the store, where they
-/// survive a restart. Times are since the node's start.
+/// The in-memory state of a database's group. Its frames and the stage of its proposal are kept by the store, where
+/// they survive a restart. Times are since the node's start.
 #[derive(Default)]
 pub struct CommitGroup {
     /// The reads of the WAL that wait for a verdict.
@@ -424,7 +424,8 @@ impl Database {
     /// Answers a read of a withdrawn frame.
     ///
     /// SQLite reads a frame's page alone (`sqlite3WalReadFrame`, wal.c), and gets the last committed version of that
-    /// page. Any other read is part of a copy of the WAL, in which the frames are right once those that undo them follow.
+    /// page. Any other read is part of a copy of the WAL, in which the frames are right once those that undo them
+    /// follow.
     fn read_withdrawn(
         &self,
         progress: &GroupProgress,

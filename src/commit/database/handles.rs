@@ -3,20 +3,21 @@
 //! For each handle, [`Handles`] knows which lock owners have locked through it, and two restrictions:
 //!
 //! - A *fenced* handle must never write again (see below).
-//! - An *unproven* handle belongs to a process that has not looked into the database's directory since it took its SHARED
-//!   lock. The process may see the file alone, as in a container, and would then use a WAL that reaches no other node.
+//! - An *unproven* handle belongs to a process that has not looked into the database's directory since it took its
+//!   SHARED lock. The process may see the file alone, as in a container, and would then use a WAL that reaches no other
+//!   node.
 //!
-//! The table lives under the database's mutex. It lists the handles that have changed, so that only those are written to
-//! the record from which a restarted daemon continues.
+//! The table lives under the database's mutex. It lists the handles that have changed, so that only those are written
+//! to the record from which a restarted daemon continues.
 //!
 //! # Rules
 //! A *grant* is the right of one node to run an application, and to write in that application's directory.
 //!
-//! - **Old handles are fenced.** Before a node gets a grant, it fences all handles that are open in the directory. Their
-//!   writes that no other node has yet go to `lost+found`. A fenced handle never writes again, even if its file becomes
-//!   a database, or its database becomes an ordinary file. A fenced SQLite connection cannot write through a `-shm` file
-//!   that it opens later, either. Without this, the application moves from A to B and back, and a leftover write of the
-//!   first instance replaces what B wrote.
+//! - **Old handles are fenced.** Before a node gets a grant, it fences all handles that are open in the directory.
+//!   Their writes that no other node has yet go to `lost+found`. A fenced handle never writes again, even if its file
+//!   becomes a database, or its database becomes an ordinary file. A fenced SQLite connection cannot write through a
+//!   `-shm` file that it opens later, either. Without this, the application moves from A to B and back, and a leftover
+//!   write of the first instance replaces what B wrote.
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -145,8 +146,8 @@ impl Handles {
 
     /// Whether the request comes from a connection that was open at the last fence.
     ///
-    /// SQLite opens the wal-index only when it first reads in WAL mode (`unixShmMap`, `os_unix.c`), so that handle may be
-    /// newer than the fence. The connection holds SHARED through its handle of the database file by then.
+    /// SQLite opens the wal-index only when it first reads in WAL mode (`unixShmMap`, `os_unix.c`), so that handle may
+    /// be newer than the fence. The connection holds SHARED through its handle of the database file by then.
     pub fn is_fenced(&self, request: LockRequest) -> bool {
         let is_of_owner =
             |handle| self.open.get(handle).is_some_and(|it| it.lockers.contains(&request.owner));
@@ -192,8 +193,9 @@ impl Handles {
         self.changed.insert(handle);
     }
 
-    /// The id of the process that reads through this handle, if it may be about to use a WAL in another directory. Such a
-    /// process has not looked into the mount's directory since it locked, and does not have the mount's wal-index open.
+    /// The id of the process that reads through this handle, if it may be about to use a WAL in another directory. Such
+    /// a process has not looked into the mount's directory since it locked, and does not have the mount's wal-index
+    /// open.
     pub fn unproven_reader(&self, locks: &FileLocks, handle: Handle) -> Option<u32> {
         let opened = self.open.get(&handle).filter(|opened| opened.reach == Reach::Unproven)?;
         opened.lockers.iter().find_map(|owner| locks.reader_without_index(*owner))

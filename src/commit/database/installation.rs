@@ -29,7 +29,8 @@ pub struct InstallLock {
 /// readers go on meanwhile, and the node is not ready.
 ///
 /// `page_size` is the snapshot's, if known. `is_needed` is asked before each attempt. Returns `None` if it says no, if
-/// the database was deleted, or if queued entries have begun another incarnation (life of the name) than the snapshot's.
+/// the database was deleted, or if queued entries have begun another incarnation (life of the name) than the
+/// snapshot's.
 pub fn lock_for_install(
     database: &Arc<Database>,
     incarnation: Incarnation,
@@ -77,7 +78,8 @@ pub fn install(
             store.exclusive_use().end_wal()?;
         }
         match content {
-            // The sender has found that this node had the position `at`. Later entries have only advanced it from there.
+            // The sender has found that this node had the position `at`. Later entries have only advanced it from
+            // there.
             Content::Here(at) if store.head().txid >= at.txid => {}
             Content::Here(_) => return Err(store.gone_back()),
             Content::Pages(pages) if appends => {

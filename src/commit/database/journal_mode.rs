@@ -2,8 +2,8 @@
 //!
 //! **Programs** choose the mode for their own node only ([`JournalChoice`]). SQLite changes the mode in the file's
 //! header, in a transaction with a rollback journal and under an exclusive lock. To leave WAL mode, it removes the WAL
-//! first. From then on it may read and write the file without the WAL for as long as it keeps SHARED, although the header
-//! says WAL. The WAL is *suspended* during that time, and other processes are locked out.
+//! first. From then on it may read and write the file without the WAL for as long as it keeps SHARED, although the
+//! header says WAL. The WAL is *suspended* during that time, and other processes are locked out.
 //!
 //! **The daemon** switches new databases to WAL mode ([`WalSwitch`]), because SQLite creates every database with a
 //! rollback journal. As soon as nobody uses a new database, the node that wrote it last changes the version numbers in

@@ -1,13 +1,13 @@
 //! Defines [`Database`], one replicated SQLite database on this node, with its creation, its start of service and its
 //! deletion. The other files of this directory add the methods for locks, commits and background work.
 //!
-//! At its centre is the *gate*, a pure state machine that has SQLite's lock tables and decides whether a local writer or
-//! the queued transactions of other nodes use the files next. Everything that touches the gate runs inside
+//! At its centre is the *gate*, a pure state machine that has SQLite's lock tables and decides whether a local writer
+//! or the queued transactions of other nodes use the files next. Everything that touches the gate runs inside
 //! [`Database::with_state`].
 //!
-//! A *verdict* is the Raft log's decision to accept or refuse a transaction. A *pending* commit is in the WAL before its
-//! verdict, and the frames of such commits are the WAL's *tail*. An *incarnation* identifies one life of a database's
-//! name, from its first commit to its deletion.
+//! A *verdict* is the Raft log's decision to accept or refuse a transaction. A *pending* commit is in the WAL before
+//! its verdict, and the frames of such commits are the WAL's *tail*. An *incarnation* identifies one life of a
+//! database's name, from its first commit to its deletion.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
@@ -52,8 +52,8 @@ const RETRY_DELAY: Duration = Duration::from_millis(1);
 ///    daemon. It has no incarnation until its first commit.
 /// 3. *Lost*, if its files do not match the log. Opening it fails until another node's copy is installed, which
 ///    leads back to the replay.
-/// 4. *Deleted*, which is final. Its files are closed with the last handle. A later database of the same name is another
-///    value.
+/// 4. *Deleted*, which is final. Its files are closed with the last handle. A later database of the same name is
+///    another value.
 ///
 /// # Invariants
 /// - The operation that completes a transaction is performed only after this node's applied log has accepted it, unless
@@ -79,7 +79,8 @@ pub struct Database {
     /// The write lock was taken through a handle that is fenced, because a newer instance of its application has taken
     /// over. Its transaction must not be proposed.
     pub(super) is_writer_fenced: AtomicBool,
-    /// The tail may have been synced to the disk, together with a marker file that has to be removed when the tail ends.
+    /// The tail may have been synced to the disk, together with a marker file that has to be removed when the tail
+    /// ends.
     pub(super) is_tail_synced: AtomicBool,
     /// The sum for [`Self::commit_wait`], in microseconds.
     commit_wait_us: AtomicU64,
@@ -323,8 +324,8 @@ impl Database {
     }
 }
 
-/// Gives the database a new wal-index, as soon as no transaction is being applied. Programs of an ended mount still have
-/// the old one mapped, and get errors from it instead of stale rows.
+/// Gives the database a new wal-index, as soon as no transaction is being applied. Programs of an ended mount still
+/// have the old one mapped, and get errors from it instead of stale rows.
 fn replace_index(storage: &Storage, monitor: &StateMonitor) -> Result<(), StoreError> {
     let deadline = Instant::now() + APPLY_TIMEOUT;
     let was_ended = || storage.shared().work.was_ended(storage.name());

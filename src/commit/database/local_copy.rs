@@ -61,8 +61,8 @@ impl<'a> LocalCopy<'a> {
             && self.storage.store().head() == position
     }
 
-    /// Whether the files differ from what `log` says of them, although no lag explains that. All entries of `log` must have
-    /// been handed to the databases.
+    /// Whether the files differ from what `log` says of them, although no lag explains that. All entries of `log` must
+    /// have been handed to the databases.
     pub(crate) fn contradicts(self, log: &cluster::State) -> bool {
         let state = self.state.lock();
         let (EntryId { term, index }, head) = self.storage.store().history().applied_and_head();
@@ -85,8 +85,8 @@ impl<'a> LocalCopy<'a> {
 }
 
 impl Database {
-    /// Compares the files with `log`, of which all entries must have been handed to the databases. Returns whether they are
-    /// of another history. Programs then get errors until the files are replaced.
+    /// Compares the files with `log`, of which all entries must have been handed to the databases. Returns whether they
+    /// are of another history. Programs then get errors until the files are replaced.
     pub(crate) fn compare_with_log(self: &Arc<Self>, log: &cluster::State) -> bool {
         let contradicts = self.local_copy().contradicts(log);
         if !contradicts && self.state.lock().diverged_head.is_none() {

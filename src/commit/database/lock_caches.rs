@@ -1,12 +1,12 @@
 //! Locks that programs keep between their transactions, to save FUSE requests.
 //!
-//! A program that has loaded this project's native library does not release a granted lock of the wal-index. It marks the
-//! lock as *idle* in its *lock cache*, a small file that it and the daemon both map, and reuses it for its next
+//! A program that has loaded this project's native library does not release a granted lock of the wal-index. It marks
+//! the lock as *idle* in its *lock cache*, a small file that it and the daemon both map, and reuses it for its next
 //! transaction. The daemon can *recall* an idle lock with one atomic operation ([`CachedLock`]).
 //!
-//! The *gate*, the state machine with the database's lock tables, regards a cached lock as held. Before it gets a request
-//! that an idle lock would block, the lock is recalled, and the gate gets the unlock that the program left out. A missing
-//! recall makes somebody wait, but never grants a lock wrongly.
+//! The *gate*, the state machine with the database's lock tables, regards a cached lock as held. Before it gets a
+//! request that an idle lock would block, the lock is recalled, and the gate gets the unlock that the program left out.
+//! A missing recall makes somebody wait, but never grants a lock wrongly.
 //!
 //! [`LockCaches`] has the caches of one database and handles read locks. The methods of [`Database`] below handle the
 //! write lock, which a program may keep so that its next commit is a single request.
@@ -15,9 +15,10 @@
 //! - **Only idle locks are touched.** A cached lock stays in the daemon's table. The daemon takes it back, or moves its
 //!   read mark, only while it is idle. Without this, a checkpoint overwrites pages underneath a reader.
 //! - **A request recalls its own process's locks.** A lock request first recalls the cached locks of the same process.
-//!   Without this, the process's exclusive lock replaces its cached one, and its next transaction reads without any lock.
-//! - **The write lock is kept only briefly.** The library keeps it only after a commit, for at most 10 ms, and only in a
-//!   directory in which no other node may write, because no other node waits for it there. It is also recalled when
+//!   Without this, the process's exclusive lock replaces its cached one, and its next transaction reads without any
+//!   lock.
+//! - **The write lock is kept only briefly.** The library keeps it only after a commit, for at most 10 ms, and only in
+//!   a directory in which no other node may write, because no other node waits for it there. It is also recalled when
 //!   another program asks for it, so nothing else in the daemon has to know of it. The gate sees one *hold* of the lock
 //!   with several transactions, and is told when the next one begins. Without this, the second transaction of a hold is
 //!   taken for a part of the first.

@@ -1,16 +1,16 @@
 //! Takes the POSIX lock requests of applications from the FUSE mount to the database's gate.
 //!
 //! The *gate* is the state machine that has SQLite's lock tables. It grants the write lock only while this node has the
-//! cluster's lock, so its answer may come later. This file refuses the requests that must not reach the gate at all, and
-//! keeps the others in [`Requests`] until [`super::steps`] answers them. `EAGAIN` means "busy" to SQLite.
+//! cluster's lock, so its answer may come later. This file refuses the requests that must not reach the gate at all,
+//! and keeps the others in [`Requests`] until [`super::steps`] answers them. `EAGAIN` means "busy" to SQLite.
 //!
 //! # Rules
 //! A lock on an ordinary file of the mount is a cluster-wide lease. If its node cannot renew it, the lock is *lost*.
 //!
-//! - **A process that has lost a file lock changes nothing.** It gets no write lock, commits nothing, and changes no name
-//!   or attribute. A change of the directory tree looks for the lock in its own transaction, and a COMMIT that waits for
-//!   a quorum is abandoned. The node kills the holder of a lost lock. Without this, a job bills a customer whom the next
-//!   holder has billed, and removes that holder's file.
+//! - **A process that has lost a file lock changes nothing.** It gets no write lock, commits nothing, and changes no
+//!   name or attribute. A change of the directory tree looks for the lock in its own transaction, and a COMMIT that
+//!   waits for a quorum is abandoned. The node kills the holder of a lost lock. Without this, a job bills a customer
+//!   whom the next holder has billed, and removes that holder's file.
 
 use std::collections::HashMap;
 use std::fs::File;
@@ -78,9 +78,9 @@ fn begins_to_read(state: &State, request: LockRequest) -> bool {
 /// [`stall_timeout`](crate::Settings::stall_timeout), so that no request hangs for ever.
 ///
 /// SQLite does not use it, but programs that lock a database file themselves do. The daemon does not learn that the
-/// waiting process got a signal (`fuse` answers INTERRUPT with ENOSYS), and the kernel cannot end the process before the
-/// answer. So the process is polled. `EINTR` lets the kernel deliver the signal, and repeat the request if the program
-/// wants that (`fuse_setlk`, fs/fuse/file.c).
+/// waiting process got a signal (`fuse` answers INTERRUPT with ENOSYS), and the kernel cannot end the process before
+/// the answer. So the process is polled. `EINTR` lets the kernel deliver the signal, and repeat the request if the
+/// program wants that (`fuse_setlk`, fs/fuse/file.c).
 pub fn lock_when_free(database: &Arc<Database>, request: LockRequest, reply: Reply<()>) {
     let deadline = Instant::now() + database.shared.settings.now().stall_timeout();
     try_until(database, deadline, request, reply);
@@ -128,8 +128,8 @@ pub fn has_lost_lock(storage: &Storage, pid: u32) -> bool {
     has_lost_lock
 }
 
-/// Creates the shared memory in which a program keeps its locks between transactions ([`lock_caches`]). Returns `None` if
-/// the program gets none.
+/// Creates the shared memory in which a program keeps its locks between transactions ([`lock_caches`]). Returns `None`
+/// if the program gets none.
 pub fn begin_lock_cache(database: &Arc<Database>, request: LockRequest) -> Option<File> {
     // A cache exists already if the kernel has repeated the request, or the program has loaded the library twice.
     database.end_lock_caches(|cache| lock_caches::is_of(cache, request));

@@ -1,11 +1,11 @@
 //! Encodes a local transaction as an LTX file, the format of changed pages that LiteFS and Litestream use too.
 //!
 //! [`LtxBuilder`] runs before a transaction is proposed to the Raft log. It reads the pages from one of three places
-//! ([`PageSource`]), leaves out those that have not changed, computes the database's new *position* (transaction number and
-//! checksum), and reserves the disk space that committing will need.
+//! ([`PageSource`]), leaves out those that have not changed, computes the database's new *position* (transaction number
+//! and checksum), and reserves the disk space that committing will need.
 //!
-//! A small file is built in memory and travels in the log entry. A large one is *staged*: written page by page to a file
-//! that is sent separately, so that a transaction of 500 MB does not need 500 MB of memory.
+//! A small file is built in memory and travels in the log entry. A large one is *staged*: written page by page to a
+//! file that is sent separately, so that a transaction of 500 MB does not need 500 MB of memory.
 
 use super::staging::LtxOutput;
 use super::storage::{Storage, Wal};
@@ -23,8 +23,8 @@ use litefs_py_logic::sqlite::wal::{FRAME_HEADER_SIZE, frame_offset};
 use litefs_py_logic::sqlite::{DatabaseHeader, WalTip};
 use litefs_py_store::{self as store, Preview, StoreError};
 
-/// A transaction of the WAL with this many pages leaves out those that it has not changed. A restore writes all pages of a
-/// database, and the log and the backup would otherwise store them again.
+/// A transaction of the WAL with this many pages leaves out those that it has not changed. A restore writes all pages
+/// of a database, and the log and the backup would otherwise store them again.
 const COMPARED_PAGES_MIN: usize = 16;
 
 /// A transaction that is ready to be proposed.

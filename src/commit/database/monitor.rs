@@ -1,9 +1,9 @@
 //! The mutex of one database, the ways to wait for its changes, and the work that is put off until it is released.
 //!
 //! The mutex guards the *gate*, the state machine that has the database's locks and the queue of committed log entries
-//! that are not in the files yet. [`StateMonitor`] offers the questions and waits that need only that state, for callers
-//! such as barriers, snapshots and the status. [`Deferred`] collects the answers and tasks of a caller that holds the
-//! mutex.
+//! that are not in the files yet. [`StateMonitor`] offers the questions and waits that need only that state, for
+//! callers such as barriers, snapshots and the status. [`Deferred`] collects the answers and tasks of a caller that
+//! holds the mutex.
 //!
 //! A database *shows* an entry when a new reader sees it. It is *lost* while its damaged files are fetched from another
 //! node. Its *incarnation* identifies one life of its name, from the first commit to the deletion.

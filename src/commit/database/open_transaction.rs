@@ -5,8 +5,8 @@
 //! [`OpenTransaction`] keeps the capture, with all else that is needed to replicate the transaction. It is created when
 //! the write lock is granted, and lives under the database's mutex.
 //!
-//! Who holds the lock, and in which phase, is kept separately as the [`Hold`]. With a rollback journal, the changed pages
-//! wait in the *overlay*, so that the database file has only committed ones.
+//! Who holds the lock, and in which phase, is kept separately as the [`Hold`]. With a rollback journal, the changed
+//! pages wait in the *overlay*, so that the database file has only committed ones.
 
 use super::storage::{Storage, Wal};
 use super::withheld::CommitStage;

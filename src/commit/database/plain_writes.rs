@@ -2,8 +2,8 @@
 //!
 //! Such changes need no answer from the Raft log, so they happen at once: writes and truncations of the database file,
 //! truncations of the WAL and the wal-index, and creating or removing the files beside the database. Each is allowed
-//! only in the situations in which SQLite makes it. Anything else, such as `cp` onto a database, could not be replicated
-//! and is refused. The handlers of the FUSE mount's operations call [`PlainWrites`].
+//! only in the situations in which SQLite makes it. Anything else, such as `cp` onto a database, could not be
+//! replicated and is refused. The handlers of the FUSE mount's operations call [`PlainWrites`].
 //!
 //! The *gate* is the state machine with the database's locks, and its `hold` describes the holder of the write lock. An
 //! application *writes alone*, or has *exclusive use*, if it has the database to itself (`locking_mode=EXCLUSIVE`).
@@ -83,7 +83,8 @@ impl<'a> PlainWrites<'a> {
         exclusive_use::continue_after_wal(self.storage, &mut self.state.lock(), owner)
     }
 
-    /// Grows the wal-index, as SQLite does before it maps a new region. It never shrinks, because readers have it mapped.
+    /// Grows the wal-index, as SQLite does before it maps a new region. It never shrinks, because readers have it
+    /// mapped.
     pub fn shm_truncate(self, len: u64) -> Result<(), Errno> {
         if len < self.storage.len_of(FileKind::Shm)? {
             return Err(Errno(libc::EPERM));
@@ -92,7 +93,8 @@ impl<'a> PlainWrites<'a> {
     }
 
     /// Handles a write to the database file. In WAL mode it belongs to a checkpoint. With a rollback journal it belongs
-    /// to a transaction, and goes to the *overlay*, a layer above the file, so that the file never has uncommitted pages.
+    /// to a transaction, and goes to the *overlay*, a layer above the file, so that the file never has uncommitted
+    /// pages.
     pub fn database_write(
         self,
         handle: Handle,
@@ -152,8 +154,8 @@ impl<'a> PlainWrites<'a> {
         }
     }
 
-    /// Handles the creation of a file beside the database. SQLite creates a journal when it is about to write, and a WAL
-    /// when it finds none. The daemon has made the WAL and the wal-index already.
+    /// Handles the creation of a file beside the database. SQLite creates a journal when it is about to write, and a
+    /// WAL when it finds none. The daemon has made the WAL and the wal-index already.
     pub fn create_companion(self, kind: FileKind, pid: u32) -> Result<(), Errno> {
         match kind {
             FileKind::Database | FileKind::Shm => Ok(()),

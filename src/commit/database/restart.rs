@@ -5,14 +5,14 @@
 //! everything that the applications were told, and [`resume`] rebuilds its state from that. The kernel sends the
 //! unanswered requests again.
 //!
-//! Only a COMMIT that was proposed to the Raft log needs more. It must not be proposed twice, and its writer must get the
-//! *verdict*, the log's decision to accept or refuse it. So the log is asked first
+//! Only a COMMIT that was proposed to the Raft log needs more. It must not be proposed twice, and its writer must get
+//! the *verdict*, the log's decision to accept or refuse it. So the log is asked first
 //! ([`Proposer::settle`](crate::consensus::propose::Proposer::settle)). A transaction with a rollback journal cannot
 //! continue unless it is committed, because its changes were in the memory of the previous daemon. It is *doomed*: all
 //! its further writes fail.
 //!
-//! A [`Hold`] describes the holder of the write lock. The *tail* of the WAL is the commits that were written before their
-//! verdict, which are called *pending*. The *gate* is the state machine that has the database's locks.
+//! A [`Hold`] describes the holder of the write lock. The *tail* of the WAL is the commits that were written before
+//! their verdict, which are called *pending*. The *gate* is the state machine that has the database's locks.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -163,7 +163,8 @@ fn inherited_verdict(database: &Arc<Database>, verdict: Verdict) {
     });
 }
 
-/// Fails the inherited COMMIT without a verdict, because its writer is being killed or the operator's timeout has passed.
+/// Fails the inherited COMMIT without a verdict, because its writer is being killed or the operator's timeout has
+/// passed.
 fn inherited_timed_out(database: &Arc<Database>) {
     database.with_state(|state, deferred| {
         let Some(stage) = state.stage().filter(|stage| stage.is_inherited()) else { return };
@@ -179,8 +180,8 @@ fn inherited_timed_out(database: &Arc<Database>) {
     });
 }
 
-/// Corrects the writer's recorded phase to match the tail. The tail is recorded before the phase, so the previous daemon
-/// may have ended between the two. `applied` is the index of the database's last log entry.
+/// Corrects the writer's recorded phase to match the tail. The tail is recorded before the phase, so the previous
+/// daemon may have ended between the two. `applied` is the index of the database's last log entry.
 fn phase_matching_tail(tail: Option<WalTail>, phase: Phase, applied: u64) -> Phase {
     match (tail, phase) {
         (Some(tail), Phase::Writing) if tail.stage == TailStage::Refused => Phase::Doomed,

@@ -1,10 +1,10 @@
-//! The *restart record*: what a daemon stores about the programs that use a database, so that the next daemon can resume
-//! serving them on the same FUSE mount ([`super::restart`]).
+//! The *restart record*: what a daemon stores about the programs that use a database, so that the next daemon can
+//! resume serving them on the same FUSE mount ([`super::restart`]).
 //!
-//! The record has their open handles and locks ([`DatabaseUsers`]), and the last transaction that was proposed to the Raft log
-//! ([`Proposal`]). It is updated before each answer to a program. It changes with every lock, and grows with the number
-//! of connections. So the daemon appends only what has changed, and writes the whole record again when the store takes
-//! no further change. This file encodes and decodes the record, and the store keeps the bytes.
+//! The record has their open handles and locks ([`DatabaseUsers`]), and the last transaction that was proposed to the
+//! Raft log ([`Proposal`]). It is updated before each answer to a program. It changes with every lock, and grows with
+//! the number of connections. So the daemon appends only what has changed, and writes the whole record again when the
+//! store takes no further change. This file encodes and decodes the record, and the store keeps the bytes.
 
 use std::borrow::Cow;
 use std::collections::{BTreeSet, HashMap};

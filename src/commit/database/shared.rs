@@ -7,8 +7,8 @@
 //! - A *grant* is the right of one node to run an application, and to write in that application's directory.
 //! - A *verdict* is the log's decision to accept or refuse a proposal.
 //! - A *pending* commit has returned to its application before its verdict, as it does with write-behind.
-//! - A *record* is one change of ordinary files in an application's directory. The log carries records in *batches*, and
-//!   readers see them on top of the *tree*, the internal database of directories and files.
+//! - A *record* is one change of ordinary files in an application's directory. The log carries records in *batches*,
+//!   and readers see them on top of the *tree*, the internal database of directories and files.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -90,8 +90,8 @@ pub struct Shared {
     pub stopped: AtomicBool,
     /// The last entry of the log that this node has applied. The databases' files may lag behind it.
     pub applied: watch::Sender<EntryId>,
-    /// The applications with their grants. They are updated before readers of any database see a later entry of the log,
-    /// so that an old instance cannot write on top of that entry.
+    /// The applications with their grants. They are updated before readers of any database see a later entry of the
+    /// log, so that an old instance cannot write on top of that entry.
     pub applications: watch::Sender<Arc<Applications>>,
     /// The changes of ordinary files that the log has as records.
     pub(crate) batches: SharedBatches,
@@ -164,8 +164,8 @@ impl Shared {
         let _ = self.lost_locks.set(lost_locks);
     }
 
-    /// Whether the process has lost a lock on an ordinary file. It must not commit then, because the next holder of that
-    /// lock may do the same work.
+    /// Whether the process has lost a lock on an ordinary file. It must not commit then, because the next holder of
+    /// that lock may do the same work.
     pub(crate) fn has_lost_lock(&self, pid: u32) -> bool {
         self.lost_locks.get().is_some_and(|has_lost_lock| has_lost_lock(pid))
     }
@@ -194,8 +194,8 @@ impl Shared {
         self.admission.resume();
     }
 
-    /// Makes the mount read-only if this node is one of the learners, and writable otherwise. A connection that is opened
-    /// on a read-only mount gets `SQLITE_READONLY` at once. One that was open before finds the database locked.
+    /// Makes the mount read-only if this node is one of the learners, and writable otherwise. A connection that is
+    /// opened on a read-only mount gets `SQLITE_READONLY` at once. One that was open before finds the database locked.
     pub(crate) fn set_learners(&self, learners: &BTreeSet<NodeId>) {
         let read_only = learners.contains(&self.group.me());
         let before = self.admission.set_read_only(read_only);
@@ -257,8 +257,8 @@ impl Shared {
         self.while_quorum_answers(committed, timeout).await
     }
 
-    /// Sends these records, and returns whether all of them are decided: committed, or set aside because their grant has
-    /// ended. It can be awaited on any executor.
+    /// Sends these records, and returns whether all of them are decided: committed, or set aside because their grant
+    /// has ended. It can be awaited on any executor.
     ///
     /// # Errors
     /// No quorum answers, or it has not decided in time.
@@ -297,7 +297,8 @@ impl Shared {
     }
 
     /// Extends the `preparation` of a proposal, the work that must succeed before it is sent, by a wait for the pending
-    /// commits that a change of this database must not overtake. If those are refused, the log refuses the proposal too.
+    /// commits that a change of this database must not overtake. If those are refused, the log refuses the proposal
+    /// too.
     pub(crate) fn after_pending(
         &self,
         database: &DatabaseName,
@@ -377,8 +378,9 @@ impl CommittedMark for LogMark {
     }
 }
 
-/// The batches of records that this node has received, shared between the thread that applies the log and the readers of
-/// the tree. A batch is added before any database gets that entry or a later one, so that no row appears before its file.
+/// The batches of records that this node has received, shared between the thread that applies the log and the readers
+/// of the tree. A batch is added before any database gets that entry or a later one, so that no row appears before its
+/// file.
 #[derive(Default)]
 pub struct SharedBatches {
     received: Mutex<ReceivedBatches>,

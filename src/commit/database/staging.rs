@@ -97,7 +97,8 @@ impl StagedWriter {
         Ok(Self { file, hash: Sha256::new(), len: 0, making })
     }
 
-    /// Syncs the file and renames it to its hash. That precedes the log entry, so that no entry is left without its pages.
+    /// Syncs the file and renames it to its hash. That precedes the log entry, so that no entry is left without its
+    /// pages.
     fn finish(self, shared: &Shared) -> io::Result<Payload> {
         let Self { file, hash, len, mut making } = self;
         let sha256: [u8; 32] = hash.finalize().into();

@@ -52,8 +52,8 @@ pub(crate) struct State {
     are_files_removed: bool,
     /// The database is listed in [`crate::visibility::LaggingDatabases`].
     is_lagging: bool,
-    /// The log's commit mark (its commit index on disk) was synced when the database was at this entry. An application's
-    /// checkpoint needs that, or it could put the file ahead of what the log replays after a power loss.
+    /// The log's commit mark (its commit index on disk) was synced when the database was at this entry. An
+    /// application's checkpoint needs that, or it could put the file ahead of what the log replays after a power loss.
     marked_at: Option<EntryId>,
 }
 
@@ -113,8 +113,8 @@ impl State {
         self.marked_at = entry;
     }
 
-    /// Whether the synced commit mark covers what an application's checkpoint copies. If an application has the database
-    /// to itself, no lock announces its checkpoints, so the mark must be that of the current entry.
+    /// Whether the synced commit mark covers what an application's checkpoint copies. If an application has the
+    /// database to itself, no lock announces its checkpoints, so the mark must be that of the current entry.
     pub fn is_marked(&self, storage: &Storage) -> bool {
         let is_alone = self.gate.locks().exclusive_user().is_some();
         self.marked_at.is_some_and(|entry| !is_alone || entry == storage.store().applied())
@@ -183,8 +183,8 @@ impl State {
     /// Suspends the WAL again for a connection that asks for the exclusive lock to write with a journal. Another
     /// connection of its process had opened the WAL after it asked to write, and has closed it without writing.
     ///
-    /// A WAL with frames stays in use, because the file alone is stale. The same locks come from a connection that is about
-    /// to checkpoint it: `sqlite3PagerSetJournalMode` (pager.c) keeps RESERVED if it finds a WAL.
+    /// A WAL with frames stays in use, because the file alone is stale. The same locks come from a connection that is
+    /// about to checkpoint it: `sqlite3PagerSetJournalMode` (pager.c) keeps RESERVED if it finds a WAL.
     pub fn suspend_wal_for_writer(&mut self, storage: &Storage, request: LockRequest) {
         let writer =
             self.gate.hold.as_ref().filter(|hold| hold.has_journal()).and_then(Hold::application);

@@ -9,8 +9,8 @@
 //! released.
 //!
 //! The WAL's *tail* is the *pending* commits, which were written before the log had accepted them. A *lock cache* is
-//! shared memory in which a program keeps idle locks between transactions, and to *recall* such a lock is to take it back
-//! ([`super::lock_caches`]).
+//! shared memory in which a program keeps idle locks between transactions, and to *recall* such a lock is to take it
+//! back ([`super::lock_caches`]).
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -100,7 +100,8 @@ impl Database {
                      transaction will fail and can be repeated"
                 );
             }
-            // A checkpoint would gain nothing, and would have to wait for the pending commits, so that they could not overlap.
+            // A checkpoint would gain nothing, and would have to wait for the pending commits, so that they could not
+            // overlap.
             Effect::Checkpoint { id }
                 if state.gate.tail != Tail::Empty && self.checkpointer.is_futile(&self.storage) =>
             {
@@ -185,7 +186,8 @@ impl Database {
     /// Begins to track the transaction of the program that the gate has given the write lock, and answers its request.
     fn begin_write(self: &Arc<Self>, state: &mut State, id: RequestId, deferred: &mut Deferred) {
         let Some((request, reply)) = state.requests.take(id) else { return };
-        // A restart of the daemon may have begun while the request waited for the cluster's lock. The next one answers it.
+        // A restart of the daemon may have begun while the request waited for the cluster's lock. The next one answers
+        // it.
         if self.shared.admission.leaves(request) {
             self.step_locked(state, Event::WriteFailed(request), deferred);
             return self.shared.admission.leave(reply);
@@ -218,11 +220,11 @@ impl Database {
 
     /// Answers a granted SHARED lock on the database file.
     ///
-    /// In WAL mode, a process must not read until it has proven that it sees the database's directory, or it might use a
-    /// WAL of its own. The mount normally refuses it the file's attributes. But it cannot tell which of those requests
-    /// come from a process in another PID namespace, whose id is 0. For such a process, the kernel drops the first page
-    /// before this answer, and the read of that page is refused instead. The drop must not happen on a FUSE worker, or
-    /// the kernel and the worker wait for each other.
+    /// In WAL mode, a process must not read until it has proven that it sees the database's directory, or it might use
+    /// a WAL of its own. The mount normally refuses it the file's attributes. But it cannot tell which of those
+    /// requests come from a process in another PID namespace, whose id is 0. For such a process, the kernel drops the
+    /// first page before this answer, and the read of that page is refused instead. The drop must not happen on a FUSE
+    /// worker, or the kernel and the worker wait for each other.
     fn answer_reader(
         self: &Arc<Self>,
         state: &mut State,
@@ -242,8 +244,8 @@ impl Database {
         });
     }
 
-    /// Hides the changes of a writer with a rollback journal that has unlocked or died while the outcome of its COMMIT is
-    /// open, so that nobody reads them. If the transaction is committed after all, it is applied from the log.
+    /// Hides the changes of a writer with a rollback journal that has unlocked or died while the outcome of its COMMIT
+    /// is open, so that nobody reads them. If the transaction is committed after all, it is applied from the log.
     fn hide_changes(self: &Arc<Self>) {
         if self.state.lock().gate.has_hidden_changes() {
             self.storage.drop_uncommitted();
@@ -439,8 +441,8 @@ pub fn publish_commit(
     is_checkpoint_due
 }
 
-/// Stops the process if the writer has put a transaction into the wal-index that was not committed. Otherwise the writer
-/// would rely on a transaction that no other node will ever have. It is too late to fail its COMMIT, which only
+/// Stops the process if the writer has put a transaction into the wal-index that was not committed. Otherwise the
+/// writer would rely on a transaction that no other node will ever have. It is too late to fail its COMMIT, which only
 /// [`super::syncs::wal_sync`] can do.
 fn stop_if_uncommitted_is_visible(storage: &Storage, pid: u32, capture: &WalCapture) {
     let missed = storage.store().wal_tip().map(|live| capture.missed(live));

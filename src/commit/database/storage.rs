@@ -1,9 +1,9 @@
 //! Reads and writes the four files of one database for the FUSE mount: the database file, the rollback journal, the WAL
 //! and the wal-index (`-shm`).
 //!
-//! [`Storage`] wraps the store's files on disk. It logs their errors and turns them into errnos, knows the journal mode,
-//! and checks the pages that are read against their checksums. Nothing here knows about locks: the caller has checked
-//! that an operation is allowed.
+//! [`Storage`] wraps the store's files on disk. It logs their errors and turns them into errnos, knows the journal
+//! mode, and checks the pages that are read against their checksums. Nothing here knows about locks: the caller has
+//! checked that an operation is allowed.
 //!
 //! The database file on disk has only committed pages. A transaction with a rollback journal writes to the *overlay*, a
 //! layer in the daemon through which the file is read.
@@ -124,9 +124,9 @@ impl Storage {
         self.keeps_journal.store(keeps_journal, Ordering::Relaxed);
     }
 
-    /// Returns whether an extension keeps bytes at the end of each page, such as a checksum (SQLite file format, 1.3.4),
-    /// and records the result. A change by the daemon would invalidate those bytes, so only its programs switch such a
-    /// database to WAL mode.
+    /// Returns whether an extension keeps bytes at the end of each page, such as a checksum (SQLite file format,
+    /// 1.3.4), and records the result. A change by the daemon would invalidate those bytes, so only its programs switch
+    /// such a database to WAL mode.
     pub(super) fn check_reserved_bytes(&self) -> bool {
         let header = self.store.handles().header().ok().flatten();
         let is_sealed = header.is_some_and(|header| header.reserved > 0);
@@ -155,8 +155,8 @@ impl Storage {
         *self.cache.write() = cache;
     }
 
-    /// Reads `len` bytes, or fewer at the end of the file. It fails with `EUCLEAN` if the range has a corrupt page that is
-    /// being repaired.
+    /// Reads `len` bytes, or fewer at the end of the file. It fails with `EUCLEAN` if the range has a corrupt page that
+    /// is being repaired.
     pub(super) fn read_bytes(
         &self,
         kind: FileKind,
@@ -307,7 +307,8 @@ impl Storage {
         reported.is_repairing
     }
 
-    /// Retries a read of the database file until its corrupt pages are repaired, or fails with `EIO`. It blocks the thread.
+    /// Retries a read of the database file until its corrupt pages are repaired, or fails with `EIO`. It blocks the
+    /// thread.
     pub(super) fn read_when_repaired(&self, offset: u64, len: u32) -> Result<Vec<u8>, Errno> {
         let deadline = std::time::Instant::now() + REPAIR_TIMEOUT;
         loop {

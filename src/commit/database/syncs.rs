@@ -1,7 +1,7 @@
 //! Handles an application's `fsync` of the WAL or the database file.
 //!
-//! It syncs no file, because durability comes from the Raft log and the daemon's own syncs. But SQLite reports the result
-//! of a sync as that of its COMMIT, so a sync is a place where a COMMIT can wait or fail.
+//! It syncs no file, because durability comes from the Raft log and the daemon's own syncs. But SQLite reports the
+//! result of a sync as that of its COMMIT, so a sync is a place where a COMMIT can wait or fail.
 //!
 //! That matters with write-behind, where a commit is *pending*: it is written to the WAL before the log has accepted or
 //! refused it, which is the *verdict*. The frames of the pending commits are the *tail* of the WAL. The `hold` of the
@@ -24,8 +24,8 @@ use crate::file_api::{Errno, Handle, Reply};
 use litefs_py_logic::capture::JournalEvent;
 use litefs_py_logic::gate::{Event, Phase, Tail};
 
-/// Handles a sync of the WAL. With `synchronous=FULL`, SQLite syncs before it makes the transaction visible (`walFrames`,
-/// wal.c). So a pending COMMIT that waits here is as safe as any other.
+/// Handles a sync of the WAL. With `synchronous=FULL`, SQLite syncs before it makes the transaction visible
+/// (`walFrames`, wal.c). So a pending COMMIT that waits here is as safe as any other.
 pub fn wal_sync(database: &Arc<Database>, handle: Handle, reply: Reply<()>) {
     database.with_state(|state, deferred| {
         if let Err(errno) = check_recognised(&database.storage, state, handle) {

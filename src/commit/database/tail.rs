@@ -5,15 +5,15 @@
 //! [group commit](super::group_commits). This file adds a commit to the tail, records that a part of the tail is
 //! committed, and undoes a refused tail. Each time it tells the *gate*, the state machine with the database's locks.
 //!
-//! With write-behind, one queue ([`PendingChanges`]) sends the commits of all databases of an application together, as a
-//! *bundle*, and calls back through [`PendingDatabase`]. There is one queue for each *epoch*, which is one period in
+//! With write-behind, one queue ([`PendingChanges`]) sends the commits of all databases of an application together, as
+//! a *bundle*, and calls back through [`PendingDatabase`]. There is one queue for each *epoch*, which is one period in
 //! which this node has the right to run the application.
 //!
 //! # Rules
-//! - **A refused bundle ends the application's instance.** The node *fences* every handle that can have seen the tail, so
-//!   that it never writes again. It sets the tail aside, and undoes it before it applies anything else. The output gate,
-//!   which holds the application's answers until a quorum has its changes, closes the waiting connections unanswered.
-//!   Without this, a reader keeps rows that never existed.
+//! - **A refused bundle ends the application's instance.** The node *fences* every handle that can have seen the tail,
+//!   so that it never writes again. It sets the tail aside, and undoes it before it applies anything else. The output
+//!   gate, which holds the application's answers until a quorum has its changes, closes the waiting connections
+//!   unanswered. Without this, a reader keeps rows that never existed.
 
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
@@ -64,8 +64,8 @@ impl Database {
 
     /// Whether the writer's transaction may be added to the WAL's tail.
     pub(super) fn may_pend(&self, state: &State, transaction: &WalTransaction) -> bool {
-        // A withdrawn group is a group commit that was undone. The store remembers only one, which readers may need until
-        // the WAL is restarted and gets new salts. So no new tail begins before that.
+        // A withdrawn group is a group commit that was undone. The store remembers only one, which readers may need
+        // until the WAL is restarted and gets new salts. So no new tail begins before that.
         let withdrawn = self.store.history().withdrawn_group();
         !transaction.latest.is_empty()
             && state.gate.may_pend()
@@ -106,7 +106,8 @@ impl Database {
     ) -> Result<u32, Errno> {
         let CommitFrameWrite { transaction, offset, data } = write;
         let WalTransaction { page_size, pages, first_frame, last_frame, tip, .. } = *transaction;
-        // The space is reserved now, because the daemon may have to make the transaction visible, and that must not fail.
+        // The space is reserved now, because the daemon may have to make the transaction visible, and that must not
+        // fail.
         let reserved = self.store.reserve(page_size, pages, last_frame - first_frame + 1);
         let written = reserved
             .map_err(|error| self.storage.log().errno(&error))
@@ -121,7 +122,8 @@ impl Database {
         Ok(data.len() as u32)
     }
 
-    /// Records that this log entry has committed the pending commits up to `tip`. `change` is what they do to the database.
+    /// Records that this log entry has committed the pending commits up to `tip`. `change` is what they do to the
+    /// database.
     pub(super) fn accept_tail(
         self: &Arc<Self>,
         state: &mut State,

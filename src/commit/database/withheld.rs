@@ -28,8 +28,8 @@ pub enum Withheld {
 }
 
 impl Withheld {
-    /// Takes the reply out so that it can be answered with `EINTR`, if SQLite then repeats the operation. It does so for
-    /// a write and a truncation (`seekAndWriteFd` and `robust_ftruncate`, `os_unix.c`), but not for an unlink.
+    /// Takes the reply out so that it can be answered with `EINTR`, if SQLite then repeats the operation. It does so
+    /// for a write and a truncation (`seekAndWriteFd` and `robust_ftruncate`, `os_unix.c`), but not for an unlink.
     pub fn take_repeatable_answer(&mut self) -> Option<JournalAnswer> {
         match self {
             Self::WalWrite { reply, .. } => {
@@ -101,7 +101,8 @@ pub enum CommitStage {
     Building,
     /// The transaction waits for its verdict. `change` is what it does to the database.
     Proposed { withheld: Withheld, change: Preview },
-    /// The previous daemon has proposed the transaction. Neither its verdict nor the kernel's repeated request has come.
+    /// The previous daemon has proposed the transaction. Neither its verdict nor the kernel's repeated request has
+    /// come.
     Inherited,
     /// The kernel has sent the withheld operation of an inherited proposal again, and the verdict has not come yet.
     Resent(Withheld),
@@ -127,7 +128,8 @@ impl CommitStage {
         }
     }
 
-    /// Ends the stage `BehindTail`, and returns its operation. In any other stage, it changes nothing and returns `None`.
+    /// Ends the stage `BehindTail`, and returns its operation. In any other stage, it changes nothing and returns
+    /// `None`.
     pub fn take_behind_tail(&mut self) -> Option<Withheld> {
         match std::mem::replace(self, Self::Answered) {
             Self::BehindTail(withheld) => Some(withheld),

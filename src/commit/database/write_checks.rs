@@ -2,14 +2,14 @@
 //!
 //! The daemon can replicate only what SQLite writes under its locks, so any other write is refused with `EPERM` or
 //! `EACCES`. The *capture* ([`litefs_py_logic::capture`]) follows the allowed writes, and finds the changed pages and
-//! the *commit point*, the operation that completes the transaction. A writer whose writes make no sense is *doomed*: it
-//! gets `EIO` until it releases the lock.
+//! the *commit point*, the operation that completes the transaction. A writer whose writes make no sense is *doomed*:
+//! it gets `EIO` until it releases the lock.
 //!
 //! The *gate* is the state machine with the database's locks, and its `hold` describes the holder of the write lock. An
 //! application *writes alone* if it has the database to itself (`locking_mode=EXCLUSIVE`).
 //!
-//! The handlers of writes call these functions with the database's mutex held. Nothing here answers a request or proposes
-//! a transaction.
+//! The handlers of writes call these functions with the database's mutex held. Nothing here answers a request or
+//! proposes a transaction.
 
 use super::exclusive_use;
 use super::open_transaction::{OpenTransaction, WriteTracker};
@@ -73,7 +73,8 @@ pub fn track_wal_write(
             indexed.map(|()| event).map_err(|error| storage.log().errno(&error))
         }
         Ok(WalEvent::CommitPoint(_)) if committed => {
-            // Others make at most one transaction under one lock, or the log would not know what the second is based on.
+            // Others make at most one transaction under one lock, or the log would not know what the second is based
+            // on.
             tracing::warn!(
                 database = %storage.name(),
                 "a second transaction under one write lock is refused"
@@ -113,8 +114,8 @@ fn wal_writer(state: &mut State, writer: Writer<'_>) -> Option<u32> {
     is_same.then_some(hold.pid)
 }
 
-/// Passes an operation on the rollback journal to the capture, by calling `event`. Returns what the operation means, and
-/// the writer's process id. `end` describes any write as `Zero`.
+/// Passes an operation on the rollback journal to the capture, by calling `event`. Returns what the operation means,
+/// and the writer's process id. `end` describes any write as `Zero`.
 pub fn track_journal_operation(
     storage: &Storage,
     state: &mut State,
@@ -156,8 +157,8 @@ pub fn track_database_change(
     Ok(())
 }
 
-/// Logs why the capture has refused an operation, dooms the writer and returns `EIO`. Any further write would be based on
-/// pages that no other node has. `pid` is logged if nobody holds the lock.
+/// Logs why the capture has refused an operation, dooms the writer and returns `EIO`. Any further write would be based
+/// on pages that no other node has. `pid` is logged if nobody holds the lock.
 pub fn refuse_writer(storage: &Storage, state: &mut State, pid: u32, reason: &Refusal) -> Errno {
     let holder = state.gate.hold.as_ref().map(|hold| hold.pid);
     let kind = if holder.is_some() { "rollback journal" } else { "journal" };

@@ -2,18 +2,18 @@
 //!
 //! There is one queue ([`PendingChanges`]) for each *epoch*, which is one period in which this node has the right (the
 //! *grant*) to run an application. A queue has two kinds of changes: *pending* commits, which write-behind has answered
-//! before the Raft log has accepted them, and *records*, which describe changes of ordinary files. With write-behind, the
-//! queue also counts its changes in a shared file. The application's supervisor, the *guard*, reads those counters for its
-//! *output gate*, which holds the application's network output until a quorum has the changes before it.
+//! before the Raft log has accepted them, and *records*, which describe changes of ordinary files. With write-behind,
+//! the queue also counts its changes in a shared file. The application's supervisor, the *guard*, reads those counters
+//! for its *output gate*, which holds the application's network output until a quorum has the changes before it.
 //!
 //! Whoever is about to commit or sync something asks this registry which earlier changes have to go first.
 //!
 //! # Rules
-//! - **An application's changes keep their order.** Its pending commits and its records are one ordered history, which no
-//!   other change of its node overtakes. So a sync and a COMMIT wait for the earlier records of all processes, and a COMMIT
-//!   and the batch of records that it takes along are one log entry, which is accepted or refused as a whole. Without this,
-//!   one process renames a file, another commits its row, and only the row survives the machine. Or a file survives without
-//!   the row before it.
+//! - **An application's changes keep their order.** Its pending commits and its records are one ordered history, which
+//!   no other change of its node overtakes. So a sync and a COMMIT wait for the earlier records of all processes, and a
+//!   COMMIT and the batch of records that it takes along are one log entry, which is accepted or refused as a whole.
+//!   Without this, one process renames a file, another commits its row, and only the row survives the machine. Or a
+//!   file survives without the row before it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -36,7 +36,8 @@ use litefs_py_mesh::output_gate::{CountersFile, counters_path, find_counters};
 /// Each suspension names its database, or `None` for all of them.
 type Suspensions = Arc<Mutex<Vec<Option<DatabaseName>>>>;
 
-/// A guard that suspends write-behind. While it exists, new commits wait for the log, so the pending ones come to an end.
+/// A guard that suspends write-behind. While it exists, new commits wait for the log, so the pending ones come to an
+/// end.
 pub struct Suspension {
     all: Suspensions,
     database: Option<DatabaseName>,
@@ -105,8 +106,8 @@ impl AllPending {
         Ok(Arc::clone(changes))
     }
 
-    /// Like [`Self::counted_queue`], for an epoch whose file of counters may have been removed beneath its guard. The queue
-    /// is then created, and counts in memory.
+    /// Like [`Self::counted_queue`], for an epoch whose file of counters may have been removed beneath its guard. The
+    /// queue is then created, and counts in memory.
     // RENAME of_any -> ensure_counted_queue
     pub fn of_any(&self, epoch: u64) -> Arc<PendingChanges> {
         let changes = self.queue(epoch);
@@ -162,15 +163,16 @@ impl AllPending {
         self.suspensions.lock().iter().any(|one| one.as_ref().is_none_or(|it| it == database))
     }
 
-    /// Keeps the commits of a database from becoming pending until the result is dropped. `None` stands for all databases.
+    /// Keeps the commits of a database from becoming pending until the result is dropped. `None` stands for all
+    /// databases.
     pub fn suspend(&self, database: Option<&DatabaseName>) -> Suspension {
         self.suspensions.lock().push(database.cloned());
         Suspension { all: Arc::clone(&self.suspensions), database: database.cloned() }
     }
 
-    /// Sends the pending commits that a change at this path must not overtake. In the directory of an application these are
-    /// its own, and elsewhere all. They are sent even if the future is dropped, which says whether they were committed.
-    /// Returns `None` if there are none.
+    /// Sends the pending commits that a change at this path must not overtake. In the directory of an application these
+    /// are its own, and elsewhere all. They are sent even if the future is dropped, which says whether they were
+    /// committed. Returns `None` if there are none.
     pub fn commit_before(&self, path: &[u8]) -> Option<BoxFuture<'static, bool>> {
         let mut all = self.all();
         if all.is_empty() {
@@ -190,8 +192,8 @@ impl AllPending {
         (!waits.is_empty()).then(|| join_all(waits).map(|all| !all.contains(&false)).boxed())
     }
 
-    /// The uncommitted records that a change at this path must not overtake, each with its application's directory. In the
-    /// directory of an application these are its own, and elsewhere all.
+    /// The uncommitted records that a change at this path must not overtake, each with its application's directory. In
+    /// the directory of an application these are its own, and elsewhere all.
     fn records_with_directories(&self, path: &[u8]) -> Vec<(String, UncommittedRecords)> {
         let mut all = self.context.records().map_or_default(|store| store.uncommitted());
         if !all.is_empty() && self.context.applications.borrow().owner_of(path).is_some() {
@@ -205,14 +207,15 @@ impl AllPending {
         self.records_with_directories(path).into_iter().map(|(_, records)| records).collect()
     }
 
-    /// Whether a call has returned whose record a COMMIT of this database must not overtake. Only such records have an age.
+    /// Whether a call has returned whose record a COMMIT of this database must not overtake. Only such records have an
+    /// age.
     pub(crate) fn has_records_before(&self, database: &DatabaseName) -> bool {
         self.records_before(database.as_str().as_bytes()).iter().any(|it| it.age.is_some())
     }
 
-    /// Says what a COMMIT of this database has to do about earlier records. `Ok` has the batch that it takes along in its own
-    /// log entry, if there is one. `Err` has the records that must be committed first, because they are too large or belong
-    /// to another application.
+    /// Says what a COMMIT of this database has to do about earlier records. `Ok` has the batch that it takes along in
+    /// its own log entry, if there is one. `Err` has the records that must be committed first, because they are too
+    /// large or belong to another application.
     ///
     /// The batch is also announced to the other nodes. The COMMIT does not wait for that, because no node shows the row
     /// before the file in any case.
@@ -240,8 +243,8 @@ impl AllPending {
         self.queue(epoch).send_records_soon();
     }
 
-    /// Sends these records at once. The future says whether all of them are committed, or set aside because their epoch has
-    /// ended.
+    /// Sends these records at once. The future says whether all of them are committed, or set aside because their epoch
+    /// has ended.
     pub(crate) fn flush_records(&self, all: &[UncommittedRecords]) -> BoxFuture<'static, bool> {
         let waits = all.iter().map(|it| self.queue(it.epoch).flush_records(it.last_number));
         join_all(waits).map(|all| !all.contains(&false)).boxed()
@@ -260,7 +263,8 @@ impl AllPending {
         overdue.flat_map(|changes| changes.database_names()).map(|name| name.to_string()).collect()
     }
 
-    /// The ids of the proposals of pending commits that are still undecided, in the epochs for which `is_granted` is false.
+    /// The ids of the proposals of pending commits that are still undecided, in the epochs for which `is_granted` is
+    /// false.
     pub(crate) fn sent_outside(&self, is_granted: impl Fn(u64) -> bool) -> Vec<TransactionId> {
         let outside = self.all().into_iter().filter(|changes| !is_granted(changes.epoch()));
         outside.filter_map(|changes| changes.sent_id()).collect()

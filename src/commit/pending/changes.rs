@@ -1,27 +1,28 @@
 //! [`PendingChanges`], the queue that brings one application's changes to the Raft log after its calls have returned.
 //!
-//! There is one queue for each *epoch*, a period in which this node has the right (the *grant*) to run the application. It
-//! numbers three kinds of changes in the order in which they are made:
+//! There is one queue for each *epoch*, a period in which this node has the right (the *grant*) to run the application.
+//! It numbers three kinds of changes in the order in which they are made:
 //!
 //! - *Pending commits* are SQLite transactions that write-behind has answered early. Their frames are in the WAL.
-//! - *Records* describe changes of ordinary files, and are kept by a [`RecordStore`]. They are sent as a *batch*, or else
-//!   *folded*: committed as a transaction of the internal database of directories and files.
+//! - *Records* describe changes of ordinary files, and are kept by a [`RecordStore`]. They are sent as a *batch*, or
+//!   else *folded*: committed as a transaction of the internal database of directories and files.
 //! - *Draft writes* are writes to files that are still open. They become records when the draft is *published*.
 //!
-//! One proposal at a time is on its way. It is a *bundle*, which has one transaction for each database and the batch, or a
-//! batch alone. The log accepts or refuses it as a whole, which is its *verdict*. [`Pending`] is the pure state machine that
-//! says when to send, and this file has the timers, the proposals and the waits around it.
+//! One proposal at a time is on its way. It is a *bundle*, which has one transaction for each database and the batch,
+//! or a batch alone. The log accepts or refuses it as a whole, which is its *verdict*. [`Pending`] is the pure state
+//! machine that says when to send, and this file has the timers, the proposals and the waits around it.
 //!
-//! A change is *settled* when a quorum has it. The application's supervisor, the *guard*, has an [`OutputGate`] that holds
-//! the application's network output until all earlier changes are settled, so that no client hears of a change that is
-//! then lost. It reads two counters from a shared file: the last change that was made, and the last that is settled.
+//! A change is *settled* when a quorum has it. The application's supervisor, the *guard*, has an [`OutputGate`] that
+//! holds the application's network output until all earlier changes are settled, so that no client hears of a change
+//! that is then lost. It reads two counters from a shared file: the last change that was made, and the last that is
+//! settled.
 //!
 //! # Rules
-//! - **Write-behind is bounded.** A commit waits for its verdict if an earlier one has been pending for 100 ms, or if its
-//!   bundle would exceed `raft.staged_above`. Without this, a partitioned node acknowledges seconds of work.
-//! - **A restart asks before it sends.** A restarted daemon finds the pending commits in each database's restart record. It
-//!   asks for the verdict on the bundle that was sent before it sends anything again. Without this, a crash of the daemon
-//!   loses commits that have returned, or commits them twice.
+//! - **Write-behind is bounded.** A commit waits for its verdict if an earlier one has been pending for 100 ms, or if
+//!   its bundle would exceed `raft.staged_above`. Without this, a partitioned node acknowledges seconds of work.
+//! - **A restart asks before it sends.** A restarted daemon finds the pending commits in each database's restart
+//!   record. It asks for the verdict on the bundle that was sent before it sends anything again. Without this, a crash
+//!   of the daemon loses commits that have returned, or commits them twice.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
@@ -102,8 +103,8 @@ struct State {
 ///
 /// # Life cycle
 ///
-/// [`super::AllPending`] makes it for the first record or the output gate of an epoch, or when the previous daemon has left
-/// one. It is dropped when the epoch has ended and no commit is pending.
+/// [`super::AllPending`] makes it for the first record or the output gate of an epoch, or when the previous daemon has
+/// left one. It is dropped when the epoch has ended and no commit is pending.
 ///
 /// # Invariants
 ///
@@ -246,8 +247,8 @@ impl PendingChanges {
         state.share_counters();
     }
 
-    /// Takes over the commits of the previous daemon, and asks the log for the verdict on those that it has sent. Call it
-    /// before the log is replayed. It blocks the thread.
+    /// Takes over the commits of the previous daemon, and asks the log for the verdict on those that it has sent. Call
+    /// it before the log is replayed. It blocks the thread.
     pub(super) fn inherit(self: &Arc<Self>, all: &[InheritedCommits]) {
         // Only the highest id can still be undecided: an earlier one was given up before that was taken.
         let sent_id = all.iter().filter_map(|one| Some(one.sent.as_ref()?.0)).max();
@@ -284,7 +285,8 @@ impl PendingChanges {
                 self.send_records_if_due(state, &*store, now)
             }
             Some(store) => self.send_bundle_if_due(state, &*store, now),
-            // After a start, the commits wait until the record store is there, because its records have to go with them.
+            // After a start, the commits wait until the record store is there, because its records have to go with
+            // them.
             None => state.pending.due(self.bytes_max()).map(|_| now + SEND_DELAY),
         };
         let Some(due) = due else { return };
@@ -310,7 +312,8 @@ impl PendingChanges {
             return Some(due);
         }
         state.pending.send(now);
-        // The lock is held, so no change is added between these two calls, and the bundle has all changes up to one moment.
+        // The lock is held, so no change is added between these two calls, and the bundle has all changes up to one
+        // moment.
         let batch = store.announce_batch(self.epoch).map(|announced| announced.batch);
         if batch.is_none() {
             state.pending.decide_all_records();
@@ -402,8 +405,8 @@ impl PendingChanges {
         self.context.proposer.submit(None, make, WaitLimit::NONE, on_event);
     }
 
-    /// Returns the callback that handles the verdict on a bundle. `last_record` is the number of the bundle's last record,
-    /// or 0 if it is not known to have records.
+    /// Returns the callback that handles the verdict on a bundle. `last_record` is the number of the bundle's last
+    /// record, or 0 if it is not known to have records.
     fn on_event(self: &Arc<Self>, parts: Arc<BundleParts>, last_record: i64) -> OnEvent {
         let this = Arc::clone(self);
         Box::new(move |id, event| match event {
@@ -458,7 +461,8 @@ impl PendingChanges {
         });
     }
 
-    /// Syncs the records to this node's disk once a second, for as long as `is_open` says that their proposal is undecided.
+    /// Syncs the records to this node's disk once a second, for as long as `is_open` says that their proposal is
+    /// undecided.
     async fn sync_records_while(&self, is_open: impl Fn(&State) -> bool) {
         loop {
             sleep(OVERDUE_TIME).await;
@@ -525,8 +529,8 @@ impl PendingChanges {
         }
     }
 
-    /// Sends the records up to the one of this number without the usual delay. The future says whether they are decided,
-    /// that is, committed or set aside. Otherwise an attempt has failed, and they are sent again later.
+    /// Sends the records up to the one of this number without the usual delay. The future says whether they are
+    /// decided, that is, committed or set aside. Otherwise an attempt has failed, and they are sent again later.
     pub(super) fn flush_records(self: &Arc<Self>, number: i64) -> BoxFuture<'static, bool> {
         let failures = self.change(|state| {
             state.pending.want_record(number);
@@ -662,7 +666,8 @@ impl State {
     }
 }
 
-/// Encodes each database's frames as a transaction. Returns `None` if one of the databases is gone. It blocks the thread.
+/// Encodes each database's frames as a transaction. Returns `None` if one of the databases is gone. It blocks the
+/// thread.
 fn build_parts(frames: Vec<SentFrames>) -> Option<BundleParts> {
     let part = |SentFrames { database, frames }| {
         let database = database?.upgrade()?;

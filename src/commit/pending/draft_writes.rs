@@ -1,8 +1,8 @@
 //! Tracks the writes to files that an application keeps open.
 //!
-//! Such writes stay in the file's *draft*, which only this node has, until that is *published* to the Raft log. They are not
-//! sent together with the pending commits. So the output gate, which holds the application's answers until a quorum has its
-//! changes, has to publish the drafts and wait for that.
+//! Such writes stay in the file's *draft*, which only this node has, until that is *published* to the Raft log. They
+//! are not sent together with the pending commits. So the output gate, which holds the application's answers until a
+//! quorum has its changes, has to publish the drafts and wait for that.
 
 use std::ops::RangeInclusive;
 use std::sync::Arc;
@@ -11,12 +11,13 @@ use futures::future::BoxFuture;
 
 /// Publishes drafts for the output gate. The crate `files` implements it.
 pub trait DraftSource: Send + Sync {
-    /// Turns all that was written in this directory into records or transactions. Returns whether that has succeeded. The
-    /// work continues if the future is dropped.
+    /// Turns all that was written in this directory into records or transactions. Returns whether that has succeeded.
+    /// The work continues if the future is dropped.
     fn publish_drafts(self: Arc<Self>, directory: String) -> BoxFuture<'static, bool>;
 }
 
-/// The range of the queue's change numbers among which there may be writes that no quorum has. It is `None` if there are none.
+/// The range of the queue's change numbers among which there may be writes that no quorum has. It is `None` if there
+/// are none.
 #[derive(Debug, Default)]
 pub(super) struct DraftWrites(Option<RangeInclusive<u64>>);
 

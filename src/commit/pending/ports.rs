@@ -1,8 +1,8 @@
 //! What the write-behind queue of an application ([`super::PendingChanges`]) needs from the rest of its node.
 //!
-//! The queue sends an application's changes to the Raft log after its calls have returned. One log entry, a *bundle*, has a
-//! transaction for each database and a *batch* of *records*, which describe changes of ordinary files. A queue belongs to one
-//! *epoch*, a period in which this node has the right (the *grant*) to run the application.
+//! The queue sends an application's changes to the Raft log after its calls have returned. One log entry, a *bundle*,
+//! has a transaction for each database and a *batch* of *records*, which describe changes of ordinary files. A queue
+//! belongs to one *epoch*, a period in which this node has the right (the *grant*) to run the application.
 //!
 //! - [`PendingDatabase`] is a database with commits that the log has not accepted yet, which are called *pending*.
 //! - [`RecordStore`] has the records.
@@ -74,8 +74,8 @@ pub trait PendingDatabase: Send + Sync {
     fn sync_to_disk(&self);
 }
 
-/// Records of more bytes than this are not sent as a batch, but folded at once ([`RecordStore::fold`]), so that their content
-/// passes through the log only once.
+/// Records of more bytes than this are not sent as a batch, but folded at once ([`RecordStore::fold`]), so that their
+/// content passes through the log only once.
 pub(super) const BATCH_BYTES_MAX: usize = 256 << 10;
 
 /// A batch of records, of which the other nodes are being told so that their readers wait for it.
@@ -85,8 +85,8 @@ pub struct AnnouncedBatch {
     pub announced: BoxFuture<'static, ()>,
 }
 
-/// The records that this node has made, which the crate `files` keeps. The first two methods are called with locks that every
-/// COMMIT takes, so they must not wait for long.
+/// The records that this node has made, which the crate `files` keeps. The first two methods are called with locks that
+/// every COMMIT takes, so they must not wait for long.
 pub trait RecordStore: Send + Sync {
     /// The uncommitted records of each epoch, with the directory of its application.
     fn uncommitted(&self) -> Vec<(String, UncommittedRecords)>;
@@ -94,8 +94,8 @@ pub trait RecordStore: Send + Sync {
     /// Makes a batch of all uncommitted records of this epoch, and announces it. Returns `None` if there are none.
     fn announce_batch(&self, epoch: u64) -> Option<AnnouncedBatch>;
 
-    /// Commits all records in a transaction of the internal database of directories and files, which sets those of ended
-    /// epochs aside. The future says whether that has succeeded.
+    /// Commits all records in a transaction of the internal database of directories and files, which sets those of
+    /// ended epochs aside. The future says whether that has succeeded.
     fn fold(self: Arc<Self>) -> BoxFuture<'static, bool>;
 
     /// Syncs the records to this node's disk, so that they survive a power loss. It blocks the thread.
@@ -140,8 +140,8 @@ impl NodeContext {
         self.applications.borrow().in_epoch(epoch).is_some()
     }
 
-    /// Whether the epoch is over. An epoch is the log index of its grant, so that is the case if the applied log has reached
-    /// that index, and has no such grant.
+    /// Whether the epoch is over. An epoch is the log index of its grant, so that is the case if the applied log has
+    /// reached that index, and has no such grant.
     pub fn has_ended(&self, epoch: u64) -> bool {
         let applied = self.applied.borrow().index;
         applied >= epoch && !self.is_granted(epoch)

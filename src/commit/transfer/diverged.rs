@@ -1,11 +1,11 @@
 //! Keeps the data that this node had to replace, and gives the operator access to it.
 //!
-//! A node's copy of a database may turn out to be damaged, or to have *diverged*: it has transactions that are not part of
-//! the cluster's history. Such files are never overwritten or deleted. They are *set aside*, that is, moved to a directory of
-//! their own. What is set aside together is a *group*, and has an id.
+//! A node's copy of a database may turn out to be damaged, or to have *diverged*: it has transactions that are not part
+//! of the cluster's history. Such files are never overwritten or deleted. They are *set aside*, that is, moved to a
+//! directory of their own. What is set aside together is a *group*, and has an id.
 //!
-//! [`DivergedData`] lists, exports and removes the groups for the API. The functions below it set a database aside, when a
-//! snapshot is installed or the check at the start fails.
+//! [`DivergedData`] lists, exports and removes the groups for the API. The functions below it set a database aside,
+//! when a snapshot is installed or the check at the start fails.
 
 use std::sync::Arc;
 use std::time::SystemTime;
@@ -42,8 +42,8 @@ impl<'a> DivergedData<'a> {
             .collect())
     }
 
-    /// Opens a database of the group `id` for reading. `database` may be `None` if the group has only one. It blocks the
-    /// thread.
+    /// Opens a database of the group `id` for reading. `database` may be `None` if the group has only one. It blocks
+    /// the thread.
     ///
     /// # Errors
     /// There is none of that name, or several, or they cannot be read.
@@ -118,8 +118,8 @@ fn describe(kept: &AsideGroup) -> Diverged {
     }
 }
 
-/// Sets a database aside to make room for a snapshot, in such a way that it can be taken back if the snapshot is interrupted.
-/// A *lost* database, which only waits to be fetched from another node, has no data and is just removed.
+/// Sets a database aside to make room for a snapshot, in such a way that it can be taken back if the snapshot is
+/// interrupted. A *lost* database, which only waits to be fetched from another node, has no data and is just removed.
 pub fn give_way(catalog: &Catalog, database: &Arc<Database>) -> Result<(), StoreError> {
     if database.state().is_lost() {
         catalog.remove(&database.name);

@@ -1,7 +1,8 @@
 //! Reads a whole database in one read transaction, while applications use it: to export it, or to check it.
 //!
-//! Both see the database at one *position*, its transaction number and checksum. A *lost* database, whose damaged files are
-//! being fetched from another node, cannot be read. One without an *incarnation* has no commit yet, and counts as missing.
+//! Both see the database at one *position*, its transaction number and checksum. A *lost* database, whose damaged files
+//! are being fetched from another node, cannot be read. One without an *incarnation* has no commit yet, and counts as
+//! missing.
 
 use std::fs::{self, File};
 use std::io;
@@ -32,7 +33,8 @@ pub fn export(
     directory: &Path,
     timeout: Duration,
 ) -> Result<Export, TransferError> {
-    // The tree, the internal database of directories and files, first has to take in the changes that are logged separately.
+    // The tree, the internal database of directories and files, first has to take in the changes that are logged
+    // separately.
     if !Visibility::new(catalog).wait_for_fold_of(name, timeout) {
         let why =
             "the last changes of files are not in the tree yet, which needs a quorum; try again";
@@ -84,8 +86,8 @@ fn copied(
 
 /// Checks that the pages of a database add up to the checksum of its position.
 ///
-/// Writers go on, but the WAL is not restarted meanwhile. `timeout` limits only the wait for the read transaction to begin,
-/// and the thread then blocks until every page is read.
+/// Writers go on, but the WAL is not restarted meanwhile. `timeout` limits only the wait for the read transaction to
+/// begin, and the thread then blocks until every page is read.
 pub fn check(catalog: &Catalog, name: &DatabaseName, timeout: Duration) -> Copy {
     let begun = retry_while_busy(timeout, || {
         let Some(database) = catalog.find(name) else { return Ok(Err(Copy::Missing)) };

@@ -3,11 +3,11 @@
 //! The file is an operator's upload, or an ordinary file of the mount that becomes a database. There are three steps:
 //!
 //! 1. [`verify_upload`] checks an uploaded file.
-//! 2. [`prepare_file`] encodes all pages as LTX, the format of transactions. A large result is *staged*: it stays in a file,
-//!    and the Raft log entry has only its hash.
-//! 3. [`Import::commit`] sends a staged file to a quorum of the nodes. Otherwise the log, and with it every COMMIT, would wait
-//!    until those nodes had fetched it. The entry is then proposed and applied like any other. If another database of the
-//!    same name is created meanwhile, the log refuses the later of the two.
+//! 2. [`prepare_file`] encodes all pages as LTX, the format of transactions. A large result is *staged*: it stays in a
+//!    file, and the Raft log entry has only its hash.
+//! 3. [`Import::commit`] sends a staged file to a quorum of the nodes. Otherwise the log, and with it every COMMIT,
+//!    would wait until those nodes had fetched it. The entry is then proposed and applied like any other. If another
+//!    database of the same name is created meanwhile, the log refuses the later of the two.
 
 use std::fs::File;
 use std::io;
@@ -58,7 +58,8 @@ pub(crate) struct Prepared {
     payload: Payload,
 }
 
-/// Checks that the uploaded bytes have the announced hash, and pass SQLite's `quick_check`. It blocks without a timeout.
+/// Checks that the uploaded bytes have the announced hash, and pass SQLite's `quick_check`. It blocks without a
+/// timeout.
 ///
 /// # Errors
 /// One of the checks fails, or the file cannot be read.
@@ -94,7 +95,8 @@ pub(crate) fn prepare_file(
     let full = |error: io::Error| disk_error(database, &error);
     let name = format!("making-{id}");
     let target = LtxOutput::new(shared, file.bytes(), &name).map_err(full)?;
-    // A file from the mount is marked as a copy that no program has written, so the daemon leaves its journal mode alone.
+    // A file from the mount is marked as a copy that no program has written, so the daemon leaves its journal mode
+    // alone.
     let node = if from == ImportedFrom::Mount { NO_WRITER } else { shared.group.me().0 };
     let as_wal = from != ImportedFrom::Mount && shared.settings.now().turn_to_wal;
     let job = shared.work.begin(database);
@@ -120,8 +122,8 @@ impl<'a> Import<'a> {
         Self { catalog, name }
     }
 
-    /// Checks that the name is free, as far as this node knows. A database without a commit has no incarnation, and does not
-    /// count.
+    /// Checks that the name is free, as far as this node knows. A database without a commit has no incarnation, and
+    /// does not count.
     pub(crate) fn must_be_free(self) -> Result<(), TransferError> {
         let there = self
             .catalog

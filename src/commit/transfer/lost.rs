@@ -1,17 +1,17 @@
 //! Finds the databases whose files do not match the Raft log when the node starts, and fetches them from another node.
 //!
-//! Such a database is *lost*. Its files are *set aside*, that is, moved away and kept for the operator, and a placeholder takes
-//! its name. Until a copy has arrived, opening it fails with EIO, because it must not be mistaken for an empty database. The
-//! cluster goes on writing to it meanwhile, and this node queues those entries. The copy arrives as of some entry, and the
-//! later entries are applied to it before the first open.
+//! Such a database is *lost*. Its files are *set aside*, that is, moved away and kept for the operator, and a
+//! placeholder takes its name. Until a copy has arrived, opening it fails with EIO, because it must not be mistaken for
+//! an empty database. The cluster goes on writing to it meanwhile, and this node queues those entries. The copy arrives
+//! as of some entry, and the later entries are applied to it before the first open.
 //!
 //! The node calls [`LostDatabases`] three times: before the log is replayed, after the replay, and then to fetch. An
 //! *incarnation* identifies one life of a database's name, and is higher for each later one.
 //!
 //! # Rules
-//! - **Files are checked before they are served.** After a recovery, the node compares checksums, and recomputes them if the
-//!   stored ones do not match. A database that still does not match is set aside and fetched again. Without this, a node
-//!   serves a damaged page, and spreads it.
+//! - **Files are checked before they are served.** After a recovery, the node compares checksums, and recomputes them
+//!   if the stored ones do not match. A database that still does not match is set aside and fetched again. Without
+//!   this, a node serves a damaged page, and spreads it.
 
 use std::io;
 use std::sync::Arc;
@@ -251,7 +251,8 @@ impl<'a> LostDatabases<'a> {
             Ok(Ok(entry)) => drop(entry),
             _ => return Err(FetchError::LogBehind { index }),
         }
-        // The copy must not have a row before its file is visible in the tree, the internal database of directories and files.
+        // The copy must not have a row before its file is visible in the tree, the internal database of directories and
+        // files.
         if let Some(tree) = self.catalog.find(&DatabaseName::of_tree()) {
             tree.state().until_shown(index).await;
         }

@@ -1,11 +1,11 @@
 //! Finds pages that the disk has corrupted, and repairs them with another node's copy.
 //!
-//! The store keeps a checksum of each page. A corrupt page is found by a *scrub*, the periodic reading of a whole database, or
-//! by a program's read, which puts it into the queue [`CorruptPages`]. The node then asks the other nodes for that page.
-//! [`PageRepair`] has the steps of both sides.
+//! The store keeps a checksum of each page. A corrupt page is found by a *scrub*, the periodic reading of a whole
+//! database, or by a program's read, which puts it into the queue [`CorruptPages`]. The node then asks the other nodes
+//! for that page. [`PageRepair`] has the steps of both sides.
 //!
-//! An *incarnation* identifies one life of a database's name, so that no page of a deleted namesake is used. A *lost* database
-//! is being fetched as a whole, and takes no part in this.
+//! An *incarnation* identifies one life of a database's name, so that no page of a deleted namesake is used. A *lost*
+//! database is being fetched as a whole, and takes no part in this.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -46,8 +46,8 @@ impl<'a> PageRepair<'a> {
         Self { catalog }
     }
 
-    /// Reads all pages of a database, and lists the corrupt ones. `pause` is called in between, to limit the load. Returns
-    /// `None` if there is no such database, or it is being fetched. It blocks the thread.
+    /// Reads all pages of a database, and lists the corrupt ones. `pause` is called in between, to limit the load.
+    /// Returns `None` if there is no such database, or it is being fetched. It blocks the thread.
     ///
     /// # Errors
     /// The disk fails, or writers block the scrub until the timeout.

@@ -1,11 +1,12 @@
 //! Reads this node's databases page by page, for a Raft snapshot or for the replacement of a damaged copy.
 //!
-//! Only the pages that differ are sent, so both sides read. The sender offers a database with the checksums of its pages
-//! ([`SnapshotSource::offered`]), and the receiver looks for matching pages in what it has ([`SnapshotSource::pages_of`]). No
-//! database is copied beforehand: Raft reads through the trait [`Pages`], which holds a read transaction.
+//! Only the pages that differ are sent, so both sides read. The sender offers a database with the checksums of its
+//! pages ([`SnapshotSource::offered`]), and the receiver looks for matching pages in what it has
+//! ([`SnapshotSource::pages_of`]). No database is copied beforehand: Raft reads through the trait [`Pages`], which
+//! holds a read transaction.
 //!
-//! A *lost* database has damaged files, which are *set aside* (moved away and kept) while it is fetched. An *incarnation*
-//! identifies one life of a database's name.
+//! A *lost* database has damaged files, which are *set aside* (moved away and kept) while it is fetched. An
+//! *incarnation* identifies one life of a database's name.
 
 use std::io;
 use std::sync::Arc;
@@ -51,7 +52,8 @@ impl<'a> SnapshotSource<'a> {
         let store = Arc::clone(database.store());
         let mut reading = ReadMode::Locked;
         let found = retry_while_busy(BUSY_TIMEOUT, || {
-            // A program with `locking_mode=EXCLUSIVE` may keep its lock for months, and the other node must not wait for that.
+            // A program with `locking_mode=EXCLUSIVE` may keep its lock for months, and the other node must not wait
+            // for that.
             if database.state().has_lone_writer() {
                 reading = ReadMode::BesideWriter;
                 store.readers().snapshot_beside_writers()
@@ -73,8 +75,8 @@ impl<'a> SnapshotSource<'a> {
         Ok(Offered { index, position, page_size, sums, pages })
     }
 
-    /// The pages of the served database, or else of the one that was set aside last, because a damaged database differs from
-    /// its replacement in only a few pages. Returns `None` if this node has nothing to read.
+    /// The pages of the served database, or else of the one that was set aside last, because a damaged database differs
+    /// from its replacement in only a few pages. Returns `None` if this node has nothing to read.
     pub(crate) fn pages_of(self, name: &DatabaseName) -> Option<Box<dyn Pages>> {
         let served = self.catalog.find(name).filter(|database| !database.state().is_lost());
         if let Some(database) = served {
@@ -94,7 +96,8 @@ impl<'a> SnapshotSource<'a> {
 pub enum ReadMode {
     /// The reader takes SQLite's locks, and waits for writers.
     Locked,
-    /// The reader takes no lock, so a writer may change pages beneath it. The receiver compares each page with its checksum.
+    /// The reader takes no lock, so a writer may change pages beneath it. The receiver compares each page with its
+    /// checksum.
     BesideWriter,
 }
 

@@ -1,18 +1,19 @@
-//! Installs a Raft snapshot on a node that is too far behind for the log. It consists of the cluster's state machine and the
-//! databases. A database that is installed beneath open applications appears to them as one ordinary transaction.
+//! Installs a Raft snapshot on a node that is too far behind for the log. It consists of the cluster's state machine
+//! and the databases. A database that is installed beneath open applications appears to them as one ordinary
+//! transaction.
 //!
-//! The snapshot replaces log entries, so it also has to deliver the *verdicts* that those would have brought: the decisions to
-//! accept or refuse this node's waiting COMMITs. A local database that the snapshot does not have, or has in another
-//! *incarnation* (life of its name), is *set aside*: moved away and kept for the operator. The *tree* is the internal database
-//! of directories and ordinary files, and is installed first.
+//! The snapshot replaces log entries, so it also has to deliver the *verdicts* that those would have brought: the
+//! decisions to accept or refuse this node's waiting COMMITs. A local database that the snapshot does not have, or has
+//! in another *incarnation* (life of its name), is *set aside*: moved away and kept for the operator. The *tree* is the
+//! internal database of directories and ordinary files, and is installed first.
 //!
 //! # Rules
-//! - **A snapshot never waits for a COMMIT whose verdict it holds up.** Each database is sent as it is at its turn, so it may
-//!   be newer than the snapshot's state. A database that has reached that state gets the rest from the log, which also decides
-//!   its COMMITs. On a database that is behind the state, the snapshot refuses an undecided COMMIT, and the node gives the
-//!   cluster's write lock back. The node compares its pages with the sender's without waiting for a writer's lock. Without
-//!   this, the snapshot and a COMMIT wait for each other, or a committed transaction is reported as refused. Writers that can
-//!   only fail may also take turns at the lock, and keep the snapshot out.
+//! - **A snapshot never waits for a COMMIT whose verdict it holds up.** Each database is sent as it is at its turn, so
+//!   it may be newer than the snapshot's state. A database that has reached that state gets the rest from the log,
+//!   which also decides its COMMITs. On a database that is behind the state, the snapshot refuses an undecided COMMIT,
+//!   and the node gives the cluster's write lock back. The node compares its pages with the sender's without waiting
+//!   for a writer's lock. Without this, the snapshot and a COMMIT wait for each other, or a committed transaction is
+//!   reported as refused. Writers that can only fail may also take turns at the lock, and keep the snapshot out.
 
 use std::io;
 use std::sync::Arc;
@@ -91,15 +92,16 @@ impl<'a> SnapshotInstall<'a> {
         Ok(())
     }
 
-    /// Takes the verdicts on this node's open proposals from the snapshot, because the log will not deliver them any more.
-    /// That must happen before waiting for the databases, which those transactions keep locked.
+    /// Takes the verdicts on this node's open proposals from the snapshot, because the log will not deliver them any
+    /// more. That must happen before waiting for the databases, which those transactions keep locked.
     fn take_verdicts(self) {
         let shared = self.catalog.shared();
         let state = self.state;
         shared.proposer.note_state(state);
         for (id, name) in shared.proposer.open_proposals() {
             let stored_verdict = state.verdict(id);
-            // A COMMIT on a database that is behind the snapshot has a stale base. Any other may still be accepted later.
+            // A COMMIT on a database that is behind the snapshot has a stale base. Any other may still be accepted
+            // later.
             let refusal_if_stale = || {
                 let database = self.catalog.find(name.as_ref()?)?;
                 (database.state().awaits_verdict() && !database.local_copy().has_reached(state))
@@ -114,8 +116,8 @@ impl<'a> SnapshotInstall<'a> {
                 shared.proposer.decide_by_snapshot(id, verdict, EntryId { term, index });
             }
         }
-        // The log will refuse the write-behind commits of an application that this node may no longer run (its epoch is over).
-        // Their databases take nothing from the snapshot until they know that.
+        // The log will refuse the write-behind commits of an application that this node may no longer run (its epoch is
+        // over). Their databases take nothing from the snapshot until they know that.
         let is_granted = |epoch| state.applications().in_epoch(epoch).is_some();
         for id in shared.pending.sent_outside(is_granted) {
             shared.proposer.decide_by_snapshot(
@@ -166,8 +168,9 @@ impl<'a> SnapshotInstall<'a> {
             {
                 break (database, held);
             }
-            // The lock was not taken, so the checks are repeated. An application may have removed the file that it had created
-            // under this name, and the snapshot would be deleted with it. Or another incarnation has to be set aside first.
+            // The lock was not taken, so the checks are repeated. An application may have removed the file that it had
+            // created under this name, and the snapshot would be deleted with it. Or another incarnation has to be set
+            // aside first.
             std::thread::sleep(POLL_INTERVAL);
         };
         install_one(self.catalog, &database, held, incoming, state.applied().term)?;
@@ -210,8 +213,8 @@ pub fn install_one(
     if catalog.is_serving() { serve_when_ready(database) } else { Ok(()) }
 }
 
-/// Whether the received database has to be installed. One that has reached the snapshot's state gets the rest from the log. A
-/// COMMIT on it may hold the lock until the log goes on, so the snapshot must not wait for that lock.
+/// Whether the received database has to be installed. One that has reached the snapshot's state gets the rest from the
+/// log. A COMMIT on it may hold the lock until the log goes on, so the snapshot must not wait for that lock.
 fn needs_install(database: &Database, state: &State, incoming: &IncomingDatabase) -> bool {
     // `Here` means that no pages were sent, because this node had that position already.
     if let Content::Here(at) = incoming.content
@@ -219,13 +222,13 @@ fn needs_install(database: &Database, state: &State, incoming: &IncomingDatabase
     {
         return false;
     }
-    // The tree is installed in any case: the other databases may be newer than the state, and it must have the files of their
-    // rows. A change of the tree keeps no lock while it waits for its verdict.
+    // The tree is installed in any case: the other databases may be newer than the state, and it must have the files of
+    // their rows. A change of the tree keeps no lock while it waits for its verdict.
     !database.local_copy().has_reached(state) || database.name.is_tree()
 }
 
-/// Warns if the data that was converted on this node is ahead of, or has diverged from, that of the node which founded the
-/// cluster. It is not set aside, because the directory that it was converted from still has it.
+/// Warns if the data that was converted on this node is ahead of, or has diverged from, that of the node which founded
+/// the cluster. It is not set aside, because the directory that it was converted from still has it.
 fn warn_if_unlike_founder(database: &Database, founders: Option<Position>) {
     let here = database.store().head();
     if founders.is_some_and(|at| here.txid >= at.txid && here != at) {

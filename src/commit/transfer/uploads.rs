@@ -1,16 +1,16 @@
 //! Stores the resumable uploads of database files, until they are complete and can be imported.
 //!
-//! The API calls [`Uploads::begin`] with the size and the hash of a file, then [`Uploads::piece`] for each part, and at last
-//! [`Uploads::finish`], which passes the file to an [`UploadImporter`].
+//! The API calls [`Uploads::begin`] with the size and the hash of a file, then [`Uploads::piece`] for each part, and at
+//! last [`Uploads::finish`], which passes the file to an [`UploadImporter`].
 //!
 //! ```text
 //! imports/<id>/upload    the announced name, size and hash, as JSON
 //! imports/<id>/data      the bytes that have arrived so far
 //! ```
 //!
-//! An interrupted upload continues at the length of `data`, also after a restart of the node. The bytes are trusted only when
-//! all of them together have the announced hash, so nothing here is synced. The space is bounded: a piece has a largest size,
-//! an upload ends at its announced size, and one that gets no piece for a day is removed.
+//! An interrupted upload continues at the length of `data`, also after a restart of the node. The bytes are trusted
+//! only when all of them together have the announced hash, so nothing here is synced. The space is bounded: a piece has
+//! a largest size, an upload ends at its announced size, and one that gets no piece for a day is removed.
 
 use std::collections::HashMap;
 use std::fs::{self, File};
@@ -194,8 +194,8 @@ impl Uploads {
         Ok(Uploaded { upload: id.clone(), received: 0 })
     }
 
-    /// Checks and imports the upload. Returns `None` if that is still running after `timeout`. It goes on in the background,
-    /// and a later call waits for the same import.
+    /// Checks and imports the upload. Returns `None` if that is still running after `timeout`. It goes on in the
+    /// background, and a later call waits for the same import.
     ///
     /// # Errors
     /// The upload is incomplete or refused, or the cluster is unavailable. In the last case the upload is kept, and the
@@ -256,8 +256,8 @@ impl Uploads {
         result
     }
 
-    /// Returns the in-memory state of an upload, which is created on demand. When there are too many, those are dropped that
-    /// nobody is using.
+    /// Returns the in-memory state of an upload, which is created on demand. When there are too many, those are dropped
+    /// that nobody is using.
     fn upload_state(&self, id: &UploadId) -> Arc<UploadState> {
         let mut states = self.states.lock();
         if states.len() > OUTCOMES_MAX {

@@ -59,8 +59,8 @@ fn transaction(name: &DatabaseName) -> Command {
     })
 }
 
-/// A proposal can reach a leader before it has applied the first entry of its term. That proposal counts as in flight, so
-/// the lock of its database is not granted until it is applied.
+/// A proposal can reach a leader before it has applied the first entry of its term. That proposal counts as in flight,
+/// so the lock of its database is not granted until it is applied.
 #[tokio::test]
 async fn a_proposal_from_before_the_first_entry_of_a_term_counts_as_in_flight() {
     let elected = Leadership { term: 7, leader: Some(ME), ready: false };
