@@ -1,16 +1,27 @@
-//! The writers' side of a clean stop or restart. Running transactions may finish, and no new ones begin. A
-//! COMMIT that the end of the mount interrupts is indeterminate, which a planned stop avoids.
+//! Keeps new write transactions from beginning, and winds the writing down for a clean stop or restart of the daemon.
+//!
+//! A COMMIT waits for its *verdict*, the Raft log's decision to accept or refuse it. If the mount ends meanwhile, the
+//! application cannot know the outcome. A planned stop avoids that: running transactions may finish, and no new ones
+//! begin. In a restart, the mount survives and the next daemon continues the open transactions, except those with a
+//! rollback journal, whose changes are in this daemon's memory.
+//!
+//! [`Closing`] has the steps, which the node calls in turn. [`Admission`] has the flags that lock requests check, which
+//! also keep writers off a read-only node. The *gate* of a database is the state machine with its locks, and its `hold`
+//! describes the holder of the write lock.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
 use super::catalog::Catalog;
-use super::consensus::arbiter::Holder;
+use super::consensus::arbiter::LocalHolder;
 use super::database::Database;
+use super::file_api::{LockRequest, Reply};
 use super::transfer::durability::all_durable;
+use litefs_py_base::ports::LockFile;
 use litefs_py_logic::gate::{ClusterLock, Hold};
 use litefs_py_store::StoreError;
 
@@ -20,9 +31,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(2);
 const LAST_ENTRY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Polls a condition. Returns false if it did not hold within `limit`.
-async fn until(limit: Duration, is_so: impl Fn() -> bool) -> bool {
+async fn until(limit: Duration, condition: impl Fn() -> bool) -> bool {
     let deadline = Instant::now() + limit;
-    while !is_so() {
+    while !condition() {
         if Instant::now() >= deadline {
             return false;
         }
@@ -44,6 +55,7 @@ impl<'a> Closing<'a> {
 
     /// Prepares a restart, and waits until nobody here writes with a rollback journal. Returns false if a writer did
     /// not finish within `limit`. Its transaction will then fail.
+    // RENAME make_way -> prepare_restart
     pub async fn make_way(self, limit: Duration) -> bool {
         self.catalog.shared().admission.begin_restart();
         let has_journal = |database: &Arc<Database>| {
@@ -52,8 +64,8 @@ impl<'a> Closing<'a> {
         until(limit, || !self.catalog.all().iter().any(has_journal)).await
     }
 
-    /// Releases the cluster locks that no application here uses, so that other nodes need not wait for the next daemon.
-    /// Blocks.
+    /// Releases the cluster-wide write locks that no application here uses, so that other nodes need not wait for the
+    /// next daemon. It blocks the thread.
     pub fn give_back_unused_locks(self) {
         for database in self.catalog.all() {
             let (cluster, is_used) = {
@@ -84,15 +96,17 @@ impl<'a> Closing<'a> {
 
     /// Makes the applied entries durable after the mount has ended, so that the next start replays little. Entries that
     /// do not reach the files within `limit` are replayed. Nothing is applied afterwards, because another process may
-    /// soon own the data directory. Blocks.
+    /// soon own the data directory. It blocks the thread.
     ///
     /// # Errors
     /// The error of the first database that failed. The others are made durable nevertheless.
+    // RENAME keep_what_is_applied -> make_applied_durable
     pub fn keep_what_is_applied(self, limit: Duration) -> Result<(), StoreError> {
         let shared = self.catalog.shared();
         shared.pending.keep();
         let up_to = *shared.applied.borrow();
         let deadline = Instant::now() + limit;
+        // The stop may have cancelled the applying of a large transaction, and such a database gets no further.
         let goes_on = |database: &Arc<Database>| !shared.work.was_ended(&database.name);
         for database in &self.catalog.all() {
             while !database.state().shows(up_to.index)
@@ -113,15 +127,79 @@ impl<'a> Closing<'a> {
                 std::thread::sleep(POLL_INTERVAL);
             }
         }
-        // The files of the others are as after a crash.
+        // The files of the cancelled ones stay as after a crash, and the next start recovers them.
         databases.retain(goes_on);
         all_durable(&databases, up_to)
     }
 
+    /// Whether a proposal lacks its verdict, write-behind has commits to send, or somebody holds a write lock.
     fn somebody_writes(self) -> bool {
         self.catalog.shared().proposer.in_flight() > 0
             || self.catalog.shared().pending.age().is_some()
             || self.catalog.all().iter().any(|database| database.state().lock().gate.is_written())
+    }
+}
+
+/// Decides whether new write transactions may begin on this node. Running transactions are not affected.
+#[derive(Default)]
+pub struct Admission {
+    /// The node is stopping.
+    closing: AtomicBool,
+    /// The next daemon is about to replace this one.
+    restarting: AtomicBool,
+    /// Requests that this daemon leaves unanswered. The kernel sends them again to the next daemon.
+    left_requests: Mutex<Vec<Reply<()>>>,
+    /// The node is a learner: it replicates, and its applications only read.
+    read_only: AtomicBool,
+    /// The cluster has been used with both replication engines, the built-in one and LiteFS, so nobody may write.
+    suspended: AtomicBool,
+}
+
+impl Admission {
+    /// Admits no further write transaction, because the node is stopping.
+    pub fn close(&self) {
+        self.closing.store(true, Ordering::Release);
+    }
+
+    /// Notes that the next daemon is about to take over. See [`Self::leaves`].
+    pub fn begin_restart(&self) {
+        self.restarting.store(true, Ordering::Release);
+    }
+
+    /// Sets whether this node is a learner, and returns the previous value.
+    pub fn set_read_only(&self, read_only: bool) -> bool {
+        self.read_only.swap(read_only, Ordering::AcqRel)
+    }
+
+    /// Makes the node read-only until [`Self::resume`].
+    pub fn suspend(&self) {
+        self.suspended.store(true, Ordering::Release);
+    }
+
+    pub fn resume(&self) {
+        self.suspended.store(false, Ordering::Release);
+    }
+
+    pub fn is_read_only(&self) -> bool {
+        self.read_only.load(Ordering::Acquire) || self.suspended.load(Ordering::Acquire)
+    }
+
+    /// Whether no new write transaction may begin.
+    pub fn is_closed(&self) -> bool {
+        self.closing.load(Ordering::Acquire) || self.is_read_only()
+    }
+
+    /// Whether this request is left for the next daemon to answer. A transaction with a rollback journal must not begin
+    /// during a restart, because its changes would be in the memory of the daemon that ends.
+    pub fn leaves(&self, request: LockRequest) -> bool {
+        self.restarting.load(Ordering::Acquire)
+            && request.file == LockFile::Database
+            && request.is_to_write()
+    }
+
+    /// Keeps a request unanswered until this daemon ends.
+    pub fn leave(&self, reply: Reply<()>) {
+        self.left_requests.lock().push(reply);
     }
 }
 
@@ -130,6 +208,8 @@ mod tests {
     use super::*;
     use crate::file_api::Errno;
     use crate::testing::{JournalWriter, TIMEOUT, TestNode, first_page};
+    use litefs_py_base::ports::LockKind;
+    use litefs_py_logic::sqlite::locks::{RESERVED, SHARED_FIRST, WRITE};
 
     #[test]
     fn a_running_transaction_may_finish_and_no_new_one_begins() {
@@ -146,5 +226,31 @@ mod tests {
         let shared = node.databases.shared();
         shared.settings.set(crate::Settings { lock_wait: Duration::ZERO, ..shared.settings.now() });
         assert_eq!(JournalWriter::open(&database).reserve(), Err(Errno(libc::EAGAIN)));
+    }
+
+    #[test]
+    fn a_learner_can_be_admitted_again_but_a_node_that_stops_cannot() {
+        let admission = Admission::default();
+        assert!(!admission.set_read_only(true));
+        assert!(admission.is_closed());
+        assert!(admission.set_read_only(false));
+        assert!(!admission.is_closed());
+        admission.close();
+        admission.set_read_only(false);
+        assert!(admission.is_closed() && !admission.is_read_only());
+    }
+
+    #[test]
+    fn a_restart_leaves_only_writers_with_a_journal_to_the_next_daemon() {
+        let admission = Admission::default();
+        let journal = JournalWriter::request(LockKind::Exclusive, RESERVED, RESERVED);
+        let wal = LockRequest {
+            file: LockFile::Shm,
+            ..JournalWriter::request(LockKind::Exclusive, WRITE, WRITE)
+        };
+        let reader = JournalWriter::request(LockKind::Shared, SHARED_FIRST, SHARED_FIRST);
+        assert!(!admission.leaves(journal));
+        admission.begin_restart();
+        assert_eq!([journal, wal, reader].map(|it| admission.leaves(it)), [true, false, false]);
     }
 }

@@ -5,13 +5,14 @@
 use std::fmt::Debug;
 
 use crate::consensus::rpc::{
-    AnnounceCall, AnnounceRecordsCall, CommitTimeCall, HeldCall, Hold, LockAnswer, LockCall,
+    AnnounceCall, AnnounceRecordsCall, CommitTimeCall, HeldCall, LockAnswer, LockCall, LockTicket,
     ProposeCall, RecallCall, StageCall, UnlockCall, UsageCall, WaitedForCall, WriterCall,
 };
 use litefs_py_base::{Boot, DatabaseName, NodeId, TransactionId};
 use litefs_py_logic::cluster::{Command, Ticket};
 use litefs_py_mesh::Call;
 
+/// Checks that whatever decodes from these bytes, as any call's request or answer, survives another round trip.
 pub fn rpc(bytes: &[u8]) {
     round_trip::<ProposeCall>(bytes);
     round_trip::<LockCall>(bytes);
@@ -38,13 +39,14 @@ fn round_trip<C: Call<Request: PartialEq + Debug, Answer: PartialEq + Debug>>(by
     }
 }
 
+/// Returns valid messages, as seeds for the fuzzer.
 pub fn rpcs() -> Vec<Vec<u8>> {
     let id = TransactionId { node: NodeId(1), boot: Boot(2), sequence: 3 };
     let ticket = Ticket { boot: Boot(2), number: 9 };
     let Ok(database) = DatabaseName::new("app.db") else { return Vec::new() };
     let messages = [
         ProposeCall::write_request(&(4, Command::Abandon { id })).ok(),
-        LockCall::write_request(&Hold { term: 3, database: database.clone(), ticket }).ok(),
+        LockCall::write_request(&LockTicket { term: 3, database: database.clone(), ticket }).ok(),
         HeldCall::write_request(&u64::MAX).ok(),
         LockCall::write_answer(&LockAnswer::Granted { index: 77 }).ok(),
         HeldCall::write_answer(&vec![(database, ticket)]).ok(),

@@ -1,21 +1,35 @@
-//! A database that only daemons write, each with its own SQLite. Calls that are not `async` block.
+//! Commits the daemon's own transactions and commands, which no program has written through the mount.
 //!
-//! The log refuses a transaction whose base is not the last position, and that alone ensures one history. The cluster's
-//! write lock only makes the nodes take turns. Without it, the leader would win every race.
+//! The main user is the *tree*, the internal database that stores the mount's directories and ordinary files. The
+//! daemon on any node changes it with its bundled SQLite, in three steps of [`OwnDatabases`]:
+//!
+//! 1. `reserve` gets the cluster-wide write lock, and waits until this node has caught up.
+//! 2. `begin` and `end` enclose the SQL, whose changed pages stay in memory.
+//! 3. `commit` proposes them to the Raft log through [`OwnProposals`], and waits for the *verdict*, the log's decision
+//!    to accept or refuse them. It returns when this node *shows* the transaction, that is, when a new reader sees it.
+//!
+//! The log refuses a transaction that is not based on the database's last state, and that alone keeps all nodes on one
+//! history. The cluster's write lock only makes the nodes take turns. Without it, the leader would win every race. The
+//! *gate* of the database is the state machine that holds that lock for this node. Calls that are not `async` block.
 
-use std::sync::Arc;
+use std::sync::mpsc::RecvTimeoutError;
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
+
+use tokio::sync::mpsc;
 
 use super::announcements::{Announced, Announcements};
 use super::catalog::Catalog;
+use super::consensus::contact::SILENCE_POLL_INTERVAL;
+use super::consensus::propose::Event;
 use super::consensus::stage::StagedPayload;
-use super::database::Database;
-use super::database::staging::Target;
-use super::own_proposals::{OwnProposals, Undecided};
-use super::unavailable::unavailable;
-use litefs_py_base::DatabaseName;
+use super::consensus::wait_limit::WaitLimit;
+use super::database::staging::LtxOutput;
+use super::database::{Database, Shared};
+use super::errors::unavailable;
 use litefs_py_base::clock::signed_unix_ms;
 use litefs_py_base::transfer::TransferError;
+use litefs_py_base::{DatabaseName, TransactionId};
 use litefs_py_logic::cluster::{Command, Commit, Verdict};
 use litefs_py_logic::gate::{self, ClusterLock, Life};
 use litefs_py_store::{OwnConnection, OwnTransaction, StoreError};
@@ -27,16 +41,16 @@ const READ_RETRY_DELAY: Duration = Duration::from_micros(100);
 /// The interval for polling conditions that no step of the gate announces, such as a lost quorum.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Rule 15: how long a recall waits for a node's transaction. A disk that hangs during a turn holds up the other nodes'
-/// changes for this long, so it is far shorter than the lease of their file locks.
+/// How long this node may keep the write lock for its transaction after the leader has asked for it back. A disk that
+/// hangs holds up the other nodes' changes for this long, so it is far shorter than the lease of their file locks.
 const TURN_MAX: Duration = Duration::from_secs(2);
 
-/// This node has the cluster's write lock, and shows all that was committed before. A recall of the lock waits until this
-/// value is dropped, but no longer than [`TURN_MAX`].
+/// Proof that this node has the cluster's write lock, and shows all that was committed before. The lock is not given to
+/// another node until this value is dropped, or [`TURN_MAX`] has passed.
 pub struct WriteReservation(Option<Arc<Database>>);
 
 impl WriteReservation {
-    /// For a transaction that must not wait for the lock. It is refused if another one comes first.
+    /// The reservation of a transaction that does not wait for the lock. It is refused if another one comes first.
     pub const NONE: Self = Self(None);
 }
 
@@ -51,11 +65,11 @@ impl Drop for WriteReservation {
 /// What became of a transaction of the daemon.
 #[derive(Debug)]
 pub enum OwnOutcome {
-    /// It is committed, and this node shows it.
+    /// The transaction is committed, and this node shows it.
     Shown,
     /// Another transaction came first.
     Refused,
-    /// It may be committed, but this node does not show it yet.
+    /// The transaction may be committed, but this node does not show it yet.
     Open(Undecided),
 }
 
@@ -71,7 +85,7 @@ impl<'a> OwnDatabases<'a> {
         Self { catalog, announcements }
     }
 
-    /// Lets the connection see what this node shows. Returns whether the database exists.
+    /// Begins a transaction in which the connection sees what this node shows. Returns whether the database exists.
     pub fn begin(
         self,
         name: &DatabaseName,
@@ -106,7 +120,7 @@ impl<'a> OwnDatabases<'a> {
         }
     }
 
-    /// Returns whether the connection found a corrupt page that is now being repaired.
+    /// Ends the connection's transaction. Returns whether it has found a corrupt page that is now being repaired.
     pub fn end(self, name: &DatabaseName, connection: &mut OwnConnection) -> bool {
         connection.end().is_some_and(|pgno| {
             self.catalog
@@ -121,6 +135,7 @@ impl<'a> OwnDatabases<'a> {
         name: &DatabaseName,
         deadline: Instant,
     ) -> Result<WriteReservation, TransferError> {
+        // This is the database's last entry at the first grant of the lock for which this node was not caught up.
         let mut missed_index = None;
         let shared = self.catalog.shared();
         loop {
@@ -133,6 +148,7 @@ impl<'a> OwnDatabases<'a> {
                 )));
             }
             let Some(database) = self.catalog.find(name) else { return Ok(WriteReservation::NONE) };
+            // The gate asks the leader for the lock. The inner loop looks at the result after each of its steps.
             database.step(gate::Event::AskAhead);
             let mut state = database.state().lock();
             let until = Instant::now() + POLL_INTERVAL;
@@ -146,7 +162,9 @@ impl<'a> OwnDatabases<'a> {
                         state.gate.reserve(shared.now() + TURN_MAX);
                         return Ok(WriteReservation(Some(Arc::clone(&database))));
                     }
-                    // A node that has caught up with a turn that it missed is slow, but not stuck. The others wait for it.
+                    // The lock was granted again, and this node has caught up with the earlier grant at least. So it is
+                    // slow, but not stuck, and keeps the lock to catch up. Otherwise it would never commit while others
+                    // do.
                     let missed = *missed_index.get_or_insert(held.index);
                     if missed < held.index && applied >= missed && state.gate.shows(missed) {
                         state.gate.reserve(shared.now() + TURN_MAX);
@@ -162,8 +180,10 @@ impl<'a> OwnDatabases<'a> {
         }
     }
 
-    /// Commits a transaction, and returns when this node shows it. After an error, nothing was proposed. `keys` names
-    /// what it changes, for the other nodes' [`super::announcements`].
+    /// Commits a transaction, and returns when this node shows it. After an error, nothing was proposed.
+    ///
+    /// `keys` identifies the files and names that it changes. They are announced to the other nodes, whose readers then
+    /// wait for the transaction ([`super::announcements`]).
     pub fn commit(
         self,
         name: &DatabaseName,
@@ -173,12 +193,14 @@ impl<'a> OwnDatabases<'a> {
         timeout: Duration,
     ) -> Result<OwnOutcome, TransferError> {
         let shared = self.catalog.shared();
-        let target = Target::new(shared, transaction.bytes(), "making-own").map_err(unavailable)?;
+        let target =
+            LtxOutput::new(shared, transaction.bytes(), "making-own").map_err(unavailable)?;
         let target = transaction
             .encode(target, shared.group.me().0, signed_unix_ms())
             .map_err(unavailable)?;
         let payload = target.finish(shared).map_err(unavailable)?;
-        if let Some(staged) = StagedPayload::of(&payload) {
+        // A large transaction is sent to the other nodes as a file, ahead of its log entry.
+        if let Some(staged) = StagedPayload::from_payload(&payload) {
             let group = Arc::clone(&shared.group);
             if !shared.wait_for(async move { staged.distribute(&group, timeout).await })? {
                 return Err(unavailable("no leader accepted the transaction in time"));
@@ -207,7 +229,7 @@ impl<'a> OwnDatabases<'a> {
         };
         // The next node need not wait until this one has applied the transaction.
         drop(reservation);
-        // It only fails if the node is stopping.
+        // This waits until the other nodes have the announcement, and fails only if the node is stopping.
         let _ = announced.map(futures::executor::block_on);
         let deadline = Instant::now() + shared.settings.now().stall_timeout();
         while Instant::now() < deadline {
@@ -225,10 +247,100 @@ impl<'a> OwnDatabases<'a> {
     }
 }
 
+/// A proposal that had no verdict when the wait for it ended. It is being given up, and may be committed nevertheless.
+#[derive(Debug, Clone, Default)]
+pub struct Undecided(Arc<OnceLock<bool>>);
+
+impl Undecided {
+    /// A proposal that the log has accepted, but that this node does not show yet.
+    pub(crate) fn accepted() -> Self {
+        Self(Arc::new(OnceLock::from(true)))
+    }
+
+    /// Whether the log has accepted the proposal, or `None` while that is still open.
+    pub fn is_accepted(&self) -> Option<bool> {
+        self.0.get().copied()
+    }
+}
+
+impl From<Undecided> for TransferError {
+    fn from(_: Undecided) -> Self {
+        unavailable("no quorum answered in time, and the outcome is open")
+    }
+}
+
+/// Proposes the daemon's own commands. It waits for each verdict, but gives up as soon as no quorum answers.
+#[derive(Clone, Copy)]
+pub struct OwnProposals<'a> {
+    shared: &'a Arc<Shared>,
+}
+
+impl<'a> OwnProposals<'a> {
+    pub(crate) fn new(shared: &'a Arc<Shared>) -> Self {
+        Self { shared }
+    }
+
+    /// Tells the cluster that the tree contains all changes of files that the log has as separate records up to the
+    /// entry `index`, so that the state machine can drop those.
+    pub async fn commit_folded(self, index: u64, timeout: Duration) -> Result<(), TransferError> {
+        if !self.shared.hears_majority() {
+            return Err(unavailable("no quorum answers in time"));
+        }
+        let (sender, mut receiver) = mpsc::unbounded_channel();
+        let on_silence = sender.clone();
+        // Nobody listens for a verdict that comes late.
+        let on_event = Box::new(move |_, event| _ = sender.send(event));
+        let make = |id| Command::Folded { id, index };
+        self.shared.proposer.submit_external(make, WaitLimit::after(timeout), on_event);
+        let shared = Arc::clone(self.shared);
+        let watch = self.shared.runtime.spawn(async move {
+            while shared.hears_majority() {
+                tokio::time::sleep(SILENCE_POLL_INTERVAL).await;
+            }
+            let _ = on_silence.send(Event::TimedOut);
+        });
+        let event = receiver.recv().await;
+        watch.abort();
+        match event {
+            Some(Event::Verdict { .. }) => Ok(()),
+            _ => Err(Undecided::default().into()),
+        }
+    }
+
+    /// Proposes a command whose pages are not in this node's files, and blocks until its verdict.
+    pub(crate) fn verdict_on(
+        self,
+        make: impl FnOnce(TransactionId) -> Command,
+        timeout: Duration,
+    ) -> Result<Verdict, Undecided> {
+        let (sender, receiver) = std::sync::mpsc::channel();
+        let undecided = Undecided::default();
+        let is_accepted = Arc::clone(&undecided.0);
+        let on_event = move |_, event| {
+            // Each proposal has one final event, for which this call may no longer wait.
+            let _ = match event {
+                Event::Verdict { verdict: Verdict::Accepted { .. }, .. } => is_accepted.set(true),
+                Event::Verdict { .. } | Event::NotProposed => is_accepted.set(false),
+                Event::TimedOut => Ok(()),
+            };
+            let _ = sender.send(event);
+        };
+        self.shared.proposer.submit_external(make, WaitLimit::after(timeout), Box::new(on_event));
+        loop {
+            match receiver.recv_timeout(SILENCE_POLL_INTERVAL) {
+                Ok(Event::Verdict { verdict, .. }) => return Ok(verdict),
+                Err(RecvTimeoutError::Timeout) if self.shared.hears_majority() => {}
+                _ => return Err(undecided),
+            }
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::testing::{TIMEOUT, TestNode, name};
+    use std::sync::atomic::Ordering;
 
     #[test]
     fn a_transaction_on_an_old_base_is_refused() {
@@ -248,5 +360,18 @@ mod tests {
         let mut connection = OwnConnection::open().unwrap();
         let begun = node.databases.own_databases().begin(&name("app.db"), &mut connection);
         assert!(matches!(begun, Err(TransferError::Unavailable(_))));
+    }
+
+    #[test]
+    fn nothing_is_proposed_without_a_quorum() {
+        let node = TestNode::serving();
+        let commit =
+            || node.runtime.block_on(node.databases.own_proposals().commit_folded(0, TIMEOUT));
+        node.group.in_touch.store(false, Ordering::SeqCst);
+        assert!(matches!(commit(), Err(TransferError::Unavailable(_))));
+        assert!(node.group.proposed.lock().is_empty());
+        node.group.in_touch.store(true, Ordering::SeqCst);
+        commit().unwrap();
+        assert!(matches!(node.group.proposed.lock()[..], [Command::Folded { index: 0, .. }]));
     }
 }

@@ -1,16 +1,33 @@
-//! The daemon's background work on a database: applying other nodes' transactions, checkpoints, closing it when it is
-//! idle, and the switch to WAL mode. This file says when each runs, and tells the gate. The parts do the work.
+//! Schedules the daemon's background work on one database. The work itself is done in other modules.
+//!
+//! The database's *gate*, the state machine that decides who may use its files next, asks for most of this work and is
+//! told when it is done. There are four kinds:
+//!
+//! - **Applying** the committed transactions of other nodes, which wait in the gate's queue.
+//! - **Checkpoints**, when the WAL has grown or an application asks for one.
+//! - **Closing an idle database.** Its WAL is emptied into the database file, as SQLite does at the last close, so that
+//!   a copy of that file alone is complete on every node. Its files are closed too, because a node may have thousands
+//!   of databases and only a limited number of file descriptors.
+//! - **Switching a new database to WAL mode.**
+//!
+//! # Rules
+//! The *tree* is the internal database that stores the mount's directories and ordinary files.
+//!
+//! - **The tree goes first.** A node applies another node's transaction only when readers of its tree see all earlier
+//!   entries of the log. In a snapshot, the tree is sent last and installed first. Without this, a small database
+//!   catches up faster than the tree, and a reader finds the row of an upload but gets ENOENT for its file.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use tokio::time::Instant;
+
 use super::applier::Applier;
 use super::checkpoint;
-use super::idle::IDLE_TIME;
 use super::lifecycle::Database;
 use super::lock_caches::READ_LOCKS;
-use super::open_transaction::{Follow, OpenTransaction};
+use super::open_transaction::{OpenTransaction, WriteTracker};
 use super::state::State;
 use super::withheld::{JournalAnswer, JournalEnd, Withheld};
 use crate::counters::count;
@@ -30,6 +47,7 @@ impl Database {
         }
     }
 
+    /// Applies the queue, as the task for which `is_apply_scheduled` was set.
     pub(super) fn apply_as_scheduled(self: &Arc<Self>) {
         self.is_apply_scheduled.store(false, Ordering::SeqCst);
         self.apply_queued();
@@ -48,7 +66,7 @@ impl Database {
                 state.lock_caches.offer_read_mark(&self.storage, state.gate.locks(), None);
                 let incarnation = queued.incarnation;
                 let index = queued.entry.index;
-                self.step_in(state, Event::Applied { incarnation, index }, deferred);
+                self.step_locked(state, Event::Applied { incarnation, index }, deferred);
                 if !state.gate.is_open_to_applications() && state.gate.is_replayed() {
                     self.state.notify_replayed();
                 }
@@ -59,12 +77,13 @@ impl Database {
         }
     }
 
-    /// Rule 73 (file-before-row): returns true if the tree does not yet show what the log has before this entry.
-    /// Applying then continues when it does. No thread waits meanwhile, because a node may have thousands of databases.
+    /// Returns true if the log entry `index` has to wait, because readers of the tree do not see all earlier entries
+    /// yet. Applying continues when they do. No thread waits meanwhile, because a node may have thousands of databases.
     fn waits_for_tree(self: &Arc<Self>, index: u64) -> bool {
-        let tree =
-            self.unshown.tree().filter(|tree| !self.name.is_tree() && !tree.state.shows(index));
-        let Some(tree) = tree else { return false };
+        let Some(tree) = self.lagging.tree() else { return false };
+        if self.name.is_tree() || tree.state.shows(index) {
+            return false;
+        }
         if !self.is_apply_scheduled.swap(true, Ordering::SeqCst) {
             let database = Arc::clone(self);
             self.shared.runtime.spawn(async move {
@@ -75,8 +94,8 @@ impl Database {
         true
     }
 
-    /// Rule 87: returns true if this is the tree, and the kernel may still have names that it is about to change.
-    /// Applying then continues when those have run out.
+    /// Returns true if this is the tree, and the kernel may still have cached names that the next entry changes (see
+    /// [`crate::sole_writer`]). Applying continues when that cache has expired.
     fn waits_for_kernel(self: &Arc<Self>) -> bool {
         let left = if self.name.is_tree() { self.shared.cache_time_left() } else { None };
         let Some(left) = left else { return false };
@@ -84,6 +103,8 @@ impl Database {
         true
     }
 
+    /// Locks the files for the first transaction of the queue, and returns it. Returns `None` if the queue is empty,
+    /// something is in the way, or the node has stopped.
     fn next_to_apply(self: &Arc<Self>) -> Option<Queued> {
         let first_of = |state: &State| state.gate.queue.front().map(|next| next.entry.index);
         // The tree is asked without this database's mutex, which its readers need.
@@ -95,12 +116,15 @@ impl Database {
             if self.shared.stopped.load(Ordering::Acquire) {
                 return None;
             }
+            // The queue has changed since the checks above, so they have to be repeated for its new first entry.
             if first_of(state) != first {
                 deferred.apply = true;
                 return None;
             }
             let page_size = self.store.page_size();
             let resizes = state.gate.next_resizes(page_size);
+            // A change of the page size excludes all readers, so the read locks that programs have cached are taken
+            // back.
             self.recall(state, |_| resizes.then_some(READ_LOCKS), deferred);
             let next = state.gate.begin_to_apply(self.storage.gate_mode(), page_size);
             if next.is_none() {
@@ -118,10 +142,11 @@ impl Database {
         }
     }
 
-    /// Runs the checkpoint that an application has asked for, and then grants the application's lock.
+    /// Runs a checkpoint for the application that has asked for SQLite's checkpoint lock, and then grants that lock.
+    /// `id` is its lock request.
     pub(super) fn checkpoint_for(self: &Arc<Self>, id: RequestId) {
-        // Rule 10: the application may write the pages that this checkpoint has copied. So it gets its lock only
-        // after a successful checkpoint, and never while one is running.
+        // The application may write the same pages into the file, which must not get ahead of what the log replays
+        // after a power loss. So it gets its lock only after a successful checkpoint, and never while one is running.
         let lock = self.checkpointer.try_lock_for(self.shared.settings.now().lock_wait);
         let done = match lock {
             Some(lock) => self.file_upkeep().run_checkpoint(&lock),
@@ -138,7 +163,7 @@ impl Database {
                 }
             } else if let Some(request) = state.requests.find(id) {
                 state.set_marked_at(None);
-                self.step_in(state, Event::Checkpointed { id, request }, deferred);
+                self.step_locked(state, Event::Checkpointed { id, request }, deferred);
             }
         });
     }
@@ -158,6 +183,7 @@ impl Database {
         }
     }
 
+    /// Runs when the idle timer fires. It starts closing the database, or waits again if there was a use meanwhile.
     fn close_if_idle(self: &Arc<Self>) {
         let mut state = self.state.lock();
         // If the database is in use, the end of that use schedules the next check.
@@ -174,6 +200,7 @@ impl Database {
         self.shared.runtime.spawn_blocking(move || database.close_idle());
     }
 
+    /// Empties the WAL, closes the files and releases the cluster's write lock. It blocks the thread.
     fn close_idle(self: &Arc<Self>) {
         if let Err(error) = self.file_upkeep().bring_to_rest() {
             checkpoint::log_failure(&self.storage, &error);
@@ -187,30 +214,31 @@ impl Database {
                 return;
             }
             // The cluster's lock is released, because each grant makes the leader go through all locks that are held.
-            self.step_in(state, Event::Idle, deferred);
+            self.step_locked(state, Event::Idle, deferred);
             if !self.file_upkeep().is_at_rest() {
                 self.note_use(state);
             }
         });
     }
 
-    /// Switches a new database to WAL mode while nobody uses it ([`super::wal_switch`]).
+    /// Switches a new database to WAL mode while nobody uses it ([`super::journal_mode`]). The daemon changes the
+    /// header in a transaction of its own, which is replicated like an application's.
     pub(super) fn switch_to_wal(self: &Arc<Self>) {
-        if self.storage.find_sealed_pages() {
+        if self.storage.check_reserved_bytes() {
             return self.step(Event::ConversionEnds);
         }
         self.with_state(|state, deferred| {
             let pid = std::process::id();
             self.is_writer_fenced.store(false, Ordering::SeqCst);
-            self.step_in(state, Event::ConversionBegins { pid }, deferred);
-            let follow = Follow::journal(&self.storage);
-            state.transaction = Some(OpenTransaction::new(self.store.head(), follow));
+            self.step_locked(state, Event::ConversionBegins { pid }, deferred);
+            let tracker = WriteTracker::journal(&self.storage);
+            state.transaction = Some(OpenTransaction::new(self.store.head(), tracker));
             match self.wal_switch.begin(&self.store) {
                 Ok(commit) => {
-                    let me = Arc::clone(self);
+                    let this = Arc::clone(self);
                     let answer = JournalAnswer::Done(Box::new(move |result| {
-                        let runtime = me.shared.runtime.clone();
-                        runtime.spawn_blocking(move || me.end_wal_switch(result.is_ok()));
+                        let runtime = this.shared.runtime.clone();
+                        runtime.spawn_blocking(move || this.end_wal_switch(result.is_ok()));
                     }));
                     let withheld = Withheld::Journal { end: JournalEnd::None, commit, answer };
                     self.commit(state, withheld, deferred);
@@ -222,13 +250,14 @@ impl Database {
                     );
                     self.store.overlay().discard();
                     state.transaction = None;
-                    self.step_in(state, Event::ChangesRemoved, deferred);
-                    self.step_in(state, Event::ConversionEnds, deferred);
+                    self.step_locked(state, Event::ChangesRemoved, deferred);
+                    self.step_locked(state, Event::ConversionEnds, deferred);
                 }
             }
         });
     }
 
+    /// Finishes the switch when the log has decided its transaction, or the wait for that has timed out.
     fn end_wal_switch(self: &Arc<Self>, is_committed: bool) {
         self.wal_switch.end(&self.storage, is_committed);
         self.step(Event::ConversionEnds);
@@ -240,5 +269,39 @@ impl Database {
                 "the database was not switched to WAL mode; that is retried after its next use"
             );
         }
+    }
+}
+
+/// How long after its last use a database is closed.
+pub const IDLE_TIME: Duration = Duration::from_millis(500);
+
+/// Tracks when a database was last used, to decide when it is closed.
+pub struct IdleTimer {
+    last_use: Instant,
+    /// Whether a check for idleness is scheduled.
+    is_armed: bool,
+}
+
+impl IdleTimer {
+    pub fn new() -> Self {
+        Self { last_use: Instant::now(), is_armed: false }
+    }
+
+    pub fn note_use(&mut self) {
+        self.last_use = Instant::now();
+    }
+
+    /// Returns true if the caller has to schedule a check, and false if one is scheduled already.
+    pub fn arm(&mut self) -> bool {
+        !std::mem::replace(&mut self.is_armed, true)
+    }
+
+    pub fn disarm(&mut self) {
+        self.is_armed = false;
+    }
+
+    /// How much longer the database has to stay unused.
+    pub fn remaining(&self) -> Duration {
+        IDLE_TIME.saturating_sub(self.last_use.elapsed())
     }
 }

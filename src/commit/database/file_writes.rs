@@ -1,23 +1,31 @@
-//! Writes, truncations and unlinks of applications, up to the commit point.
+//! Handles an application's writes, truncations and unlinks, and recognises the one that completes its transaction.
 //!
-//! invisible-until-committed: the operation that would make a transaction visible is withheld until its verdict is in
-//! this node's applied log. In WAL mode, that is the write of the commit frame. With a rollback journal, it is the
-//! unlink, the truncation or the zeroing of the journal. A journal that ends without a changed page, as after a
-//! ROLLBACK, is not a transaction (Rule 8). The exceptions are the pending commits ([`super::tail`]).
+//! That operation is the *commit point*. In WAL mode, it is the write of the commit frame. With a rollback journal, it
+//! is the unlink, the truncation or the zeroing of the journal. It is *withheld*, that is, neither performed nor
+//! answered, until the Raft log has accepted the transaction ([`super::committing`]). So nobody reads a transaction
+//! before it is committed. All other operations are checked and performed at once. A journal that ends without a
+//! changed page, as after a ROLLBACK, is not a transaction.
+//!
+//! Two kinds of commits are written at once and stay *pending* until the log decides: those of an application with
+//! write-behind ([`super::tail`]), and those that join a group ([`super::group_commits`]).
+//!
+//! [`super::file_operations`] calls these functions for the FUSE mount, and each answers through its `reply`.
 
 use std::sync::Arc;
 
-use super::commit_stage::CommitStage;
 use super::lifecycle::Database;
 use super::plain_writes::DatabaseWrite;
-use super::withheld::{JournalAnswer, JournalEnd, Withheld};
+use super::tail::CommitFrameWrite;
+use super::withheld::{CommitStage, JournalAnswer, JournalEnd, Withheld};
 use super::{exclusive_use, locking, write_checks};
 use crate::file_api::{Errno, FileKind, Handle, LockRequest, Owner, Reply, Writer};
 use litefs_py_logic::capture::{JournalCapture, JournalCommit, JournalEvent, WalEvent};
 use litefs_py_logic::gate::Phase;
 
-/// Handles a write to the WAL. A writer that has lost its lock (Rule 1), or makes a second transaction under it (Rule 20),
-/// would commit on an unknown base, and gets `EIO`.
+/// Handles a write to the WAL.
+///
+/// A writer gets `EIO` if it has lost the cluster's write lock, or makes a second transaction under one lock, because
+/// it would commit on top of an unknown state.
 pub fn wal_write(
     database: &Arc<Database>,
     handle: Handle,
@@ -35,9 +43,12 @@ pub fn wal_write(
             *interrupted = reply;
             return;
         }
+        // A program that has cached the write lock begins its next transaction without a lock request.
         database.notice_next_transaction(state, deferred);
-        let event = write_checks::follow_wal(&database.storage, state, writer, offset, &data);
-        if let Some(transaction) = state.transaction.as_mut().filter(|_| event.is_ok()) {
+        let event = write_checks::track_wal_write(&database.storage, state, writer, offset, &data);
+        if event.is_ok()
+            && let Some(transaction) = &mut state.transaction
+        {
             transaction.wal_handle = Some(handle);
         }
         match event {
@@ -48,14 +59,13 @@ pub fn wal_write(
                 deferred.answer(reply, result);
             }
             Ok(WalEvent::CommitPoint(transaction)) => {
-                if let Some(changes) = database.admitting(state, &transaction, (offset, &data)) {
-                    let written =
-                        database.pend(state, &changes, &transaction, (offset, &data), deferred);
+                let write = CommitFrameWrite { transaction: &transaction, offset, data: &data };
+                if let Some(changes) = database.write_behind_queue(state, write) {
+                    let written = database.add_pending_commit(state, &changes, write, deferred);
                     return deferred.answer(reply, written);
                 }
-                if database.joins_group(state, &transaction, (offset, &data)) {
-                    let written =
-                        database.add_to_group(state, &transaction, (offset, &data), deferred);
+                if database.joins_group(state, write) {
+                    let written = database.add_to_group(state, write, deferred);
                     return deferred.answer(reply, written);
                 }
                 let withheld = Withheld::WalWrite { offset, data, transaction, reply };
@@ -66,12 +76,13 @@ pub fn wal_write(
     });
 }
 
-/// Removes the WAL for the application that has exclusive use.
+/// Removes the WAL for an application that has the database to itself, on a thread that may block.
 pub fn end_wal(database: &Arc<Database>, owner: Owner, reply: Reply<()>) {
-    let me = Arc::clone(database);
-    database.shared.runtime.spawn_blocking(move || reply(me.plain_writes().end_wal(owner)));
+    let this = Arc::clone(database);
+    database.shared.runtime.spawn_blocking(move || reply(this.plain_writes().end_wal(owner)));
 }
 
+/// Handles a write to the database file, which belongs to a checkpoint or to a transaction with a rollback journal.
 pub fn database_write(
     database: &Arc<Database>,
     handle: Handle,
@@ -88,8 +99,9 @@ pub fn database_write(
     }
 }
 
-/// Handles the first write of an application's checkpoint. Rule 10: the log's mark is synced first, so that the
-/// file does not get ahead of the log. That may block. By now it is settled which frames the checkpoint copies.
+/// Handles the first write of an application's checkpoint. The Raft log's commit mark (its commit index on disk) is
+/// synced first, so that the file does not get ahead of what the log replays after a power loss. That may block. By
+/// this time it is settled which frames the checkpoint copies.
 fn mark_and_write(
     database: &Arc<Database>,
     handle: Handle,
@@ -97,24 +109,26 @@ fn mark_and_write(
     data: Vec<u8>,
     reply: Reply<u32>,
 ) {
-    let me = Arc::clone(database);
+    let this = Arc::clone(database);
     let entry = database.store.applied();
-    database.shared.runtime.spawn_blocking(move || match me.store.ports().sync_mark() {
+    database.shared.runtime.spawn_blocking(move || match this.store.ports().sync_mark() {
         Ok(()) => {
-            me.state.lock().set_marked_at(Some(entry));
-            database_write(&me, handle, offset, &data, reply);
+            this.state.lock().set_marked_at(Some(entry));
+            database_write(&this, handle, offset, &data, reply);
         }
-        Err(error) => reply(Err(me.storage.log().errno(&error))),
+        Err(error) => reply(Err(this.storage.log().errno(&error))),
     });
 }
 
+/// Handles a write to the rollback journal. One that zeroes the header is the commit point in the mode PERSIST.
 pub fn journal_write(database: &Arc<Database>, offset: u64, data: Vec<u8>, reply: Reply<u32>) {
     let unasked =
-        if offset == 0 { exclusive_use::unasked_write_lock(&database.state.lock()) } else { None };
+        if offset == 0 { exclusive_use::implicit_write_lock(&database.state.lock()) } else { None };
     if let Some(request) = unasked {
         return lock_and_write_journal(database, request, data, reply);
     }
     let len = data.len() as u32;
+    // Every write is described as a possible end of the journal. The capture decides whether it is one.
     let end = JournalEnd::Zero { offset, data };
     let answer = JournalAnswer::Written(reply, len);
     journal_event(database, end, answer, |capture, end| {
@@ -123,19 +137,20 @@ pub fn journal_write(database: &Arc<Database>, offset: u64, data: Vec<u8>, reply
     });
 }
 
-/// Takes the [`exclusive_use::unasked_write_lock`] before the first bytes of the journal are written.
+/// Takes the write lock for an application that will not ask for it ([`exclusive_use::implicit_write_lock`]), and then
+/// writes the first bytes of its journal.
 fn lock_and_write_journal(
     database: &Arc<Database>,
     request: LockRequest,
     header: Vec<u8>,
     reply: Reply<u32>,
 ) {
-    let me = Arc::clone(database);
+    let this = Arc::clone(database);
     let write = move |locked: Result<(), Errno>| {
         if locked.is_ok() {
-            return journal_write(&me, 0, header, reply);
+            return journal_write(&this, 0, header, reply);
         }
-        me.storage.log().refuse(
+        this.storage.log().refuse(
             "leave WAL mode",
             request.pid,
             "the program has the database to itself, but did not get the cluster's write lock; open \
@@ -146,12 +161,14 @@ fn lock_and_write_journal(
     locking::lock_when_free(database, request, Box::new(write));
 }
 
+/// Handles a truncation of the rollback journal, which is the commit point in the mode TRUNCATE.
 pub fn journal_truncate(database: &Arc<Database>, len: u64, reply: Reply<()>) {
     journal_event(database, JournalEnd::Truncate(len), JournalAnswer::Done(reply), |capture, _| {
         capture.journal_truncate(len)
     });
 }
 
+/// Handles the unlink of the rollback journal, which is the commit point in the mode DELETE.
 pub fn journal_unlink(database: &Arc<Database>, pid: u32, reply: Reply<()>) {
     if let Some(result) = database.plain_writes().unlink_unused_journal(pid) {
         return reply(result);
@@ -161,7 +178,8 @@ pub fn journal_unlink(database: &Arc<Database>, pid: u32, reply: Reply<()>) {
     });
 }
 
-/// Performs an operation on the journal, withholds it as the commit point, or refuses it.
+/// Performs the operation `end` on the journal, withholds it as the commit point, or refuses it. `event` passes it to
+/// the capture, which follows the transaction's writes and says what the operation means.
 fn journal_event(
     database: &Arc<Database>,
     end: JournalEnd,
@@ -183,14 +201,14 @@ fn journal_event(
             let withheld = Withheld::Journal { end, commit: JournalCommit::default(), answer };
             return database.take_resent(state, withheld, deferred);
         }
-        match write_checks::follow_journal(&database.storage, state, &end, event) {
+        match write_checks::track_journal_operation(&database.storage, state, &end, event) {
             Err(errno) => deferred.reply(answer, Err(errno)),
             Ok((JournalEvent::Pass, _)) => {
                 let result = end.perform(&database.storage);
                 deferred.reply(answer, result);
             }
             Ok((JournalEvent::Empty, _)) => {
-                database.drop_and_end(end, answer, deferred);
+                database.discard_and_end_journal(end, answer, deferred);
             }
             Ok((JournalEvent::CommitPoint(commit), _)) => {
                 database.storage.note_journal_commit(!matches!(end, JournalEnd::Unlink));

@@ -1,12 +1,27 @@
-//! Compares this node's copy of a database with a snapshot, or with the state of its own log.
+//! Compares this node's files of a database with a Raft snapshot, or with the state of the node's own log.
+//!
+//! The cluster's state machine records for each database its *position* (transaction number and checksum), its
+//! *incarnation* (which life of the name it is) and its last log entry. [`LocalCopy`] compares the files with that. The
+//! installation of a snapshot uses it to skip databases that need nothing, and the health check to find forked data.
+//!
+//! # Rules
+//! - **Data of another history is detected and not served.** Each answer about a member's health has its last entry and
+//!   a digest of its databases, which the asking node compares with its own digest at that entry. A difference stands
+//!   until the two agree again, or one is removed. Each node also compares its files with its own log, which is done
+//!   here, because a snapshot can bring files of a history that is then lost. It serves none of those files. Without
+//!   this, two nodes with different rows are both ready, and the operator wipes the one that has the acknowledged rows.
 
+use std::sync::Arc;
+
+use super::lifecycle::Database;
+use super::lock_caches::READ_LOCKS;
 use super::monitor::StateMonitor;
 use super::storage::Storage;
 use litefs_py_base::{EntryId, Incarnation, Position};
 use litefs_py_logic::cluster;
 use litefs_py_logic::gate::Life;
 
-/// Says how far the files of a database are.
+/// Answers how far this node's files of one database have come.
 #[derive(Clone, Copy)]
 pub(crate) struct LocalCopy<'a> {
     storage: &'a Storage,
@@ -46,18 +61,20 @@ impl<'a> LocalCopy<'a> {
             && self.storage.store().head() == position
     }
 
-    /// Whether the files differ from what `log` says of them, although no lag explains that. All entries of `log` must have
-    /// been handed to the databases.
+    /// Whether the files differ from what `log` says of them, although no lag explains that. All entries of `log` must
+    /// have been handed to the databases.
     pub(crate) fn contradicts(self, log: &cluster::State) -> bool {
         let state = self.state.lock();
         let (EntryId { term, index }, head) = self.storage.store().history().applied_and_head();
+        // Only a served database that is not being changed can be compared.
         let is_settled = state.gate.life == Life::Serving && !state.gate.is_applying();
-        // An empty or a converted database has no entry yet.
+        // An empty database, or one that `litefs-py convert` has made, has no entry yet.
         if !is_settled || index == 0 {
             return false;
         }
         if index > log.applied().index {
-            // Terms never fall along a log, so this one cannot reach the entry of the files any more.
+            // The files are ahead of the log. Terms never fall along a log, so one that is in a later term already can
+            // never reach the entry of the files.
             return term < log.applied().term;
         }
         let Some(incarnation) = state.gate.incarnation else { return false };
@@ -67,10 +84,35 @@ impl<'a> LocalCopy<'a> {
     }
 }
 
+impl Database {
+    /// Compares the files with `log`, of which all entries must have been handed to the databases. Returns whether they
+    /// are of another history. Programs then get errors until the files are replaced.
+    pub(crate) fn compare_with_log(self: &Arc<Self>, log: &cluster::State) -> bool {
+        let contradicts = self.local_copy().contradicts(log);
+        if !contradicts && self.state.lock().diverged_head.is_none() {
+            return false;
+        }
+        self.with_state(|state, deferred| {
+            // Files that lag behind the log cannot be compared with it, so the last result stands.
+            let lags = state.gate.is_applying() || !state.gate.queue.is_empty();
+            let is_foreign = contradicts || (lags && state.is_of_other_history(&self.storage));
+            state.diverged_head = is_foreign.then(|| self.store.head());
+            if is_foreign {
+                // A reader with a cached lock would never ask again, and so never be refused.
+                self.recall(state, |_| Some(READ_LOCKS), deferred);
+            }
+            is_foreign
+        })
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::EntryId;
-    use crate::testing::{TestNode, name};
+    use crate::file_api::{Access, DatabaseFiles, Errno, FileKind, Handle};
+    use crate::testing::{JournalWriter, TestNode, answer, name};
+    use litefs_py_base::ports::LockKind;
+    use litefs_py_store::OwnConnection;
 
     #[test]
     fn a_copy_has_reached_a_snapshot_that_it_is_at_or_beyond() {
@@ -88,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn rule_112_a_copy_contradicts_only_a_log_that_has_other_transactions_up_to_its_entry() {
+    fn a_copy_contradicts_only_a_log_that_has_other_transactions_up_to_its_entry() {
         let (node, database) = TestNode::with_database();
         let before = node.group.state.lock().clone();
         node.commit(&database.name, "INSERT INTO a VALUES (1)");
@@ -107,5 +149,25 @@ mod tests {
 
         fork.commit(&database.name, "INSERT INTO a VALUES (2)");
         assert!(!copy.contradicts(&fork.group.state.lock()), "the files may be lagging");
+    }
+
+    #[test]
+    fn a_copy_of_another_history_is_neither_opened_nor_locked_nor_read() {
+        let (node, database) = TestNode::with_database();
+        node.commit(&database.name, "INSERT INTO a VALUES (1)");
+        let (fork, _) = TestNode::with_database();
+        fork.commit(&name("other.db"), "CREATE TABLE b(x)");
+        let open = || database.open(FileKind::Database, Handle(7), Access::Read);
+        let lock =
+            |kind| answer(|reply| database.set_lock(JournalWriter::request(kind, 0, 0), reply));
+        let mut connection = OwnConnection::open().unwrap();
+
+        assert!(database.compare_with_log(&fork.state()));
+        assert_eq!([open(), lock(LockKind::Shared)], [Err(Errno(libc::EIO)); 2]);
+        assert_eq!(lock(LockKind::Unlock), Ok(()));
+        assert!(node.databases.own_databases().begin(&database.name, &mut connection).is_err());
+
+        assert!(!database.compare_with_log(&node.state()));
+        assert_eq!(open(), Ok(()));
     }
 }

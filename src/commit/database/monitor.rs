@@ -1,13 +1,25 @@
-//! The mutex of one database, with the signals of its changes and the questions that need nothing else.
+//! The mutex of one database, the ways to wait for its changes, and the work that is put off until it is released.
+//!
+//! The mutex guards the *gate*, the state machine that has the database's locks and the queue of committed log entries
+//! that are not in the files yet. [`StateMonitor`] offers the questions and waits that need only that state, for
+//! callers such as barriers, snapshots and the status. [`Deferred`] collects the answers and tasks of a caller that
+//! holds the mutex.
+//!
+//! A database *shows* an entry when a new reader sees it. It is *lost* while its damaged files are fetched from another
+//! node. Its *incarnation* identifies one life of its name, from the first commit to the deletion.
 
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::{Condvar, MutexGuard};
+use tokio::runtime::Handle as Runtime;
 use tokio::sync::Notify;
 use tokio::sync::futures::Notified;
 
 use super::state::State;
-use litefs_py_base::{EntryId, Incarnation};
+use super::withheld::{JournalAnswer, Withheld};
+use crate::file_api::{Errno, Reply};
+use litefs_py_base::{EntryId, Incarnation, panics};
 use litefs_py_logic::gate::{ClusterLock, Gate, Hold, Life, Tail};
 use litefs_py_store::DiskMutex;
 
@@ -68,7 +80,7 @@ impl StateMonitor {
         !self.stepped.wait_until(state, deadline).timed_out()
     }
 
-    /// Returns `None` until the first commit, while the database is only a file on this node.
+    /// The database's incarnation. It is `None` until the first commit, while the database is only a file on this node.
     pub fn incarnation(&self) -> Option<Incarnation> {
         self.state.lock().gate.incarnation
     }
@@ -82,7 +94,7 @@ impl StateMonitor {
         self.lost_bytes().is_some()
     }
 
-    /// The size that a lost database had.
+    /// The size that a lost database had, or `None` if it is not lost.
     pub(super) fn lost_bytes(&self) -> Option<u64> {
         match self.state.lock().gate.life {
             Life::Lost { bytes } => Some(bytes),
@@ -100,8 +112,8 @@ impl StateMonitor {
         matches!(self.state.lock().gate.cluster, ClusterLock::Held(_))
     }
 
-    /// Whether no other node can know of this database.
-    pub(crate) fn is_nowhere_else(&self) -> bool {
+    /// Whether no other node can know of this database, because nothing was committed to it or proposed.
+    pub(crate) fn is_only_here(&self) -> bool {
         self.state.lock().gate.is_only_here()
     }
 
@@ -112,18 +124,19 @@ impl StateMonitor {
         !gate.is_written() && gate.locks().pids().into_iter().eq([pid])
     }
 
-    /// Whether an application holds the write lock with exclusive use.
+    /// Whether an application holds the write lock and has the database to itself, as with `locking_mode=EXCLUSIVE`.
     pub(crate) fn has_lone_writer(&self) -> bool {
         let gate = &self.state.lock().gate;
         gate.hold.as_ref().is_some_and(|hold| gate.writes_alone(hold))
     }
 
-    /// Marks the database as deleted if no other node knows of it. The caller then removes its files.
+    /// Marks the database as deleted if no other node knows of it, and returns whether it did. The caller then removes
+    /// its files.
     pub(crate) fn delete_if_only_here(&self) -> bool {
         self.state.lock().gate.delete_if_only_here()
     }
 
-    /// Waits briefly for the end of the replay.
+    /// Waits for the end of the log's replay at the start, but no longer than [`REPLAY_POLL_INTERVAL`].
     pub(crate) fn wait_until_replayed(&self) {
         let mut state = self.state.lock();
         // The wait has a timeout, because nothing notifies it if the database is deleted or lost meanwhile.
@@ -131,13 +144,13 @@ impl StateMonitor {
         let _over = self.replayed.wait_while_for(&mut state, waits, REPLAY_POLL_INTERVAL);
     }
 
-    /// Whether a transaction waits for its verdict, or is indeterminate.
+    /// Whether the writer's transaction is proposed, and the log has neither accepted nor refused it yet.
     pub(crate) fn awaits_verdict(&self) -> bool {
         self.state.lock().gate.hold.as_ref().is_some_and(Hold::is_undecided)
     }
 
-    /// Drops the queue up to a snapshot that has no database of this name. Returns whether the files hold a committed
-    /// database. If they do not, an application here has just created it, and it stays.
+    /// Drops the queued entries up to a snapshot that has no database of this name. Returns whether the files hold a
+    /// committed database. If they do not, an application here has just created it, and it stays.
     pub(crate) fn ends_before(&self, snapshot: EntryId) -> bool {
         loop {
             let mut state = self.state.lock();
@@ -152,7 +165,7 @@ impl StateMonitor {
     }
 
     /// Empties the queue of a lost database, and returns the incarnation to fetch. The caller must then ask for a copy
-    /// that covers all entries so far.
+    /// that covers all entries so far. Returns `None` if the database is not lost.
     pub(crate) fn begin_fetch(&self) -> Option<Incarnation> {
         let mut state = self.state.lock();
         if !matches!(state.gate.life, Life::Lost { .. }) {
@@ -163,26 +176,27 @@ impl StateMonitor {
     }
 
     /// Whether a new reader sees everything up to the entry of this index. A barrier that returned earlier would be
-    /// followed by a stale read (Rule 18).
+    /// followed by a stale read.
     pub fn shows(&self, index: u64) -> bool {
         self.state.lock().gate.shows(index)
     }
 
+    /// Waits until [`Self::shows`] is true.
     pub async fn until_shown(&self, index: u64) {
         self.until(|gate| gate.shows(index)).await;
     }
 
-    /// Waits until no commit is pending.
+    /// Waits until the log has decided all commits that were written to the WAL ahead of it, which are the *tail*.
     pub(super) async fn until_tail_is_decided(&self) {
         self.until(|gate| !matches!(gate.tail, Tail::Pending { .. })).await;
     }
 
-    async fn until(&self, is_so: impl Fn(&Gate) -> bool) {
+    async fn until(&self, condition: impl Fn(&Gate) -> bool) {
         loop {
             let changed = self.applied.notified();
             tokio::pin!(changed);
             changed.as_mut().enable();
-            if is_so(&self.state.lock().gate) {
+            if condition(&self.state.lock().gate) {
                 return;
             }
             changed.await;
@@ -190,9 +204,64 @@ impl StateMonitor {
     }
 }
 
+/// Answers and background work that have to wait until the database's mutex is released.
+#[derive(Default)]
+pub struct Deferred {
+    answers: Vec<Box<dyn FnOnce() + Send>>,
+    tasks: Vec<Box<dyn FnOnce() + Send>>,
+    /// The queue of other nodes' transactions has to be applied.
+    pub apply: bool,
+    /// A checkpoint is due.
+    pub checkpoint: bool,
+}
+
+impl Deferred {
+    /// Queues the answer to a request of the kernel.
+    pub fn answer<T: Send + 'static>(&mut self, reply: Reply<T>, result: Result<T, Errno>) {
+        self.answers.push(Box::new(move || reply(result)));
+    }
+
+    /// Queues the answer to an operation on the rollback journal.
+    pub fn reply(&mut self, answer: JournalAnswer, result: Result<(), Errno>) {
+        match answer {
+            JournalAnswer::Done(reply) => self.answer(reply, result),
+            JournalAnswer::Written(reply, len) => self.answer(reply, result.map(|()| len)),
+        }
+    }
+
+    /// Queues an error for the withheld operation that would complete a transaction, which makes SQLite roll back.
+    pub fn fail(&mut self, withheld: Withheld, errno: Errno) {
+        match withheld {
+            Withheld::WalWrite { reply, .. } => self.answer(reply, Err(errno)),
+            Withheld::Journal { answer, .. } => self.reply(answer, Err(errno)),
+        }
+    }
+
+    /// Queues `work`, which will run on a thread that may block.
+    pub fn task<D: Send + Sync + 'static>(
+        &mut self,
+        database: &Arc<D>,
+        work: impl FnOnce(&Arc<D>) + Send + 'static,
+    ) {
+        let database = Arc::clone(database);
+        self.tasks.push(Box::new(move || work(&database)));
+    }
+
+    /// Gives the answers, and then starts the tasks. Call it after the mutex is released.
+    pub fn run(self, runtime: &Runtime) {
+        for answer in self.answers {
+            answer();
+        }
+        for task in self.tasks {
+            runtime.spawn_blocking(panics::watch(task));
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::testing::{TIMEOUT, reply};
     use bytes::Bytes;
     use futures::FutureExt;
     use litefs_py_base::Position;
@@ -231,5 +300,19 @@ mod tests {
         assert_eq!(monitor.lost_bytes(), Some(8192));
         assert_eq!(monitor.begin_fetch(), Some(Incarnation(1)));
         assert_eq!(monitor.behind(), 0);
+    }
+
+    #[test]
+    fn nothing_happens_before_the_run_and_answers_come_before_tasks() {
+        let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
+        let (written, told) = reply();
+        let (tell_task, told_by_task) = std::sync::mpsc::channel();
+        let told = Arc::new(parking_lot::Mutex::new(told));
+        let mut deferred = Deferred::default();
+        deferred.task(&told, move |told| tell_task.send(told.lock().try_recv()).unwrap());
+        deferred.reply(JournalAnswer::Written(written, 28), Ok(()));
+        assert!(told.lock().try_recv().is_err());
+        deferred.run(runtime.handle());
+        assert_eq!(told_by_task.recv_timeout(TIMEOUT), Ok(Ok(Ok(28))));
     }
 }

@@ -1,4 +1,14 @@
-//! What all databases of a node share.
+//! [`Shared`], the context that all databases of a node have in common: its access to the Raft cluster, its settings
+//! and counters, and what it knows from the applied log. The node creates one at its start.
+//!
+//! Its methods answer whether this node may write, whether a quorum is reachable, and wait for earlier changes that a
+//! new one must not overtake. They use these terms:
+//!
+//! - A *grant* is the right of one node to run an application, and to write in that application's directory.
+//! - A *verdict* is the log's decision to accept or refuse a proposal.
+//! - A *pending* commit has returned to its application before its verdict, as it does with write-behind.
+//! - A *record* is one change of ordinary files in an application's directory. The log carries records in *batches*,
+//!   and readers see them on top of the *tree*, the internal database of directories and files.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -7,40 +17,40 @@ use std::time::Duration;
 
 use futures::FutureExt;
 use futures::future::{BoxFuture, Either, OptionFuture, select};
-use parking_lot::RwLock;
+use parking_lot::{Mutex, MutexGuard, RwLock};
 use tokio::runtime::Handle as Runtime;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use super::corrupt_pages::CorruptPages;
-use crate::admission::Admission;
-use crate::batches::SharedBatches;
+use crate::closing::Admission;
 use crate::consensus::arbiter::Arbiter;
-use crate::consensus::callers::{Caller, Callers};
-use crate::consensus::contact::{Contact, SILENCE_MAX, SILENCE_POLL_INTERVAL};
+use crate::consensus::contact::{QuorumContact, SILENCE_MAX, SILENCE_POLL_INTERVAL};
 use crate::consensus::group::{Leadership, SharedGroup};
 use crate::consensus::propose::Proposer;
+use crate::consensus::wait_limit::{Caller, Callers};
 use crate::counters::Counters;
+use crate::errors::unavailable;
 use crate::long_work::LongWork;
-use crate::pending::{AllPending, Surroundings};
+use crate::pending::{AllPending, NodeContext};
 use crate::settings::{LiveSettings, Settings};
 use crate::stop::stop_to_recover;
-use crate::unavailable::unavailable;
+use crate::transfer::repair::CorruptPages;
 use litefs_py_base::ports::CommittedMark;
 use litefs_py_base::procfs::Interruption;
 use litefs_py_base::transfer::TransferError;
 use litefs_py_base::{Boot, DatabaseName, EntryId, NodeId, hex};
 use litefs_py_logic::cluster::applications::Applications;
+use litefs_py_logic::cluster::{Command, ReceivedBatches, State};
 use litefs_py_logic::pending::UncommittedRecords;
 
 /// How long a call waits for records while a quorum answers. They may first have to wait for the records before them.
 const RECORDS_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Looks up the name of a node.
-pub type Names = Box<dyn Fn(NodeId) -> Option<String> + Send + Sync>;
+pub type NodeNames = Box<dyn Fn(NodeId) -> Option<String> + Send + Sync>;
 
-/// Says whether a process works under a lock of a file that another node may have by now.
-pub type LostLocks = Box<dyn Fn(u32) -> bool + Send + Sync>;
+/// Says whether a process has *lost* a lock on an ordinary file: its lease has run out, so another node may have it.
+pub type LostLockCheck = Box<dyn Fn(u32) -> bool + Send + Sync>;
 
 /// Why the changes of such a process are refused.
 pub const LOST_LOCK: &str = "the program's lock could not be renewed, and another node may have it; close the locked \
@@ -48,44 +58,52 @@ pub const LOST_LOCK: &str = "the program's lock could not be renewed, and anothe
 
 /// The node's connection to the cluster, its settings and its counters, as every database needs them.
 pub struct Shared {
+    /// The Raft group of the cluster.
     pub group: SharedGroup,
     pub(crate) runtime: Runtime,
     pub settings: LiveSettings,
+    /// Puts this node's transactions into the log, and waits for their verdicts.
     pub proposer: Arc<Proposer>,
+    /// Grants the cluster-wide write locks while this node leads.
     pub arbiter: RwLock<Weak<Arbiter>>,
-    /// The directory in which large transactions are staged.
+    /// The directory for the files of transactions that are too large for a log entry.
     pub staged: std::path::PathBuf,
     pub counters: Counters,
+    /// The imports and large transactions that are under way, with their progress.
     pub work: LongWork,
+    /// Finds out whether a process that waits for a quorum has been killed.
     pub(crate) callers: Callers,
-    names: OnceLock<Names>,
-    lost_locks: OnceLock<LostLocks>,
+    names: OnceLock<NodeNames>,
+    lost_locks: OnceLock<LostLockCheck>,
     /// Pages that reads have found corrupt.
     pub corrupt: CorruptPages,
-    /// The gates count time from this instant.
+    /// The origin of [`Self::now`].
     pub(crate) started: Instant,
     /// The number of the next ticket for a cluster write lock. All databases share the counter, so that a database that
     /// was deleted and created again asks with a higher number than before.
     pub(crate) tickets: AtomicU64,
     /// How many other members there were when this node last asked for a write lock.
     pub(crate) other_nodes: AtomicUsize,
+    /// Whether new write transactions may begin.
     pub(crate) admission: Admission,
     /// The node has stopped, and applies nothing more.
     pub stopped: AtomicBool,
     /// The last entry of the log that this node has applied. The databases' files may lag behind it.
     pub applied: watch::Sender<EntryId>,
-    /// The grants of applications. They are updated before any database shows a later entry of the log, so that an old
-    /// instance cannot write on top of it (Rule 55).
+    /// The applications with their grants. They are updated before readers of any database see a later entry of the
+    /// log, so that an old instance cannot write on top of that entry.
     pub applications: watch::Sender<Arc<Applications>>,
-    /// The changes of files that the log has as records.
+    /// The changes of ordinary files that the log has as records.
     pub(crate) batches: SharedBatches,
+    /// The commits and records that have returned to their applications, and that no quorum has yet.
     pub pending: AllPending,
-    /// Rule 87: until then the kernel may have names that other nodes can change now.
-    pub(crate) cached_until: parking_lot::Mutex<Option<std::time::Instant>>,
+    /// Until then, the kernel may have cached names that other nodes can change ([`crate::sole_writer`]).
+    pub(crate) cached_until: Mutex<Option<std::time::Instant>>,
 }
 
 impl Shared {
-    /// `staged` is the directory for large transactions, and `socket` is that of the API.
+    /// Creates the context. `boot` numbers this start of the daemon, `staged` is the directory for large transactions,
+    /// and `socket` is the path of the API's socket.
     pub fn new(
         group: SharedGroup,
         runtime: Runtime,
@@ -99,7 +117,7 @@ impl Shared {
         let started = Instant::now();
         let applied = watch::Sender::new(EntryId::default());
         let applications = watch::Sender::default();
-        let surroundings = Surroundings {
+        let context = NodeContext {
             proposer: Arc::clone(&proposer),
             runtime: runtime.clone(),
             settings: settings.clone(),
@@ -130,23 +148,24 @@ impl Shared {
             applied,
             applications,
             batches: SharedBatches::default(),
-            pending: AllPending::new(surroundings, socket),
-            cached_until: parking_lot::Mutex::default(),
+            pending: AllPending::new(context, socket),
+            cached_until: Mutex::default(),
         })
     }
 
-    /// Rule 53: whether the grants of applications let this node change the database. An instance that has lost its grant
-    /// must not commit.
+    /// Whether the grants of applications let this node change the database. An instance that has lost its grant must
+    /// not commit.
     pub fn is_granted(&self, name: &DatabaseName) -> bool {
         self.applications.borrow().may_write(self.group.me(), name.as_str().as_bytes())
     }
 
-    /// Call it once, before anything is served.
-    pub(crate) fn find_lost_locks_by(&self, lost_locks: LostLocks) {
+    /// Sets the function behind [`Self::has_lost_lock`]. Call it once, before anything is served.
+    pub(crate) fn set_lost_lock_check(&self, lost_locks: LostLockCheck) {
         let _ = self.lost_locks.set(lost_locks);
     }
 
-    /// Rule 142: such a process must not commit, because the next holder of its lock may do the same work.
+    /// Whether the process has lost a lock on an ordinary file. It must not commit then, because the next holder of
+    /// that lock may do the same work.
     pub(crate) fn has_lost_lock(&self, pid: u32) -> bool {
         self.lost_locks.get().is_some_and(|has_lost_lock| has_lost_lock(pid))
     }
@@ -157,6 +176,7 @@ impl Shared {
         async move { _ = callers.until_interrupted(caller, Interruption::Death).await }.boxed()
     }
 
+    /// Whether the mount is read-only, or the database belongs to an application that another node runs.
     pub fn is_read_only_for(&self, name: &DatabaseName) -> bool {
         self.is_read_only() || !self.is_granted(name)
     }
@@ -174,8 +194,8 @@ impl Shared {
         self.admission.resume();
     }
 
-    /// Makes the mount read-only if this node is one of the learners, and writable otherwise. A connection that is opened
-    /// on a read-only mount gets `SQLITE_READONLY` at once. One that was open before finds the database locked.
+    /// Makes the mount read-only if this node is one of the learners, and writable otherwise. A connection that is
+    /// opened on a read-only mount gets `SQLITE_READONLY` at once. One that was open before finds the database locked.
     pub(crate) fn set_learners(&self, learners: &BTreeSet<NodeId>) {
         let read_only = learners.contains(&self.group.me());
         let before = self.admission.set_read_only(read_only);
@@ -189,21 +209,23 @@ impl Shared {
     }
 
     /// Whether a quorum has answered so recently that a change of the files may be tried.
+    // RENAME hears_majority -> has_recent_quorum
     pub fn hears_majority(&self) -> bool {
-        self.contact().is_heard()
+        self.contact().has_recent_quorum()
     }
 
-    pub(crate) fn contact(&self) -> &Contact {
+    pub(crate) fn contact(&self) -> &QuorumContact {
         &self.proposer.contact
     }
 
-    /// Rule 145: finds out whether a quorum answers now, and returns `None` if one has just answered.
+    /// Returns a future that finds out whether a quorum answers now, or `None` if one has just answered. A call that
+    /// keeps a directory locked asks this before it proposes, so that it can still fail at once during an outage.
     pub(crate) fn confirmation(self: &Arc<Self>) -> Option<BoxFuture<'static, bool>> {
-        let me = Arc::clone(self);
-        (!self.contact().is_fresh()).then(|| async move { me.contact().confirm().await }.boxed())
+        let this = Arc::clone(self);
+        (!self.contact().is_fresh()).then(|| async move { this.contact().confirm().await }.boxed())
     }
 
-    /// Rule 145: fails unless a quorum answers now. Works with any executor.
+    /// Fails unless a quorum answers now. It can be awaited on any executor.
     pub async fn confirm_quorum(self: &Arc<Self>) -> Result<(), TransferError> {
         let Some(confirmation) = self.confirmation() else { return Ok(()) };
         match self.runtime.spawn(confirmation).await {
@@ -212,7 +234,7 @@ impl Shared {
         }
     }
 
-    /// Runs a task on the node's runtime, which may end before this thread does.
+    /// Runs a task on the node's tokio runtime, and blocks until it is done. It fails if the runtime ends first.
     pub(crate) fn wait_for<T: Send + 'static>(
         &self,
         task: impl Future<Output = T> + Send + 'static,
@@ -221,8 +243,8 @@ impl Shared {
             .map_err(|_| unavailable("the node is stopping"))
     }
 
-    /// Waits for the verdict on the pending commits that a change at this path must not overtake, and returns whether they
-    /// were committed. Works with any executor.
+    /// Waits for the verdict on the pending commits that a change at this path must not overtake, and returns whether
+    /// they were committed. It can be awaited on any executor.
     ///
     /// # Errors
     /// No quorum answers, or it has not decided within `timeout`.
@@ -235,7 +257,8 @@ impl Shared {
         self.while_quorum_answers(committed, timeout).await
     }
 
-    /// Sends these records, and returns whether all of them are committed or set aside. Works with any executor.
+    /// Sends these records, and returns whether all of them are decided: committed, or set aside because their grant
+    /// has ended. It can be awaited on any executor.
     ///
     /// # Errors
     /// No quorum answers, or it has not decided in time.
@@ -246,9 +269,10 @@ impl Shared {
         if records.is_empty() {
             return Ok(true);
         }
-        self.while_quorum_answers(self.pending.want_records(records), RECORDS_TIMEOUT).await
+        self.while_quorum_answers(self.pending.flush_records(records), RECORDS_TIMEOUT).await
     }
 
+    /// Waits for `decided`, but fails after `timeout`, or when no quorum has answered for [`SILENCE_MAX`].
     async fn while_quorum_answers(
         &self,
         decided: BoxFuture<'static, bool>,
@@ -272,8 +296,9 @@ impl Shared {
         }
     }
 
-    /// Rule 201: extends the preparation of a proposal about this database, so that it does not overtake a pending commit. If
-    /// that is refused, the log refuses the proposal too.
+    /// Extends the `preparation` of a proposal, the work that must succeed before it is sent, by a wait for the pending
+    /// commits that a change of this database must not overtake. If those are refused, the log refuses the proposal
+    /// too.
     pub(crate) fn after_pending(
         &self,
         database: &DatabaseName,
@@ -289,7 +314,7 @@ impl Shared {
         }))
     }
 
-    /// The time since the start, which is the gates' clock.
+    /// The time since the node's start, which is the clock for the timeouts of locks.
     pub(crate) fn now(&self) -> Duration {
         self.started.elapsed()
     }
@@ -300,8 +325,8 @@ impl Shared {
         self.proposer.set_arbiter(arbiter);
     }
 
-    /// Call it once, before anything is served.
-    pub(crate) fn name_nodes_by(&self, names: Names) {
+    /// Sets the function behind [`Self::name_of`]. Call it once, before anything is served.
+    pub(crate) fn set_node_names(&self, names: NodeNames) {
         let _ = self.names.set(names);
     }
 
@@ -314,18 +339,20 @@ impl Shared {
         self.name_of(node).unwrap_or_else(|| node.to_string())
     }
 
+    /// The path of the large transaction's file that has this hash.
     pub fn staged_path(&self, sha256: &[u8; 32]) -> std::path::PathBuf {
         self.staged.join(hex(sha256))
     }
 
     pub fn arbiter(&self) -> Arc<Arbiter> {
         let arbiter = self.arbiter.read();
-        // Set before the first database is served and alive as long as the node.
+        // The arbiter is set before the first database is served, and lives as long as the node.
         arbiter.upgrade().unwrap_or_else(|| stop_to_recover())
     }
 }
 
-/// The log's committed mark, in the form that `store` needs. It keeps the files from getting ahead of the log (Rule 10).
+/// Lets the store sync the log's *commit mark*, its commit index on disk. The store does that before it writes pages
+/// into a database file, so that the file is never ahead of what the log replays after a power loss.
 pub struct LogMark {
     shared: Arc<Shared>,
     /// The mark is durable up to this index.
@@ -348,5 +375,43 @@ impl CommittedMark for LogMark {
 
     fn covers(&self, index: u64) -> bool {
         index <= self.covered.load(Ordering::Acquire)
+    }
+}
+
+/// The batches of records that this node has received, shared between the thread that applies the log and the readers
+/// of the tree. A batch is added before any database gets that entry or a later one, so that no row appears before its
+/// file.
+#[derive(Default)]
+pub struct SharedBatches {
+    received: Mutex<ReceivedBatches>,
+    generation: AtomicU64,
+}
+
+impl SharedBatches {
+    pub fn lock(&self) -> MutexGuard<'_, ReceivedBatches> {
+        self.received.lock()
+    }
+
+    /// Adds the batch of a command that the log has accepted, if it has one.
+    pub(crate) fn apply(&self, index: u64, command: &Command) {
+        self.lock().apply(index, command);
+        if command.batch().is_some() {
+            self.note_change();
+        }
+    }
+
+    /// Takes the batches from a state of the cluster that replaces the log so far, as a snapshot does.
+    pub(crate) fn take_state(&self, state: &State) {
+        self.lock().take_state(state);
+        self.note_change();
+    }
+
+    pub(crate) fn note_change(&self) {
+        self.generation.fetch_add(1, Ordering::SeqCst);
+    }
+
+    /// A counter that rises after each change of the records that readers see on top of the tree.
+    pub fn generation(&self) -> u64 {
+        self.generation.load(Ordering::SeqCst)
     }
 }

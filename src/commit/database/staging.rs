@@ -1,5 +1,8 @@
-//! The destination of an LTX file that is being built. A small one goes into memory, and travels in the log entry. A
-//! large one goes into a staged file that is named by its hash (Rule 19).
+//! Stores the LTX file of a transaction, which has its changed pages, and opens it again for applying.
+//!
+//! A small file goes into memory, and travels inside its Raft log entry. A large one is *staged*: it is written to the
+//! staging directory under its SHA-256 hash, the entry has only that hash, and other nodes fetch the file separately.
+//! A [`Payload`] describes either kind. Whoever encodes a transaction writes it to a [`LtxOutput`].
 
 use std::fs::File;
 use std::io::{self, BufReader, BufWriter, Cursor, Read, Write};
@@ -11,51 +14,54 @@ use super::shared::Shared;
 use litefs_py_logic::cluster::Payload;
 use litefs_py_store::StoreError;
 
-/// Bytes that are written at once.
+/// The size of the buffer through which a staged file is written.
 const BUFFER_SIZE: usize = 1 << 20;
 
-/// An LTX file that is being made.
-pub(crate) enum Target {
+/// The destination of an LTX file that is being built.
+pub(crate) enum LtxOutput {
     Memory(Vec<u8>),
     Staged(StagedWriter),
 }
 
-impl Target {
-    /// `bytes` is the approximate size of the pages. `name` must not be in use for another file that is being built.
+impl LtxOutput {
+    /// Chooses the destination by `bytes`, the approximate size of the pages. `name` is the temporary name of a staged
+    /// file, and must not be in use for another file that is being built.
     ///
     /// # Errors
     /// The file cannot be made.
     pub fn new(shared: &Shared, bytes: u64, name: &str) -> io::Result<Self> {
         if bytes > shared.settings.now().staged_above {
-            Ok(Target::Staged(StagedWriter::new(shared, name)?))
+            Ok(LtxOutput::Staged(StagedWriter::new(shared, name)?))
         } else {
-            Ok(Target::Memory(Vec::with_capacity(bytes as usize / 2 + 256)))
+            Ok(LtxOutput::Memory(Vec::with_capacity(bytes as usize / 2 + 256)))
         }
     }
 
+    /// Completes the file, and returns what the log entry carries for it.
+    ///
     /// # Errors
     /// The file cannot be made durable.
     pub fn finish(self, shared: &Shared) -> io::Result<Payload> {
         match self {
             // The spare capacity is freed, because the log keeps the payload in memory for a while.
-            Target::Memory(bytes) => Ok(Payload::Inline(bytes.into_boxed_slice().into())),
-            Target::Staged(staged) => staged.finish(shared),
+            LtxOutput::Memory(bytes) => Ok(Payload::Inline(bytes.into_boxed_slice().into())),
+            LtxOutput::Staged(staged) => staged.finish(shared),
         }
     }
 }
 
-impl Write for Target {
+impl Write for LtxOutput {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         match self {
-            Target::Memory(memory) => memory.write(bytes),
-            Target::Staged(staged) => staged.write(bytes),
+            LtxOutput::Memory(memory) => memory.write(bytes),
+            LtxOutput::Staged(staged) => staged.write(bytes),
         }
     }
 
     fn flush(&mut self) -> io::Result<()> {
         match self {
-            Target::Memory(_) => Ok(()),
-            Target::Staged(staged) => staged.flush(),
+            LtxOutput::Memory(_) => Ok(()),
+            LtxOutput::Staged(staged) => staged.flush(),
         }
     }
 }
@@ -65,16 +71,16 @@ pub(crate) struct StagedWriter {
     file: BufWriter<File>,
     hash: Sha256,
     len: u64,
-    making: Making,
+    making: UnfinishedFile,
 }
 
-/// The temporary name of an unfinished file.
-struct Making {
+/// The temporary path of an unfinished file, which is removed on drop unless `kept` is set.
+struct UnfinishedFile {
     path: PathBuf,
     kept: bool,
 }
 
-impl Drop for Making {
+impl Drop for UnfinishedFile {
     fn drop(&mut self) {
         if !self.kept {
             // If this fails, the file is overwritten or removed at the next start.
@@ -87,16 +93,18 @@ impl StagedWriter {
     fn new(shared: &Shared, name: &str) -> io::Result<Self> {
         let path = shared.staged.join(name);
         let file = BufWriter::with_capacity(BUFFER_SIZE, File::create(&path)?);
-        let making = Making { path, kept: false };
+        let making = UnfinishedFile { path, kept: false };
         Ok(Self { file, hash: Sha256::new(), len: 0, making })
     }
 
-    /// Syncs the file before an entry refers to it (Rule 19), so that no entry is left without its pages.
+    /// Syncs the file and renames it to its hash. That precedes the log entry, so that no entry is left without its
+    /// pages.
     fn finish(self, shared: &Shared) -> io::Result<Payload> {
         let Self { file, hash, len, mut making } = self;
         let sha256: [u8; 32] = hash.finalize().into();
         let file = file.into_inner().map_err(io::IntoInnerError::into_error)?;
         file.sync_all()?;
+        // Staged files that no entry refers to are removed after a while, and this one has no entry yet.
         shared.group.keep_staged(sha256, len);
         std::fs::rename(&making.path, shared.staged_path(&sha256))?;
         making.kept = true;

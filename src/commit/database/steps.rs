@@ -1,25 +1,39 @@
-//! Passes events to the gate of a database, and carries out the effects that it returns.
+//! Drives the gate of a database: passes each event to it, and carries out the effects that it returns.
+//!
+//! The *gate* ([`litefs_py_logic::gate`]) is a pure state machine. It has SQLite's lock tables, and decides whether a
+//! local writer or the queued transactions of other nodes use the files next. It does no I/O, so everything that it
+//! decides happens here: answering lock requests, beginning and ending a write transaction, asking the Raft leader for
+//! the cluster-wide write lock, and starting background work. The result of such work is the next event.
+//!
+//! A step runs under the database's mutex. Answers and blocking work go into a [`Deferred`], and run when the mutex is
+//! released.
+//!
+//! The WAL's *tail* is the *pending* commits, which were written before the log had accepted them. A *lock cache* is
+//! shared memory in which a program keeps idle locks between transactions, and to *recall* such a lock is to take it
+//! back ([`super::lock_caches`]).
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use super::deferred::Deferred;
-use super::leader_calls::{LeaderCalls, tell_release};
+use super::checkpoint::Checkpointer;
+use super::leader_calls::{LeaderCalls, LockHolder, send_release};
 use super::lifecycle::Database;
 use super::lock_caches::{self, READ_LOCKS};
-use super::lock_holder::LockHolder;
-use super::open_transaction::OpenTransaction;
+use super::monitor::Deferred;
+use super::open_transaction::{OpenTransaction, WriteTracker};
 use super::state::State;
 use super::storage::Storage;
-use super::write_end;
 use crate::consensus::group::Leadership;
 use crate::consensus::rpc::LockAnswer;
 use crate::counters::count;
 use crate::file_api::{Errno, Handle, LockRequest, Owner, Reply};
 use crate::settings::turn;
+use crate::stop::stop_to_recover;
 use litefs_py_base::ports::{ByteRange, LockFile};
+use litefs_py_logic::capture::WalCapture;
 use litefs_py_logic::cluster::Ticket;
+use litefs_py_logic::gate;
 use litefs_py_logic::gate::{Answer, Conditions, Effect, Event, RequestId, Tail};
 use litefs_py_logic::life_cycle::Evidence;
 use litefs_py_store::LockCache;
@@ -30,16 +44,17 @@ const LEADER_RETRY_DELAY: Duration = Duration::from_millis(15);
 impl Database {
     /// Handles one event and all its effects.
     pub(crate) fn step(self: &Arc<Self>, event: Event) {
-        self.with_state(|state, deferred| self.step_in(state, event, deferred));
+        self.with_state(|state, deferred| self.step_locked(state, event, deferred));
     }
 
     /// Like [`Self::step`], for a caller that holds the mutex.
-    pub(super) fn step_in(
+    pub(super) fn step_locked(
         self: &Arc<Self>,
         state: &mut State,
         event: Event,
         deferred: &mut Deferred,
     ) {
+        // The WAL is suspended while a program changes the journal mode, which ends when it releases SHARED.
         if let Event::Unlock(request) = &event
             && state.journal_choice.is_ended_by(*request)
         {
@@ -49,16 +64,17 @@ impl Database {
         for effect in state.gate.step(&conditions, event) {
             self.carry_out(state, effect, deferred);
         }
-        if let Some(is_unshown) = state.take_change_of_unshown() {
-            if is_unshown {
-                self.unshown.add(self.slot, self);
+        // The rest brings everything up to date that follows from the gate's new state.
+        if let Some(is_lagging) = state.take_lagging_change() {
+            if is_lagging {
+                self.lagging.add(self.slot, self);
             } else {
-                self.unshown.remove(self.slot);
+                self.lagging.remove(self.slot);
             }
         }
         state.lock_caches.share_txids(&self.store, state.gate.life);
         state.record_for_restart(&self.storage);
-        // Requests for pending frames wait for a verdict, which is no step of the gate alone.
+        // Reads of a group commit's frames may have become answerable. While it is pending, only the log can end that.
         if !matches!(state.gate.tail, Tail::Pending { .. }) {
             self.answer_group_requests(state, deferred);
         }
@@ -72,7 +88,7 @@ impl Database {
             Effect::BeginWrite { id } => self.begin_write(state, id, deferred),
             Effect::EndWrite { pid, committed } => {
                 deferred.checkpoint |=
-                    write_end::publish(&self.storage, &self.checkpointer, state, pid, committed);
+                    publish_commit(&self.storage, &self.checkpointer, state, pid, committed);
             }
             Effect::HideChanges => deferred.task(self, Self::hide_changes),
             Effect::RemoveChanges => deferred.task(self, Self::remove_changes),
@@ -84,7 +100,8 @@ impl Database {
                      transaction will fail and can be repeated"
                 );
             }
-            // Each checkpoint waits for the pending commits, so they would no longer overlap.
+            // A checkpoint would gain nothing, and would have to wait for the pending commits, so that they could not
+            // overlap.
             Effect::Checkpoint { id }
                 if state.gate.tail != Tail::Empty && self.checkpointer.is_futile(&self.storage) =>
             {
@@ -94,6 +111,7 @@ impl Database {
                 deferred.task(self, move |database| database.checkpoint_for(id));
             }
             Effect::SendTail => {
+                // The call alone sends the pending commits now, so its future is not needed.
                 drop(self.shared.pending.commit_before(self.name.as_str().as_bytes()));
             }
             Effect::UndoTail => deferred.task(self, Self::undo_tail),
@@ -105,10 +123,10 @@ impl Database {
                 self.shared.runtime.spawn(Arc::clone(self).call_leader(ticket));
             }
             Effect::Release { ticket, term } => {
-                tell_release(&self.shared, &self.name, term, ticket);
+                send_release(&self.shared, &self.name, term, ticket);
             }
             Effect::After { time, event } => self.after(time, |database| database.step(event)),
-            Effect::WhenApplied { index } => self.tell_when_applied(index),
+            Effect::WhenApplied { index } => self.step_when_applied(index),
             Effect::Changed => {
                 self.note_use(state);
                 self.state.notify_applied();
@@ -116,6 +134,7 @@ impl Database {
         }
     }
 
+    /// Gives the gate's answer to the lock request `id`.
     fn answer(
         self: &Arc<Self>,
         state: &mut State,
@@ -144,15 +163,16 @@ impl Database {
             }
             Answer::Deleted => libc::EIO,
         };
-        self.answer_in_turn(state, request, (reply, Err(Errno(errno))), deferred);
+        self.answer_with_delay(state, request, reply, Err(Errno(errno)), deferred);
     }
 
-    /// Answers an unlock or refuses a lock, as soon as the gate lets the program go on.
-    pub(super) fn answer_in_turn(
+    /// Answers an unlock or refuses a lock. The gate may delay the answer, to spread the retries of competing programs.
+    pub(super) fn answer_with_delay(
         &self,
         state: &mut State,
         request: LockRequest,
-        (reply, result): (Reply<()>, Result<(), Errno>),
+        reply: Reply<()>,
+        result: Result<(), Errno>,
         deferred: &mut Deferred,
     ) {
         let delay = state.gate.delay_of_answer(request, self.shared.now());
@@ -163,11 +183,13 @@ impl Database {
         }
     }
 
+    /// Begins to track the transaction of the program that the gate has given the write lock, and answers its request.
     fn begin_write(self: &Arc<Self>, state: &mut State, id: RequestId, deferred: &mut Deferred) {
         let Some((request, reply)) = state.requests.take(id) else { return };
-        // The request may have waited for the cluster's lock since before the restart began.
+        // A restart of the daemon may have begun while the request waited for the cluster's lock. The next one answers
+        // it.
         if self.shared.admission.leaves(request) {
-            self.step_in(state, Event::WriteFailed(request), deferred);
+            self.step_locked(state, Event::WriteFailed(request), deferred);
             return self.shared.admission.leave(reply);
         }
         self.is_writer_fenced.store(state.handles.is_fenced(request), Ordering::SeqCst);
@@ -176,8 +198,8 @@ impl Database {
         let has_group = self.group_tail().is_some();
         let begun = OpenTransaction::begin(&self.storage, file, has_own_index).and_then(|begun| {
             if file == LockFile::Shm {
-                let told = self.store.wal().begin_writer(has_group);
-                told.map_err(|error| self.storage.log().errno(&error))?;
+                let announced = self.store.wal().begin_writer(has_group);
+                announced.map_err(|error| self.storage.log().errno(&error))?;
             }
             Ok(begun)
         });
@@ -189,16 +211,20 @@ impl Database {
                 deferred.answer(reply, Ok(()));
             }
             Err(errno) => {
-                self.step_in(state, Event::WriteFailed(request), deferred);
+                self.step_locked(state, Event::WriteFailed(request), deferred);
                 count(&self.shared.counters.locks_busy);
                 deferred.answer(reply, Err(errno));
             }
         }
     }
 
-    /// Rule 138: the mount cannot tell which requests for attributes come from a process in another PID namespace. So
-    /// the kernel drops the first page before the answer, and the read of it is refused instead. Rule 16: that must not
-    /// happen on a FUSE worker, or the kernel and the worker wait for each other.
+    /// Answers a granted SHARED lock on the database file.
+    ///
+    /// In WAL mode, a process must not read until it has proven that it sees the database's directory, or it might use
+    /// a WAL of its own. The mount normally refuses it the file's attributes. But it cannot tell which of those
+    /// requests come from a process in another PID namespace, whose id is 0. For such a process, the kernel drops the
+    /// first page before this answer, and the read of that page is refused instead. The drop must not happen on a FUSE
+    /// worker, or the kernel and the worker wait for each other.
     fn answer_reader(
         self: &Arc<Self>,
         state: &mut State,
@@ -218,8 +244,8 @@ impl Database {
         });
     }
 
-    /// Hides the changes of a writer with a rollback journal that has unlocked or died after an indeterminate COMMIT
-    /// (invisible-until-committed). If the transaction is committed after all, it is applied from the log.
+    /// Hides the changes of a writer with a rollback journal that has unlocked or died while the outcome of its COMMIT
+    /// is open, so that nobody reads them. If the transaction is committed after all, it is applied from the log.
     fn hide_changes(self: &Arc<Self>) {
         if self.state.lock().gate.has_hidden_changes() {
             self.storage.drop_uncommitted();
@@ -232,20 +258,22 @@ impl Database {
         self.storage.drop_uncommitted();
         self.with_state(|state, deferred| {
             state.transaction = None;
-            self.step_in(state, Event::ChangesRemoved, deferred);
+            self.step_locked(state, Event::ChangesRemoved, deferred);
         });
     }
 
+    /// Releases all locks of an owner on one file, as closing the file does.
     pub(super) fn unlock_all(self: &Arc<Self>, file: LockFile, handle: Handle, owner: Owner) {
         let request =
             LockRequest::unlock(handle, owner, file, ByteRange { start: 0, end: u64::MAX });
         self.with_state(|state, deferred| {
             self.update_hold_for(state, request, deferred);
             self.recall(state, lock_caches::affected_by(request), deferred);
-            self.step_in(state, Event::Unlock(request), deferred);
+            self.step_locked(state, Event::Unlock(request), deferred);
         });
     }
 
+    /// Removes the lock caches for which `ends` is true, and recalls their locks.
     pub(super) fn end_lock_caches(self: &Arc<Self>, ends: impl Fn(&LockCache) -> bool) {
         self.with_state(|state, deferred| {
             if state.lock_caches.of_writer(&state.gate).is_some_and(&ends) {
@@ -276,6 +304,7 @@ impl Database {
         }
     }
 
+    /// Recalls the read locks within `bytes` from one cache, and gives the gate an unlock for each that was idle.
     fn recall_from(
         self: &Arc<Self>,
         state: &mut State,
@@ -290,7 +319,7 @@ impl Database {
             let range = ByteRange { start: byte, end: byte };
             let unlock =
                 LockRequest::unlock(Handle(cache.handle), Owner(cache.owner), LockFile::Shm, range);
-            self.step_in(state, Event::Unlock(unlock), deferred);
+            self.step_locked(state, Event::Unlock(unlock), deferred);
             lock.clear();
         }
     }
@@ -302,9 +331,11 @@ impl Database {
         let calls = LeaderCalls::new(&self.shared, &self.name);
         let answer = match now.leader {
             Some(leader) => {
-                let silent = self.state.lock().silent_leader.other_than(leader);
+                // If the previous leader never answered, the new one is told first, so that it reserves the lock for a
+                // program on that node, which may still hold it.
+                let silent = self.state.lock().unresponsive_leader.other_than(leader);
                 if let Some(silent) = silent
-                    && !calls.report_silent_leader(now.term, leader, silent).await
+                    && !calls.report_unresponsive_leader(now.term, leader, silent).await
                 {
                     LockAnswer::NotLeader
                 } else {
@@ -313,12 +344,12 @@ impl Database {
             }
             None => LockAnswer::NotLeader,
         };
-        self.state.lock().silent_leader.note_answer(now.leader, answer);
+        self.state.lock().unresponsive_leader.note_answer(now.leader, answer);
         match answer {
             LockAnswer::Granted { index } => {
                 return self.step(Event::Granted { ticket, term: now.term, index });
             }
-            LockAnswer::Waiting => self.learn_who_writes(now),
+            LockAnswer::Waiting => self.refresh_lock_holder(now),
             LockAnswer::NotLeader => {
                 let _either = tokio::time::timeout(LEADER_RETRY_DELAY, leadership.changed()).await;
             }
@@ -327,7 +358,7 @@ impl Database {
     }
 
     /// Tells the gate when this node's log has applied the entry of this index.
-    fn tell_when_applied(self: &Arc<Self>, index: u64) {
+    fn step_when_applied(self: &Arc<Self>, index: u64) {
         let database = Arc::clone(self);
         let mut applied = self.shared.applied.subscribe();
         self.shared.runtime.spawn(async move {
@@ -342,13 +373,13 @@ impl Database {
     }
 
     /// Finds out in the background which program on which other node holds the lock.
-    fn learn_who_writes(self: &Arc<Self>, now: Leadership) {
+    fn refresh_lock_holder(self: &Arc<Self>, now: Leadership) {
         let Some(leader) = now.leader else { return };
         let database = Arc::clone(self);
         self.shared.runtime.spawn(async move {
             let found =
-                LeaderCalls::new(&database.shared, &database.name).ask_who_writes(leader).await;
-            let holder = found.map(|(node, program)| LockHolder::of(node, program));
+                LeaderCalls::new(&database.shared, &database.name).ask_lock_holder(leader).await;
+            let holder = found.map(|(node, program)| LockHolder::from_program(node, program));
             database.state.lock().holders.set_remote(holder);
         });
     }
@@ -372,5 +403,55 @@ fn conditions(storage: &Storage, state: &State) -> Conditions {
         ticket,
         lock_wait: shared.settings.now().lock_wait,
         turn: turn(shared.other_nodes.load(Ordering::Relaxed)),
+    }
+}
+
+/// Ends a transaction in WAL mode when its write lock is released, and returns whether a checkpoint is due.
+///
+/// If the writer was killed before it updated the wal-index, the daemon does that here. Otherwise the committed
+/// transaction would stay invisible, and the next writer would overwrite it.
+pub fn publish_commit(
+    storage: &Storage,
+    checkpointer: &Checkpointer,
+    state: &mut State,
+    pid: u32,
+    committed: bool,
+) -> bool {
+    let Some(transaction) = state.transaction.take() else { return false };
+    let WriteTracker::Wal(capture) = &transaction.tracker else { return false };
+    if state.gate.life == gate::Life::Deleted {
+        // Its files may be closed, and nobody reads it any more.
+        return false;
+    }
+    // This also repairs a header of the wal-index that a dying writer left half-written.
+    let published = if transaction.has_own_index {
+        storage.store().exclusive_use().index_for_application(capture.tip())
+    } else {
+        storage.store().history().publish_if_needed()
+    };
+    if let Err(error) = published {
+        storage.log().stop_after_quorum("publishing a committed transaction", &error);
+    }
+    stop_if_uncommitted_is_visible(storage, pid, capture);
+    if !committed {
+        return false;
+    }
+    let is_checkpoint_due = checkpointer.is_due(storage);
+    state.lock_caches.offer_read_mark(storage, state.gate.locks(), None);
+    is_checkpoint_due
+}
+
+/// Stops the process if the writer has put a transaction into the wal-index that was not committed. Otherwise the
+/// writer would rely on a transaction that no other node will ever have. It is too late to fail its COMMIT, which only
+/// [`super::syncs::wal_sync`] can do.
+fn stop_if_uncommitted_is_visible(storage: &Storage, pid: u32, capture: &WalCapture) {
+    let missed = storage.store().wal_tip().map(|live| capture.missed(live));
+    if !matches!(missed, Ok(false)) {
+        tracing::error!(
+            database = %storage.name(), pid, ?missed,
+            "a transaction was made visible here that the cluster has not committed: please report \
+             this with the program's version of SQLite; stopping, the next start takes it back"
+        );
+        stop_to_recover();
     }
 }

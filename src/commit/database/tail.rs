@@ -1,19 +1,33 @@
-//! The pending commits of one database, from their early answer to their verdict. They come from write-behind, or belong to a
-//! [group](super::group_commits).
+//! Handles the *pending* commits of one database: those that are written to the WAL before their *verdict*, the Raft
+//! log's decision to accept or refuse them. Their frames are the *tail* of the WAL.
+//!
+//! Commits become pending if their application runs with write-behind, or if they join a
+//! [group commit](super::group_commits). This file adds a commit to the tail, records that a part of the tail is
+//! committed, and undoes a refused tail. Each time it tells the *gate*, the state machine with the database's locks.
+//!
+//! With write-behind, one queue ([`PendingChanges`]) sends the commits of all databases of an application together, as
+//! a *bundle*, and calls back through [`PendingDatabase`]. There is one queue for each *epoch*, which is one period in
+//! which this node has the right to run the application.
+//!
+//! # Rules
+//! - **A refused bundle ends the application's instance.** The node *fences* every handle that can have seen the tail,
+//!   so that it never writes again. It sets the tail aside, and undoes it before it applies anything else. The output
+//!   gate, which holds the application's answers until a quorum has its changes, closes the waiting connections
+//!   unanswered. Without this, a reader keeps rows that never existed.
 
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::SystemTime;
 
-use super::deferred::Deferred;
 use super::lifecycle::Database;
 use super::locking;
-use super::ltx_builder::{LtxBuilder, Source};
+use super::ltx_builder::{LtxBuilder, PageSource};
+use super::monitor::Deferred;
 use super::staging::payload_bytes;
 use super::state::State;
 use crate::counters::count;
 use crate::file_api::{Errno, FileKind};
-use crate::pending::{Inherited, Part, PendingChanges, PendingDatabase, Suspension};
+use crate::pending::{BundlePart, InheritedCommits, PendingChanges, PendingDatabase, Suspension};
 use litefs_py_base::{EntryId, TransactionId};
 use litefs_py_logic::capture::WalTransaction;
 use litefs_py_logic::gate::{Event, Tail};
@@ -21,19 +35,27 @@ use litefs_py_logic::pending::Frames;
 use litefs_py_logic::sqlite::WalTip;
 use litefs_py_store::{Preview, StoreError, TailStage, WalTail};
 
+/// An application's write to the WAL that completes a transaction, and has not been performed yet.
+#[derive(Clone, Copy)]
+pub struct CommitFrameWrite<'a> {
+    pub transaction: &'a WalTransaction,
+    pub offset: u64,
+    pub data: &'a [u8],
+}
+
 impl Database {
-    /// Where the transaction that a write completes goes, if it may be pending. Otherwise its COMMIT waits for the verdict,
-    /// and reports whatever is wrong with it.
-    pub(super) fn admitting(
+    /// Returns the write-behind queue that takes this transaction, if it may be pending. Otherwise its COMMIT waits for
+    /// the verdict, and reports whatever is wrong with it.
+    pub(super) fn write_behind_queue(
         &self,
         state: &State,
-        transaction: &WalTransaction,
-        (offset, data): (u64, &[u8]),
+        write: CommitFrameWrite<'_>,
     ) -> Option<Arc<PendingChanges>> {
+        let CommitFrameWrite { transaction, offset, data } = write;
         let epoch = self.shared.own_epoch(self.name.as_str().as_bytes())?;
         let bytes = transaction.latest.len() as u64 * u64::from(transaction.page_size);
-        let changes = self.shared.pending.admitting(epoch, &self.name, bytes)?;
-        let source = Source::Write { transaction, offset, data };
+        let changes = self.shared.pending.write_behind_queue(epoch, &self.name, bytes)?;
+        let source = PageSource::Write { transaction, offset, data };
         let may_pend = self.may_pend(state, transaction)
             && self.store.history().tail().is_none_or(|tail| tail.epoch == epoch)
             && source.leaves_a_database(&self.store);
@@ -42,7 +64,8 @@ impl Database {
 
     /// Whether the writer's transaction may be added to the WAL's tail.
     pub(super) fn may_pend(&self, state: &State, transaction: &WalTransaction) -> bool {
-        // The store remembers one withdrawn group, which readers may need until the WAL is restarted.
+        // A withdrawn group is a group commit that was undone. The store remembers only one, which readers may need
+        // until the WAL is restarted and gets new salts. So no new tail begins before that.
         let withdrawn = self.store.history().withdrawn_group();
         !transaction.latest.is_empty()
             && state.gate.may_pend()
@@ -51,21 +74,23 @@ impl Database {
             && !state.gate.hold.is_some_and(|hold| locking::has_lost_lock(&self.storage, hold.pid))
     }
 
-    /// Performs the write that completes a transaction of an application with write-behind.
-    pub(super) fn pend(
+    /// Performs the write that completes a transaction of an application with write-behind, and adds the commit to the
+    /// queue `changes`. Returns the number of bytes written.
+    pub(super) fn add_pending_commit(
         self: &Arc<Self>,
         state: &mut State,
         changes: &Arc<PendingChanges>,
-        transaction: &WalTransaction,
-        write: (u64, &[u8]),
+        write: CommitFrameWrite<'_>,
         deferred: &mut Deferred,
     ) -> Result<u32, Errno> {
         if let Some(cache) = state.lock_caches.of_writer(&state.gate) {
+            // The writer's native library has to pass its syncs on from now on, because they wait for the verdict.
             cache.demand_syncs();
         }
-        let written = self.add_to_tail(state, changes.epoch(), transaction, write, deferred)?;
-        if !changes.add_commit(&self.name, Weak::clone(&self.me) as _, Frames::of(transaction)) {
-            self.refuse_in(state, deferred);
+        let written = self.add_to_tail(state, changes.epoch(), write, deferred)?;
+        let frames = Frames::of(write.transaction);
+        if !changes.add_commit(&self.name, Weak::clone(&self.weak_self) as _, frames) {
+            self.refuse_tail(state, deferred);
             return Err(Errno(libc::EIO));
         }
         Ok(written)
@@ -76,27 +101,29 @@ impl Database {
         self: &Arc<Self>,
         state: &mut State,
         epoch: u64,
-        transaction: &WalTransaction,
-        (offset, data): (u64, &[u8]),
+        write: CommitFrameWrite<'_>,
         deferred: &mut Deferred,
     ) -> Result<u32, Errno> {
+        let CommitFrameWrite { transaction, offset, data } = write;
         let WalTransaction { page_size, pages, first_frame, last_frame, tip, .. } = *transaction;
-        // Rule 7: the daemon may have to make the transaction visible, and that must not fail.
+        // The space is reserved now, because the daemon may have to make the transaction visible, and that must not
+        // fail.
         let reserved = self.store.reserve(page_size, pages, last_frame - first_frame + 1);
         let written = reserved
             .map_err(|error| self.storage.log().errno(&error))
             .and_then(|()| self.storage.write_bytes(FileKind::Wal, offset, data));
         if let Err(errno) = written {
-            self.step_in(state, Event::Refused, deferred);
+            self.step_locked(state, Event::Refused, deferred);
             return Err(errno);
         }
         self.store.history().add_pending(epoch, first_frame, tip);
-        self.step_in(state, Event::Pending { last_frame }, deferred);
+        self.step_locked(state, Event::Pending { last_frame }, deferred);
         self.offer_next_read_mark(state, tip);
         Ok(data.len() as u32)
     }
 
-    /// Records that this entry has committed the pending commits up to `tip`.
+    /// Records that this log entry has committed the pending commits up to `tip`. `change` is what they do to the
+    /// database.
     pub(super) fn accept_tail(
         self: &Arc<Self>,
         state: &mut State,
@@ -113,10 +140,10 @@ impl Database {
             transaction.base = change.position;
         }
         let event = Event::TailCommitted { last_frame: tip.frame, index: entry.index };
-        self.step_in(state, event, deferred);
+        self.step_locked(state, event, deferred);
     }
 
-    /// Until the result is dropped, no further commit becomes pending.
+    /// Keeps further commits from becoming pending, until the result is dropped.
     pub(crate) fn suspend_pending(&self) -> Suspension {
         let suspension = self.shared.pending.suspend(Some(&self.name));
         // A commit that was admitted just before has the mutex until it is pending.
@@ -124,21 +151,21 @@ impl Database {
         suspension
     }
 
-    /// Like [`Self::suspend_pending`], and waits a while for the end of the tail. Blocks.
+    /// Like [`Self::suspend_pending`], and blocks for a while until the tail has ended.
     pub(crate) fn without_tail(&self) -> Suspension {
         self.file_upkeep().without_tail()
     }
 
-    /// Rule 205: the programs that can have seen the tail never write again.
-    fn refuse_in(self: &Arc<Self>, state: &mut State, deferred: &mut Deferred) {
+    /// Marks the tail as refused, and fences the programs that can have seen it. The caller holds the mutex.
+    fn refuse_tail(self: &Arc<Self>, state: &mut State, deferred: &mut Deferred) {
         count(&self.shared.counters.refused);
         state.handles.fence_all();
         self.is_writer_fenced.store(true, Ordering::SeqCst);
         self.store.history().set_tail_stage(TailStage::Refused);
-        self.step_in(state, Event::TailRefused, deferred);
+        self.step_locked(state, Event::TailRefused, deferred);
     }
 
-    /// Rule 205: goes back to the log's state. The gate has locked out all writers.
+    /// Undoes a refused tail with further frames that restore the committed pages. The gate has locked out all writers.
     pub(super) fn undo_tail(self: &Arc<Self>) {
         // No COMMIT of a group has returned, so nothing of it needs to be kept.
         if self.group_tail().is_none() {
@@ -150,13 +177,14 @@ impl Database {
             }
             self.storage.log().stop_after_quorum("undoing refused commits", &error);
         }
-        self.forget_kept_tail();
+        self.forget_synced_tail();
         self.with_state(|state, deferred| {
             self.end_group(state);
-            self.step_in(state, Event::TailUndone, deferred);
+            self.step_locked(state, Event::TailUndone, deferred);
         });
     }
 
+    /// Saves a copy of the refused commits for the operator, because the application was told that they had succeeded.
     fn set_tail_aside(&self) {
         match self.store.tail().set_aside(SystemTime::now()) {
             Ok(None) => {}
@@ -174,17 +202,21 @@ impl Database {
         }
     }
 
-    fn forget_kept_tail(&self) {
-        if self.is_tail_kept.swap(false, Ordering::SeqCst) {
+    /// Removes the marker that [`PendingDatabase::sync_to_disk`] has written, now that the tail has ended.
+    fn forget_synced_tail(&self) {
+        if self.is_tail_synced.swap(false, Ordering::SeqCst) {
             self.store.tail().forget_kept();
         }
     }
 
-    /// The commits of write-behind that the previous daemon has left pending, with their epoch. Refused ones are undone.
-    pub(crate) fn inherited_tail(self: &Arc<Self>) -> Result<Option<(u64, Inherited)>, StoreError> {
+    /// The commits of write-behind that the previous daemon has left pending, with their epoch. Returns `None` if there
+    /// are none, or if they were refused, in which case they are undone.
+    pub(crate) fn inherited_tail(
+        self: &Arc<Self>,
+    ) -> Result<Option<(u64, InheritedCommits)>, StoreError> {
         let tail = self.store.history().tail().filter(|tail| !tail.is_group());
         let Some(WalTail { epoch, base_frame, tip, stage, .. }) = tail else { return Ok(None) };
-        self.is_tail_kept.store(true, Ordering::SeqCst);
+        self.is_tail_synced.store(true, Ordering::SeqCst);
         let frames_to = |tip| self.store.tail().between(base_frame, tip);
         let sent = match stage {
             TailStage::Unsent => None,
@@ -194,17 +226,17 @@ impl Database {
                 return Ok(None);
             }
         };
-        let database = Weak::clone(&self.me) as _;
+        let database = Weak::clone(&self.weak_self) as _;
         Ok(Some((
             epoch,
-            Inherited { name: self.name.clone(), database, frames: frames_to(tip)?, sent },
+            InheritedCommits { name: self.name.clone(), database, frames: frames_to(tip)?, sent },
         )))
     }
 }
 
 impl PendingDatabase for Database {
-    fn part_of(&self, frames: &Frames) -> Option<Part> {
-        let source = Source::Frames(frames);
+    fn build_part(&self, frames: &Frames) -> Option<BundlePart> {
+        let source = PageSource::Frames(frames);
         let base = self.store.head();
         let built = LtxBuilder { storage: &self.storage, source, base, keeps_time: false }.build();
         if self.state.is_deleted() {
@@ -215,7 +247,7 @@ impl PendingDatabase for Database {
             self.storage.log().stop_after_quorum("reading pending commits", &"see above");
         };
         let database = self.name.clone();
-        Some(Part {
+        Some(BundlePart {
             database,
             incarnation,
             payload: built.payload,
@@ -228,29 +260,29 @@ impl PendingDatabase for Database {
         self.store.history().set_tail_stage(TailStage::Sent { id, tip });
     }
 
-    fn accept(self: Arc<Self>, part: &Part, entry: EntryId) {
+    fn accept(self: Arc<Self>, part: &BundlePart, entry: EntryId) {
         self.with_state(|state, deferred| {
             let bytes = payload_bytes(&part.payload);
             self.shared.counters.committed_bytes.fetch_add(bytes, Ordering::Relaxed);
             self.accept_tail(state, &part.change, entry, part.tip, deferred);
             if state.gate.tail == Tail::Empty {
-                self.forget_kept_tail();
+                self.forget_synced_tail();
             }
         });
     }
 
     fn refuse(self: Arc<Self>) {
-        self.with_state(|state, deferred| self.refuse_in(state, deferred));
+        self.with_state(|state, deferred| self.refuse_tail(state, deferred));
     }
 
-    fn keep(&self) {
+    fn sync_to_disk(&self) {
         let kept = self.store.tail().keep();
-        self.is_tail_kept.store(true, Ordering::SeqCst);
+        self.is_tail_synced.store(true, Ordering::SeqCst);
         if let Err(error) = kept {
             tracing::warn!(database = %self.name, %error, "commits that only this node has cannot be synced to its disk");
         }
         if self.store.history().tail().is_none() {
-            self.forget_kept_tail();
+            self.forget_synced_tail();
         }
     }
 }

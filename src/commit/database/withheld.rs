@@ -1,10 +1,25 @@
-//! The operation that ends a transaction, which waits for the verdict.
+//! The file operation that completes a transaction, and the stages through which its COMMIT passes.
+//!
+//! SQLite commits with one last operation, the *commit point*: the write of the commit frame in WAL mode, or the end of
+//! the rollback journal. The daemon neither performs nor answers it until the Raft log has accepted or refused the
+//! transaction, which is the *verdict*. So the application's thread waits in the kernel, and nobody reads a transaction
+//! before it is committed. [`Withheld`] stores the operation meanwhile, and [`super::committing`] moves it through
+//! these [`CommitStage`]s:
+//!
+//! ```text
+//! Writing -> (BehindTail) -> (Building) -> Proposed -> Answered
+//!
+//! After a restart of the daemon:
+//! Inherited -> Resent or Decided -> Answered, or Proposed if the previous daemon's proposal was abandoned
+//! ```
 
 use super::storage::Storage;
 use crate::file_api::{Errno, FileKind, Reply};
 use litefs_py_logic::capture::{JournalCommit, WalTransaction};
+use litefs_py_logic::cluster::Verdict;
+use litefs_py_store::Preview;
 
-/// The operation that completes a transaction. It is not performed before the verdict (invisible-until-committed).
+/// The operation that completes a transaction, with the reply for which the application waits.
 pub enum Withheld {
     /// The write to the WAL that completes the commit frame.
     WalWrite { offset: u64, data: Vec<u8>, transaction: WalTransaction, reply: Reply<u32> },
@@ -13,8 +28,8 @@ pub enum Withheld {
 }
 
 impl Withheld {
-    /// Takes the answer out, if SQLite repeats the operation after `EINTR`. It does so for a write and a truncation
-    /// (`seekAndWriteFd` and `robust_ftruncate`, `os_unix.c`), but not for an unlink.
+    /// Takes the reply out so that it can be answered with `EINTR`, if SQLite then repeats the operation. It does so
+    /// for a write and a truncation (`seekAndWriteFd` and `robust_ftruncate`, `os_unix.c`), but not for an unlink.
     pub fn take_repeatable_answer(&mut self) -> Option<JournalAnswer> {
         match self {
             Self::WalWrite { reply, .. } => {
@@ -42,6 +57,7 @@ pub enum JournalEnd {
 }
 
 impl JournalEnd {
+    /// Performs the operation on the journal file.
     pub fn perform(&self, storage: &Storage) -> Result<(), Errno> {
         match self {
             Self::Unlink => storage
@@ -63,10 +79,75 @@ pub enum JournalAnswer {
 }
 
 impl JournalAnswer {
+    /// Sends the reply.
     pub fn give(self, result: Result<(), Errno>) {
         match self {
             JournalAnswer::Done(reply) => reply(result),
             JournalAnswer::Written(reply, len) => reply(result.map(|()| len)),
+        }
+    }
+}
+
+/// How far the COMMIT of the open transaction has come. [`litefs_py_logic::gate::Phase`] says what that means for the
+/// write lock.
+#[derive(Default)]
+pub enum CommitStage {
+    /// The commit point has not come yet.
+    #[default]
+    Writing,
+    /// The COMMIT waits for the verdict on earlier commits that have returned early, which are the *tail* of the WAL.
+    BehindTail(Withheld),
+    /// A task encodes a large transaction into a file, and owns the withheld operation meanwhile.
+    Building,
+    /// The transaction waits for its verdict. `change` is what it does to the database.
+    Proposed { withheld: Withheld, change: Preview },
+    /// The previous daemon has proposed the transaction. Neither its verdict nor the kernel's repeated request has
+    /// come.
+    Inherited,
+    /// The kernel has sent the withheld operation of an inherited proposal again, and the verdict has not come yet.
+    Resent(Withheld),
+    /// The log has decided an inherited proposal, and the kernel has not sent the operation again yet.
+    Decided(Verdict),
+    /// The application has its answer.
+    Answered,
+}
+
+impl CommitStage {
+    /// Whether the previous daemon has proposed the transaction.
+    pub fn is_inherited(&self) -> bool {
+        matches!(self, Self::Inherited | Self::Resent(_) | Self::Decided(_))
+    }
+
+    /// The operation for whose answer the application waits.
+    pub fn withheld(&mut self) -> Option<&mut Withheld> {
+        match self {
+            Self::Proposed { withheld, .. }
+            | Self::Resent(withheld)
+            | Self::BehindTail(withheld) => Some(withheld),
+            _ => None,
+        }
+    }
+
+    /// Ends the stage `BehindTail`, and returns its operation. In any other stage, it changes nothing and returns
+    /// `None`.
+    pub fn take_behind_tail(&mut self) -> Option<Withheld> {
+        match std::mem::replace(self, Self::Answered) {
+            Self::BehindTail(withheld) => Some(withheld),
+            other => {
+                *self = other;
+                None
+            }
+        }
+    }
+
+    /// Ends the stage `Proposed`, because the application is about to get its answer.
+    pub fn take_proposed(&mut self) -> Option<(Withheld, Preview)> {
+        match std::mem::replace(self, Self::Answered) {
+            Self::Proposed { withheld, change } => Some((withheld, change)),
+            other => {
+                *self = other;
+                None
+            }
         }
     }
 }

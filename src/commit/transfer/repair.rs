@@ -1,6 +1,17 @@
-//! Finds corrupt pages, and repairs them with another node's copy (see `store`'s scrub).
+//! Finds pages that the disk has corrupted, and repairs them with another node's copy.
+//!
+//! The store keeps a checksum of each page. A corrupt page is found by a *scrub*, the periodic reading of a whole
+//! database, or by a program's read, which puts it into the queue [`CorruptPages`]. The node then asks the other nodes
+//! for that page. [`PageRepair`] has the steps of both sides.
+//!
+//! An *incarnation* identifies one life of a database's name, so that no page of a deleted namesake is used. A *lost*
+//! database is being fetched as a whole, and takes no part in this.
 
-use std::time::Duration;
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use tokio::sync::Notify;
 
 use crate::catalog::Catalog;
 use crate::counters::count;
@@ -35,8 +46,8 @@ impl<'a> PageRepair<'a> {
         Self { catalog }
     }
 
-    /// Reads all pages of a database, and lists the corrupt ones. Returns `None` if there is no such database, or it is
-    /// being fetched. Blocks.
+    /// Reads all pages of a database, and lists the corrupt ones. `pause` is called in between, to limit the load.
+    /// Returns `None` if there is no such database, or it is being fetched. It blocks the thread.
     ///
     /// # Errors
     /// The disk fails, or writers block the scrub until the timeout.
@@ -57,7 +68,7 @@ impl<'a> PageRepair<'a> {
         Ok(Some((incarnation, scrubbed)))
     }
 
-    /// Reads a page for a node whose own copy is corrupt. Blocks.
+    /// Reads a page for a node whose own copy is corrupt. It blocks the thread.
     ///
     /// # Errors
     /// This node has no intact copy of that page in that incarnation.
@@ -76,7 +87,7 @@ impl<'a> PageRepair<'a> {
         page.ok_or_else(|| PageError::Corrupt { name: name.clone(), pgno })
     }
 
-    /// Replaces a corrupt page if `bytes` are the right ones, and returns whether it did. Blocks.
+    /// Replaces a corrupt page if `bytes` match its checksum, and returns whether it did. It blocks the thread.
     ///
     /// # Errors
     /// The disk fails, or writers block the repair until the timeout.
@@ -87,6 +98,7 @@ impl<'a> PageRepair<'a> {
         bytes: &[u8],
     ) -> Result<bool, StoreError> {
         let Some(database) = self.catalog.find(name) else { return Ok(false) };
+        // The database file cannot be changed while the WAL has commits that the log has not accepted yet.
         let _no_tail = database.without_tail();
         let mended = retry_while_busy(BUSY_TIMEOUT, || {
             database.store().scrubber().repair_page(pgno, bytes)
@@ -95,6 +107,84 @@ impl<'a> PageRepair<'a> {
             count(&self.catalog.shared().counters.mended);
         }
         Ok(mended)
+    }
+}
+
+/// How long after a failed repair the other nodes are asked for the page again.
+const RETRY_DELAY: Duration = Duration::from_secs(10);
+
+/// A page number in one incarnation of a database.
+pub type CorruptPage = (DatabaseName, Incarnation, u32);
+
+/// How far the repair of one page is.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Repair {
+    Queued,
+    Running,
+    /// No node had the right bytes at this time.
+    Failed(Instant),
+}
+
+/// The queue of pages that reads have found corrupt. The node takes pages from it and repairs them.
+#[derive(Default)]
+pub struct CorruptPages {
+    pages: Mutex<BTreeMap<CorruptPage, Repair>>,
+    found: Notify,
+}
+
+/// The result of [`CorruptPages::add`].
+pub struct Reported {
+    /// The page was not known to be corrupt before.
+    pub is_new: bool,
+    /// A repair is queued or running. It is false for a while after one has failed.
+    pub is_repairing: bool,
+}
+
+impl CorruptPages {
+    /// Queues a page, unless it is queued already or its repair has failed recently.
+    pub fn add(&self, page: CorruptPage) -> Reported {
+        let mut pages = self.pages.lock();
+        let known = pages.get(&page).copied();
+        match known {
+            Some(Repair::Failed(at)) if at.elapsed() < RETRY_DELAY => {
+                return Reported { is_new: false, is_repairing: false };
+            }
+            Some(Repair::Queued | Repair::Running) => {
+                return Reported { is_new: false, is_repairing: true };
+            }
+            Some(Repair::Failed(_)) | None => {}
+        }
+        pages.insert(page, Repair::Queued);
+        self.found.notify_one();
+        Reported { is_new: known.is_none(), is_repairing: true }
+    }
+
+    /// Waits for a queued page. The caller reports the result with [`CorruptPages::done`].
+    pub async fn next(&self) -> CorruptPage {
+        loop {
+            let waiting = {
+                let mut pages = self.pages.lock();
+                let waiting = pages.iter_mut().find(|(_, repair)| **repair == Repair::Queued);
+                waiting.map(|(page, repair)| {
+                    *repair = Repair::Running;
+                    page.clone()
+                })
+            };
+            match waiting {
+                Some(page) => return page,
+                None => self.found.notified().await,
+            }
+        }
+    }
+
+    /// Records whether the repair succeeded.
+    pub fn done(&self, page: &CorruptPage, repaired: bool) {
+        let mut pages = self.pages.lock();
+        if repaired {
+            pages.remove(page);
+        } else if let Some(repair) = pages.get_mut(page) {
+            *repair = Repair::Failed(Instant::now());
+        }
     }
 }
 

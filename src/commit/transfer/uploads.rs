@@ -1,13 +1,16 @@
-//! Stores the uploads for imports until they are complete.
+//! Stores the resumable uploads of database files, until they are complete and can be imported.
+//!
+//! The API calls [`Uploads::begin`] with the size and the hash of a file, then [`Uploads::piece`] for each part, and at
+//! last [`Uploads::finish`], which passes the file to an [`UploadImporter`].
 //!
 //! ```text
-//! imports/<id>/upload    what is to come: JSON
-//! imports/<id>/data      what came so far
+//! imports/<id>/upload    the announced name, size and hash, as JSON
+//! imports/<id>/data      the bytes that have arrived so far
 //! ```
-//! An upload that broke off goes on at the length of `data`, also after a restart of the node. What came
-//! is believed only when all of it has the announced hash, so that nothing here is synced. Bounded:
-//! pieces have a size, an upload ends at what it announced, and one that nobody goes on with for a day
-//! is removed.
+//!
+//! An interrupted upload continues at the length of `data`, also after a restart of the node. The bytes are trusted
+//! only when all of them together have the announced hash, so nothing here is synced. The space is bounded: a piece has
+//! a largest size, an upload ends at its announced size, and one that gets no piece for a day is removed.
 
 use std::collections::HashMap;
 use std::fs::{self, File};
@@ -22,7 +25,7 @@ use parking_lot::Mutex;
 use sha2::{Digest, Sha256};
 use tokio::sync::watch;
 
-use super::errors::disk;
+use crate::errors::disk_error;
 use litefs_py_base::transfer::{Imported, PIECE_MAX, TransferError, Upload, UploadId, Uploaded};
 use litefs_py_base::{DatabaseName, hex};
 
@@ -36,15 +39,17 @@ const OUTCOMES_MAX: usize = 64;
 /// the database itself.
 const SPACE_FACTOR: u64 = 3;
 
-/// Makes databases of what was uploaded.
+/// Makes a database of a complete upload. Each replication engine has an implementation.
+// RENAME Intake -> UploadImporter
 pub trait Intake: Send + Sync + 'static {
     /// Checks that the name is free, as far as this node knows.
     ///
     /// # Errors
-    /// It is taken.
+    /// The name is taken.
     fn must_be_free(&self, name: &DatabaseName) -> Result<(), TransferError>;
 
     /// Checks the complete upload in the file `data`, and creates the database on all nodes.
+    // RENAME take_in -> import_upload
     fn take_in(
         self: Arc<Self>,
         id: UploadId,
@@ -53,37 +58,40 @@ pub trait Intake: Send + Sync + 'static {
     ) -> BoxFuture<'static, Result<Imported, TransferError>>;
 }
 
-/// Uploads to this node.
+/// The unfinished uploads to this node.
 pub struct Uploads {
     directory: PathBuf,
-    intake: Arc<dyn Intake>,
-    known: Mutex<HashMap<UploadId, Arc<Known>>>,
+    importer: Arc<dyn Intake>,
+    states: Mutex<HashMap<UploadId, Arc<UploadState>>>,
 }
 
 /// The state of one upload in this process.
-struct Known {
-    /// One piece at a time.
+struct UploadState {
+    /// Held while the upload's files are changed, so that one piece is written at a time.
     writing: Mutex<()>,
     outcome: watch::Sender<Outcome>,
 }
 
+/// How far the import of an upload is.
 #[derive(Clone)]
 enum Outcome {
     /// The upload waits for more pieces, or for the call that finishes it.
     Open,
-    AtWork,
-    Over(Result<Imported, TransferError>),
+    /// The upload is complete, and is being imported.
+    Importing,
+    /// The import has ended with this result.
+    Finished(Result<Imported, TransferError>),
 }
 
 impl Uploads {
     /// Opens the directory, and creates it if necessary.
     ///
     /// # Errors
-    /// It cannot be made.
-    pub fn open(directory: &Path, intake: Arc<dyn Intake>) -> io::Result<Arc<Self>> {
+    /// The directory cannot be made.
+    pub fn open(directory: &Path, importer: Arc<dyn Intake>) -> io::Result<Arc<Self>> {
         fs::create_dir_all(directory)?;
-        let known = Mutex::default();
-        let uploads = Arc::new(Self { directory: directory.to_owned(), intake, known });
+        let states = Mutex::default();
+        let uploads = Arc::new(Self { directory: directory.to_owned(), importer, states });
         uploads.remove_old()?;
         Ok(uploads)
     }
@@ -93,7 +101,8 @@ impl Uploads {
         &self.directory
     }
 
-    /// Begins an upload, or finds the one of the same bytes. Blocks.
+    /// Begins an upload, or finds the unfinished one of the same bytes. The result says how many bytes have arrived. It
+    /// blocks the thread.
     ///
     /// # Errors
     /// The name is taken, the hash is malformed, or the disk has too little space.
@@ -103,17 +112,17 @@ impl Uploads {
             let why = "sha256: 64 hexadecimal digits, in lower case".to_owned();
             return Err(TransferError::Unfit(why));
         }
-        let id = name_of(upload)?;
-        let known = self.known(&id);
-        if matches!(*known.outcome.borrow(), Outcome::AtWork) {
+        let id = upload_id(upload)?;
+        let state = self.upload_state(&id);
+        if matches!(*state.outcome.borrow(), Outcome::Importing) {
             return Ok(Uploaded { upload: id, received: upload.bytes });
         }
-        self.intake.must_be_free(&upload.database)?;
+        self.importer.must_be_free(&upload.database)?;
         // An earlier outcome belongs to a database that has been removed since.
-        known.outcome.send_replace(Outcome::Open);
-        let failed = |error: io::Error| disk(&upload.database, &error);
+        state.outcome.send_replace(Outcome::Open);
+        let failed = |error: io::Error| disk_error(&upload.database, &error);
         self.remove_old().map_err(failed)?;
-        let _one = known.writing.lock();
+        let _one = state.writing.lock();
         let directory = self.directory_of(&id);
         fs::create_dir_all(&directory).map_err(failed)?;
         let text = serde_json::to_vec(upload).map_err(|error| failed(error.into()))?;
@@ -135,7 +144,7 @@ impl Uploads {
         Ok(Uploaded { upload: id, received })
     }
 
-    /// Takes the next piece. Blocks.
+    /// Stores the next piece, which must begin where the last one ended. It blocks the thread.
     ///
     /// # Errors
     /// The piece is not the next one, it exceeds the announced size, or the disk is full. Earlier pieces are kept.
@@ -145,14 +154,14 @@ impl Uploads {
         offset: u64,
         piece: &[u8],
     ) -> Result<Uploaded, TransferError> {
-        let known = self.known(id);
-        let _one = known.writing.lock();
+        let state = self.upload_state(id);
+        let _one = state.writing.lock();
         let upload = self.read(id)?;
-        let failed = |error: io::Error| disk(&upload.database, &error);
+        let failed = |error: io::Error| disk_error(&upload.database, &error);
         let data = open_data(&self.directory_of(id)).map_err(failed)?;
         let received = data.metadata().map_err(failed)?.len();
         let end = offset.saturating_add(piece.len() as u64);
-        if matches!(*known.outcome.borrow(), Outcome::AtWork) {
+        if matches!(*state.outcome.borrow(), Outcome::Importing) {
             let why = "the upload is complete, and is being imported".to_owned();
             return Err(TransferError::OutOfStep(why));
         }
@@ -170,22 +179,23 @@ impl Uploads {
         Ok(Uploaded { upload: id.clone(), received: end })
     }
 
-    /// Removes an unfinished upload. Blocks.
+    /// Removes an unfinished upload. It blocks the thread.
     ///
     /// # Errors
     /// There is no such upload, or it is being imported.
     pub fn forget(&self, id: &UploadId) -> Result<Uploaded, TransferError> {
-        let known = self.known(id);
-        let _one = known.writing.lock();
+        let state = self.upload_state(id);
+        let _one = state.writing.lock();
         self.read(id)?;
-        if matches!(*known.outcome.borrow(), Outcome::AtWork) {
+        if matches!(*state.outcome.borrow(), Outcome::Importing) {
             return Err(TransferError::OutOfStep("the upload is being imported".to_owned()));
         }
         self.remove(id);
         Ok(Uploaded { upload: id.clone(), received: 0 })
     }
 
-    /// Checks and imports the upload. Returns `None` if that is still running after `timeout`.
+    /// Checks and imports the upload. Returns `None` if that is still running after `timeout`. It goes on in the
+    /// background, and a later call waits for the same import.
     ///
     /// # Errors
     /// The upload is incomplete or refused, or the cluster is unavailable. In the last case the upload is kept, and the
@@ -195,36 +205,37 @@ impl Uploads {
         id: UploadId,
         timeout: Duration,
     ) -> Result<Option<Imported>, TransferError> {
-        let known = self.known(&id);
-        let mut outcome = known.outcome.subscribe();
-        if !matches!(*outcome.borrow(), Outcome::AtWork | Outcome::Over(Ok(_))) {
+        let state = self.upload_state(&id);
+        let mut outcome = state.outcome.subscribe();
+        if !matches!(*outcome.borrow(), Outcome::Importing | Outcome::Finished(Ok(_))) {
             let upload = self.read(&id)?;
-            let begun = known.outcome.send_if_modified(|outcome| {
-                let idle = !matches!(outcome, Outcome::AtWork);
+            let begun = state.outcome.send_if_modified(|outcome| {
+                let idle = !matches!(outcome, Outcome::Importing);
                 if idle {
-                    *outcome = Outcome::AtWork;
+                    *outcome = Outcome::Importing;
                 }
                 idle
             });
             if begun {
                 let uploads = Arc::clone(self);
-                let known = Arc::clone(&known);
+                let state = Arc::clone(&state);
                 tokio::spawn(async move {
                     let result = uploads.import(&id, upload).await;
-                    known.outcome.send_replace(Outcome::Over(result));
+                    state.outcome.send_replace(Outcome::Finished(result));
                 });
             }
         }
-        let over = outcome.wait_for(|outcome| matches!(outcome, Outcome::Over(_)));
+        let over = outcome.wait_for(|outcome| matches!(outcome, Outcome::Finished(_)));
         match tokio::time::timeout(timeout, over).await {
             Ok(Ok(outcome)) => match &*outcome {
-                Outcome::Over(result) => result.clone().map(Some),
-                Outcome::Open | Outcome::AtWork => Ok(None),
+                Outcome::Finished(result) => result.clone().map(Some),
+                Outcome::Open | Outcome::Importing => Ok(None),
             },
             Ok(Err(_)) | Err(_) => Ok(None),
         }
     }
 
+    /// Imports the upload if it is complete, and removes its files unless a retry could succeed.
     async fn import(
         self: &Arc<Self>,
         id: &UploadId,
@@ -233,7 +244,7 @@ impl Uploads {
         let data = self.directory_of(id).join("data");
         let received = fs::metadata(&data).map_or(0, |data| data.len());
         let result = if received == upload.bytes {
-            Arc::clone(&self.intake).take_in(id.clone(), upload, data).await
+            Arc::clone(&self.importer).take_in(id.clone(), upload, data).await
         } else {
             let why = format!("only {received} of {} bytes are here", upload.bytes);
             Err(TransferError::OutOfStep(why))
@@ -245,20 +256,25 @@ impl Uploads {
         result
     }
 
-    fn known(&self, id: &UploadId) -> Arc<Known> {
-        let mut known = self.known.lock();
-        if known.len() > OUTCOMES_MAX {
-            known.retain(|_, one| Arc::strong_count(one) > 1);
+    /// Returns the in-memory state of an upload, which is created on demand. When there are too many, those are dropped
+    /// that nobody is using.
+    fn upload_state(&self, id: &UploadId) -> Arc<UploadState> {
+        let mut states = self.states.lock();
+        if states.len() > OUTCOMES_MAX {
+            states.retain(|_, one| Arc::strong_count(one) > 1);
         }
-        let new =
-            || Known { writing: Mutex::default(), outcome: watch::Sender::new(Outcome::Open) };
-        Arc::clone(known.entry(id.clone()).or_insert_with(|| Arc::new(new())))
+        let new = || UploadState {
+            writing: Mutex::default(),
+            outcome: watch::Sender::new(Outcome::Open),
+        };
+        Arc::clone(states.entry(id.clone()).or_insert_with(|| Arc::new(new())))
     }
 
     fn directory_of(&self, id: &UploadId) -> PathBuf {
         self.directory.join(id.as_str())
     }
 
+    /// Reads what was announced for an upload.
     fn read(&self, id: &UploadId) -> Result<Upload, TransferError> {
         let text = fs::read(self.directory_of(id).join("upload")).ok();
         let upload = text.and_then(|text| serde_json::from_slice(&text).ok());
@@ -299,8 +315,8 @@ fn free_bytes(directory: &Path) -> io::Result<u64> {
     Ok(found.f_bavail.saturating_mul(found.f_frsize))
 }
 
-/// The same bytes under the same name get the same id.
-fn name_of(upload: &Upload) -> Result<UploadId, TransferError> {
+/// Derives the id of an upload. The same bytes under the same name get the same id, so that a client can resume.
+fn upload_id(upload: &Upload) -> Result<UploadId, TransferError> {
     let Upload { database, bytes, sha256, .. } = upload;
     let digits = hex(&Sha256::digest(format!("{database}\0{bytes}\0{sha256}"))[..16]);
     UploadId::try_from(digits).map_err(|error| TransferError::Unfit(error.to_string()))

@@ -1,4 +1,4 @@
-//! Tests Rule 14 at the moment when a node becomes the leader, and that no lock waits for a lost message.
+//! Tests that a new leader grants no lock while a proposal is in flight, and that no lock waits for a lost message.
 
 use bytes::Bytes;
 use tokio::sync::watch;
@@ -38,7 +38,7 @@ impl Clock for SetClock {
 
 struct HoldsNothing;
 
-impl Holder for HoldsNothing {
+impl LocalHolder for HoldsNothing {
     fn recall(&self, _: u64, _: &DatabaseName, _: Ticket) {}
 
     fn held(&self, _: u64) -> Vec<(DatabaseName, Ticket)> {
@@ -59,14 +59,14 @@ fn transaction(name: &DatabaseName) -> Command {
     })
 }
 
-/// Rule 14: a proposal can reach a leader before it has applied the first entry of its term. That proposal counts as in
-/// flight, so the lock of its database is not granted until it is applied.
+/// A proposal can reach a leader before it has applied the first entry of its term. That proposal counts as in flight,
+/// so the lock of its database is not granted until it is applied.
 #[tokio::test]
 async fn a_proposal_from_before_the_first_entry_of_a_term_counts_as_in_flight() {
     let elected = Leadership { term: 7, leader: Some(ME), ready: false };
     let leadership = watch::Sender::new(elected);
     let group: SharedGroup = Arc::new(TestGroup::new(leadership.clone()));
-    let holder: Arc<dyn Holder> = Arc::new(HoldsNothing);
+    let holder: Arc<dyn LocalHolder> = Arc::new(HoldsNothing);
     let clock = Arc::new(SystemClock::default());
     let arbiter =
         Arbiter::new(group, Handle::current(), clock, Arc::new(|_| 9), Arc::downgrade(&holder));
@@ -95,13 +95,13 @@ struct Leading {
     clock: Arc<SetClock>,
     arbiter: Arc<Arbiter>,
     running: tokio::task::JoinHandle<()>,
-    _holder: Arc<dyn Holder>,
+    _holder: Arc<dyn LocalHolder>,
 }
 
 async fn leading() -> Leading {
     let leading = Leadership { term: 7, leader: Some(ME), ready: true };
     let group = Arc::new(TestGroup::new(watch::Sender::new(leading)));
-    let holder: Arc<dyn Holder> = Arc::new(HoldsNothing);
+    let holder: Arc<dyn LocalHolder> = Arc::new(HoldsNothing);
     let clock = Arc::new(SetClock::default());
     let in_group = Arc::clone(&group) as _;
     let its_clock = Arc::clone(&clock) as _;
@@ -168,7 +168,7 @@ async fn the_proposals_of_a_dead_node_are_settled_at_once() {
     running.abort();
 }
 
-/// bounded-answer: the holder confirms a recall, but its release never arrives.
+/// The holder confirms a recall, but its release never arrives. The waiter must not hang for ever.
 #[tokio::test]
 async fn a_recall_is_repeated_until_the_lock_is_released() {
     let Leading { group, arbiter, running, .. } = &leading().await;
@@ -182,7 +182,7 @@ async fn a_recall_is_repeated_until_the_lock_is_released() {
     assert!(futures::poll!(waiter.as_mut()).is_pending());
 
     let recall =
-        RecallCall::write_request(&Hold { term: 7, database: name.clone(), ticket }).unwrap();
+        RecallCall::write_request(&LockTicket { term: 7, database: name.clone(), ticket }).unwrap();
     let mut calls = group.calls.subscribe();
     let repeated = calls.wait_for(|calls| calls.iter().filter(|call| **call == recall).count() > 1);
     assert!(timeout(10 * RECALL_INTERVAL, repeated).await.is_ok(), "it was recalled only once");
