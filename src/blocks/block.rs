@@ -1,4 +1,4 @@
-//! What identifies a block, and its content in memory.
+//! [`Block`], which identifies up to 4 MiB of a large file, and [`Content`], which is those bytes in memory.
 
 use bytes::Bytes;
 use crc_fast::{CrcAlgorithm, checksum};
@@ -7,9 +7,11 @@ use serde::{Deserialize, Serialize};
 
 use litefs_py_base::hex;
 
-/// The tree never reuses an id, so the removal of a block is final.
+/// The id of a block's row in the tree, the replicated database of all files. The tree never reuses an id, so the
+/// removal of a block is final.
 pub type BlockId = i64;
 
+/// The largest size of a block.
 pub const BLOCK_BYTES: u64 = 4 << 20;
 
 /// The unit in which a block is read and checked.
@@ -18,6 +20,7 @@ pub const PIECE_BYTES: u64 = 64 << 10;
 /// The unit in which a block is kept in memory, sent and written.
 pub const CHUNK_BYTES: u64 = 1 << 20;
 
+/// The identity of a block: its id, and the hash and the size of its content.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Block {
     pub id: BlockId,
@@ -26,12 +29,13 @@ pub struct Block {
 }
 
 impl Block {
-    /// The name has a part of the hash, because a restored or recovered cluster gives the ids of lost blocks again.
+    /// Returns the name of the block's file. It has a part of the hash, because a restored or recovered cluster gives
+    /// out the ids of lost blocks again.
     pub fn file_name(&self) -> String {
         format!("{:016x}-{}", self.id, hex(&self.sha256[..16]))
     }
 
-    /// `None`: this is not the name of a block.
+    /// Returns the id in the name of a block's file, or `None` for any other name.
     pub fn id_in(file_name: &str) -> Option<BlockId> {
         BlockId::from_str_radix(file_name.split_once('-')?.0, 16).ok()
     }
@@ -41,8 +45,9 @@ impl Block {
     }
 }
 
-/// The sum also depends on the block and on the place in it, so that bytes which the disk has misplaced do not pass.
-pub(super) fn sum_of(sha256: &[u8; 32], index: usize, piece: &[u8]) -> u64 {
+/// Returns the checksum of one piece. It also depends on the block and on the piece's index, so that bytes which the
+/// disk has misplaced do not pass.
+pub(super) fn piece_checksum(sha256: &[u8; 32], index: usize, piece: &[u8]) -> u64 {
     let seed = u64::from_be_bytes(sha256.first_chunk().copied().unwrap_or_default());
     checksum(CrcAlgorithm::Crc64Nvme, piece) ^ seed.wrapping_add(index as u64)
 }
@@ -70,6 +75,7 @@ impl Content {
         content
     }
 
+    // RENAME of_bytes -> from_bytes
     pub fn of_bytes(bytes: Vec<u8>) -> Self {
         Self::new(into_chunks(bytes.into()))
     }
@@ -83,16 +89,16 @@ impl Content {
     }
 
     fn actual_sums(&self) -> impl Iterator<Item = u64> {
-        self.pieces().enumerate().map(|(index, piece)| sum_of(&self.sha256, index, piece))
+        self.pieces().enumerate().map(|(index, piece)| piece_checksum(&self.sha256, index, piece))
     }
 
-    /// A piece beyond the end is empty.
+    /// Returns the piece with this index, which is empty beyond the end.
     pub fn piece(&self, index: usize) -> &[u8] {
         self.pieces().nth(index).unwrap_or_default()
     }
 
     /// Whether this is the undamaged content of that block.
-    pub fn is_of(&self, block: &Block) -> bool {
+    pub fn matches_block(&self, block: &Block) -> bool {
         self.sha256 == block.sha256
             && self.bytes() == block.bytes
             && self.actual_sums().eq(self.sums.iter().copied())

@@ -1,10 +1,11 @@
-//! Why a block cannot be read, stored or fetched.
+//! The errors of this crate.
 
 use std::io;
 use std::path::PathBuf;
 
 use super::block::Block;
 
+/// Why a block cannot be read, stored or fetched.
 #[derive(Debug, thiserror::Error)]
 pub enum BlockError {
     /// It has not arrived yet, or it is damaged. Another node may have it.
@@ -38,11 +39,12 @@ pub enum Absence {
     Unreachable,
     /// The nodes lack it, and the backup cannot be read.
     BackupFails,
+    /// Neither the nodes nor the backup have it.
     Lost,
 }
 
 impl BlockError {
-    /// `None`: the error says nothing about where the block is.
+    /// Returns why nobody has provided the block, or `None` if the error says nothing about where it is.
     pub fn absence(&self) -> Option<Absence> {
         match self {
             Self::Unreachable(_) => Some(Absence::Unreachable),

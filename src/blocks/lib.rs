@@ -1,17 +1,15 @@
-//! The content of large files, as immutable files beside the tree (docs/internals/decisions/blocks-beside-the-tree.md).
+//! Stores and replicates the content of large files, which would be too costly to pass through the Raft log
+//! ([decision](../../docs/internals/decisions/blocks-beside-the-tree.md)).
 //!
-//! A [`Block`] has up to 4 MiB of one file. Each node keeps its blocks in a [`BlockStore`]. [`Blocks`] sends a block to
-//! a quorum, and fetches one that this node lacks. Blocks travel over connections of their own, and never through the
-//! Raft log. This crate does not know which blocks are in use: the tree says that.
+//! A [`Block`] is an immutable file with up to 4 MiB of one large file, and [`Content`] is its bytes in memory. Each
+//! node keeps its blocks in a [`BlockStore`]. [`Blocks`] sends a block to a quorum, and fetches one that this node
+//! lacks, over connections of their own. This crate does not know which blocks are in use. That is stored in the
+//! *tree*, the replicated SQLite database of all ordinary files, which belongs to the crate `files`.
 #![forbid(unsafe_code)]
 
-mod aside;
 mod block;
 mod error;
-mod peer;
-mod release;
 mod replication;
-mod server;
 mod shared;
 mod store;
 #[cfg(test)]

@@ -1,4 +1,21 @@
-//! Sends a block to a quorum, and fetches one from any node that has it. These calls work with any executor.
+//! Sends a block to a quorum of the nodes, and fetches one from wherever a copy is left.
+//!
+//! A *block* is an immutable file with up to 4 MiB of a large file, and travels outside the Raft log. A writer calls
+//! [`Blocks::replicate`] before it *publishes* the block, which means that it commits a file that uses it. A node that
+//! missed a block, or whose copy is damaged, calls [`Blocks::fetch`]. Both work with any executor.
+//!
+//! # Rules
+//!
+//! - **A quorum has each published block.** A block is published only when a quorum of the voters has synced it, even
+//!   if the cluster already knows its hash. Without it, node A registers a block and dies before it sends it. B writes
+//!   the same bytes, finds the block registered and sends nothing, and no node has the content.
+//! - **A witness cannot declare a block lost.** Two nodes can have a *witness*, which stores no data, and lends its
+//!   vote to one of them. A block is then lost only if both nodes say that they lack it, or by the next rule. Without
+//!   it, B works alone, and reports A's blocks as lost, although A only has to be started.
+//! - **A missing block holds nothing up.** The backup skips a block that nobody provides, and tries it again later. A
+//!   change of the voters does not wait for a block that no node has, where a node that is being removed and cannot be
+//!   reached has none. Without it, one file that only a dead node has keeps all later files out of the backup, and that
+//!   node can never be replaced.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -23,7 +40,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
 pub struct Quorums {
     /// All members but this node.
     pub others: Vec<NodeId>,
-    /// Rule 98: a witness's vote does not count here, because it says nothing about the partner's blocks.
+    /// The voters, without any vote that a witness has lent, because that says nothing about the other node's blocks.
     pub voters: QuorumSet,
 }
 
@@ -37,10 +54,19 @@ struct Offer {
     deadline: Instant,
 }
 
+/// The final answer of one node to an [`Offer`].
+enum OfferResult {
+    Stored(NodeId),
+    NoRoom(NodeId),
+}
+
 impl Blocks {
-    /// Rule 63: returns when a quorum has synced the block, so that a published file does not depend on one disk. The
-    /// other nodes get it too, unless they are slow. Failed attempts are repeated for `retry_time`, and the call ends
-    /// as soon as `is_hopeless` says so. `voters` may change meanwhile, when this node borrows a witness's vote.
+    /// Sends a block to all nodes, and returns when a quorum has synced it. The others get it too, unless they are
+    /// slow.
+    ///
+    /// `is_new` says that no node can have the block yet. Failed attempts are repeated for `retry_time`, and the call
+    /// ends as soon as `is_hopeless` returns true. `voters` is called again and again, because the quorum changes when
+    /// this node borrows a witness's vote.
     pub async fn replicate(
         self: &Arc<Self>,
         (block, content, is_new): (Block, Content, bool),
@@ -49,21 +75,21 @@ impl Blocks {
         retry_time: Duration,
         is_hopeless: impl Fn() -> bool + Send + 'static,
     ) -> Result<(), BlockError> {
-        let me = Arc::clone(self);
+        let this = Arc::clone(self);
         self.on_runtime(async move {
             let offer =
                 Arc::new(Offer { block, content, is_new, deadline: Instant::now() + retry_time });
-            let (tell, mut answers) = mpsc::unbounded_channel();
-            for node in others.into_iter().chain([me.me]) {
-                tokio::spawn(Arc::clone(&me).offer_to(node, Arc::clone(&offer), tell.clone()));
+            let (results, mut answers) = mpsc::unbounded_channel();
+            for node in others.into_iter().chain([this.own_id]) {
+                tokio::spawn(Arc::clone(&this).offer_to(node, Arc::clone(&offer), results.clone()));
             }
-            drop(tell);
+            drop(results);
             let mut stored = BTreeSet::new();
             let mut full = BTreeSet::new();
             while !voters().is_met(|node| stored.contains(&node)) {
                 match timeout(RETRY_DELAY, answers.recv()).await {
-                    Ok(Some((node, true))) => stored.insert(node),
-                    Ok(Some((node, false))) => full.insert(node),
+                    Ok(Some(OfferResult::Stored(node))) => stored.insert(node),
+                    Ok(Some(OfferResult::NoRoom(node))) => full.insert(node),
                     Err(_) if !is_hopeless() => continue,
                     Ok(None) if !full.is_empty() => return Err(BlockError::NoRoomOnQuorum),
                     Ok(None) | Err(_) => return Err(BlockError::NoQuorum),
@@ -77,21 +103,22 @@ impl Blocks {
         .await
     }
 
-    /// Tells whether the node has stored the block, or has no room for it. After other failures it tells nothing.
+    /// Offers the block to one node until that has stored it or has no room, and sends this to `results`. After other
+    /// failures it retries until the deadline, or until the caller has stopped listening, and sends nothing.
     async fn offer_to(
         self: Arc<Self>,
         node: NodeId,
         offer: Arc<Offer>,
-        tell: mpsc::UnboundedSender<(NodeId, bool)>,
+        results: mpsc::UnboundedSender<OfferResult>,
     ) {
         let peer = self.peer(node);
         let _slot = tokio::select! {
             biased;
             slot = peer.puts.acquire() => slot,
-            () = tell.closed() => return,
+            () = results.closed() => return,
         };
         loop {
-            let answer = if node == self.me {
+            let answer = if node == self.own_id {
                 self.offer_here(Arc::clone(&offer)).await
             } else {
                 let ask = async |request, content| match peer.ask(&request, content).await {
@@ -112,22 +139,28 @@ impl Blocks {
                 }
             };
             if matches!(answer, Answer::Stored | Answer::NoRoom) {
+                let result = if matches!(answer, Answer::Stored) {
+                    OfferResult::Stored(node)
+                } else {
+                    OfferResult::NoRoom(node)
+                };
                 // The caller may have its quorum already.
-                let _ = tell.send((node, matches!(answer, Answer::Stored)));
+                let _ = results.send(result);
                 return;
             }
             tracing::debug!(node = node.0, ?answer, "a node has not stored a block");
-            if tell.is_closed() || Instant::now() >= offer.deadline {
+            if results.is_closed() || Instant::now() >= offer.deadline {
                 return;
             }
             sleep(RETRY_DELAY).await;
         }
     }
 
+    /// Stores the block on this node, unless an undamaged copy is here.
     async fn offer_here(self: &Arc<Self>, offer: Arc<Offer>) -> Answer {
-        let stored = self.on_disk(move |me| {
-            let is_here = !offer.is_new && me.store.confirm(&offer.block).is_ok();
-            if is_here { Ok(()) } else { me.store.put(&offer.block, &offer.content) }
+        let stored = self.on_disk(move |this| {
+            let is_here = !offer.is_new && this.store.confirm(&offer.block).is_ok();
+            if is_here { Ok(()) } else { this.store.put(&offer.block, &offer.content) }
         });
         match stored.await {
             Ok(()) => Answer::Stored,
@@ -136,34 +169,34 @@ impl Blocks {
         }
     }
 
-    /// Gets a block that this node lacks, from `aside`, another node or else the backup, and stores it. If the disk
-    /// does not take it, it stays in memory for a while.
+    /// Gets a block that this node lacks, and stores it. If the disk does not take it, it stays in memory for a while.
     pub async fn fetch(
         self: &Arc<Self>,
         block: Block,
         quorums: Quorums,
     ) -> Result<Content, BlockError> {
-        let me = Arc::clone(self);
+        let this = Arc::clone(self);
         self.on_runtime(async move {
             // The kernel reads ahead, so several requests need the same block at once.
-            let _turn = me.fetch_locks[block.id.cast_unsigned() as usize % me.fetch_locks.len()]
-                .lock()
-                .await;
-            if let Ok(content) = me.on_disk(move |me| me.store.read(&block)).await {
+            let _turn = this.fetch_locks
+                [block.id.cast_unsigned() as usize % this.fetch_locks.len()]
+            .lock()
+            .await;
+            if let Ok(content) = this.on_disk(move |this| this.store.read(&block)).await {
                 return Ok(content);
             }
-            let in_memory = me.unstored(&block);
+            let in_memory = this.unstored(&block);
             let was_in_memory = in_memory.is_some();
             let content = match in_memory {
                 Some(content) => content,
-                None => me.find(block, quorums).await?,
+                None => this.find(block, quorums).await?,
             };
-            me.on_disk(move |me| {
-                if let Err(error) = me.store.put(&block, &content)
+            this.on_disk(move |this| {
+                if let Err(error) = this.store.put(&block, &content)
                     && !was_in_memory
                 {
                     tracing::debug!(%error, "a fetched block is only kept in memory");
-                    me.keep_unstored(&block, content.clone());
+                    this.keep_unstored(&block, content.clone());
                 }
                 Ok(content)
             })
@@ -172,21 +205,24 @@ impl Blocks {
         .await
     }
 
+    /// Looks for a block in the data that this node has set aside from an earlier history, then on the other nodes, and
+    /// then in the backup. The error says whether the block is lost, or may be on a node that does not answer.
     async fn find(self: &Arc<Self>, block: Block, quorums: Quorums) -> Result<Content, BlockError> {
-        if let Some(content) = self.on_disk(move |me| Ok(me.store.read_aside(&block))).await? {
+        if let Some(content) = self.on_disk(move |this| Ok(this.store.read_aside(&block))).await? {
             return Ok(content);
         }
         let mut others = quorums.others.clone();
-        let mut lacking = BTreeSet::from([self.me]);
+        let mut lacking = BTreeSet::from([self.own_id]);
         others.shuffle(&mut rand::rng());
         for node in others {
             match self.peer(node).ask(&Request::Get(block), None).await {
-                Ok((_, Some(content))) if content.is_of(&block) => return Ok(content),
+                Ok((_, Some(content))) if content.matches_block(&block) => return Ok(content),
                 Ok((Answer::Missing, _)) => _ = lacking.insert(node),
                 Ok(_) | Err(_) => {}
             }
         }
-        let from_backup = move |me: &Self| me.backup.get().map_or(Ok(None), |read| read(&block));
+        let from_backup =
+            move |this: &Self| this.backup.get().map_or(Ok(None), |read| read(&block));
         // A quorum had the block when it was published, and any two quorums have a node in common.
         let is_on_no_node = quorums.voters.is_met(|node| lacking.contains(&node))
             || quorums.others.iter().all(|node| lacking.contains(node) || self.is_given_up(*node));
@@ -200,9 +236,9 @@ impl Blocks {
         }
     }
 
-    /// The [`Self::progress`] of any node. `None`: it does not answer, or runs a version without blocks.
+    /// Returns the [`Self::progress`] of any node, or `None` if it does not answer, or runs a version without blocks.
     pub async fn progress_of(self: &Arc<Self>, node: NodeId) -> Option<i64> {
-        if node == self.me {
+        if node == self.own_id {
             return Some(self.progress.load(Ordering::Acquire));
         }
         let peer = self.peer(node);

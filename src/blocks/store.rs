@@ -1,7 +1,13 @@
-//! The blocks on this node's disk. All calls block.
+//! The block files on this node's disk. All calls block the calling thread.
 //!
-//! The file of a block is `<group>/<id>-<hash>`. It begins with a header of 4 KiB, which has the checksum of each piece
-//! (8 bytes, big-endian). The content follows, and may be padded with zeros to a multiple of 4 KiB.
+//! A *block* is an immutable file with up to 4 MiB of a large file. It is read and checked in *pieces* of 64 KiB. The
+//! store writes blocks durably, and remembers which ones a read has found damaged, so that they are fetched again. It
+//! does not know which blocks are in use: the *tree*, the replicated database of all ordinary files, has a row for each
+//! of those.
+//!
+//! The file of a block is `<group>/<id>-<hash>`, where a *group* is a directory for [`GROUP_IDS`] consecutive ids. It
+//! begins with a header of 4 KiB, which has the checksum of each piece (8 bytes, big-endian). The content follows, and
+//! may be padded with zeros to a multiple of 4 KiB.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -12,18 +18,21 @@ use std::path::{Path, PathBuf};
 use parking_lot::Mutex;
 use rustix::fs::{OFlags, fcntl_setfl};
 
-use super::block::{Block, BlockId, CHUNK_BYTES, Content, PIECE_BYTES, into_chunks, sum_of};
+use super::block::{
+    Block, BlockId, CHUNK_BYTES, Content, PIECE_BYTES, into_chunks, piece_checksum,
+};
 use super::error::BlockError;
 use litefs_py_base::durable;
 
 /// This many consecutive ids share a directory.
 pub const GROUP_IDS: i64 = 1 << 16;
 
-/// `O_DIRECT` needs offsets, lengths and addresses that are multiples of the disk's sector (open(2)).
+/// The size of the header, and the alignment of writes. `O_DIRECT` needs offsets, lengths and addresses that are
+/// multiples of the disk's sector (open(2)).
 const HEADER_BYTES: usize = 4096;
 
-/// Rule 52: blocks leave more of the disk than the tree does, so that a node without room for blocks still follows the
-/// tree.
+/// No block is stored with less free space than this. It is more than the tree leaves free, so that a node without room
+/// for blocks can still apply the changes of the tree.
 pub const RESERVE_BYTES: u64 = 640 << 20;
 
 /// The name of a file that is being written begins with this.
@@ -32,25 +41,29 @@ const UNFINISHED: &str = "new";
 /// How many buffers for `O_DIRECT` are kept.
 const BUFFERS_MAX: usize = 4;
 
+/// A directory of block files.
 pub struct BlockStore {
     directory: PathBuf,
     /// A random number that distinguishes the unfinished files of this process from those of earlier ones.
     process: u64,
     /// The groups whose directories are known to be durable.
     groups: Mutex<BTreeSet<i64>>,
+    /// The blocks that were found damaged, and are not repaired yet.
     damaged: Mutex<BTreeSet<BlockId>>,
     buffers: Mutex<Vec<Vec<u8>>>,
 }
 
-/// How much of a reserve a disk keeps free. A disk below 2 GiB keeps a proportional share.
+/// Returns how much of a reserve a disk of this size keeps free. A disk below 2 GiB keeps a proportional share.
 pub fn reserve_on(disk_bytes: u64, reserve_bytes: u64) -> u64 {
     reserve_bytes * (disk_bytes >> 20).min(2048) / 2048
 }
 
+/// Returns a function that adds this path to an I/O error.
 pub(super) fn failed(path: &Path) -> impl Fn(io::Error) -> BlockError {
     |source| BlockError::Io { path: path.to_owned(), source }
 }
 
+/// Returns the sorted names in a directory. A missing directory has none.
 pub(super) fn names_in(directory: &Path) -> Result<Vec<String>, BlockError> {
     let entries = match fs::read_dir(directory) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
@@ -65,7 +78,7 @@ pub(super) fn names_in(directory: &Path) -> Result<Vec<String>, BlockError> {
 }
 
 impl BlockStore {
-    /// The directory is made with the first block.
+    /// Opens the store without touching the disk. The directory is made with the first block.
     pub fn new(directory: PathBuf) -> Self {
         Self {
             directory,
@@ -98,7 +111,8 @@ impl BlockStore {
         self.damaged.lock().iter().copied().collect()
     }
 
-    /// The file stays until a sound copy replaces it, because its other pieces may be the last copies.
+    /// Classifies the error of a read, and notes damage. A damaged file stays until a good copy replaces it, because
+    /// its other pieces may be the last copies.
     fn unreadable(&self, block: &Block, error: io::Error) -> BlockError {
         let is_damage = error.raw_os_error() == Some(libc::EIO)
             || matches!(error.kind(), io::ErrorKind::UnexpectedEof | io::ErrorKind::InvalidData);
@@ -112,7 +126,7 @@ impl BlockStore {
         BlockError::Missing(*block)
     }
 
-    /// A piece beyond the end of the block is empty.
+    /// Reads one piece, and verifies its checksum. A piece beyond the end of the block is empty.
     pub fn read_piece(&self, block: &Block, index: usize) -> Result<Vec<u8>, BlockError> {
         if index >= block.pieces() {
             return Ok(Vec::new());
@@ -124,7 +138,7 @@ impl BlockStore {
             let mut piece = vec![0; PIECE_BYTES.min(block.bytes - offset) as usize];
             file.read_exact_at(&mut sum, index as u64 * 8)?;
             file.read_exact_at(&mut piece, HEADER_BYTES as u64 + offset)?;
-            let is_sound = u64::from_be_bytes(sum) == sum_of(&block.sha256, index, &piece);
+            let is_sound = u64::from_be_bytes(sum) == piece_checksum(&block.sha256, index, &piece);
             if is_sound { Ok(piece) } else { Err(wrong_checksum()) }
         };
         read().map_err(|error| self.unreadable(block, error))
@@ -139,18 +153,20 @@ impl BlockStore {
         file.read_exact_at(&mut bytes, HEADER_BYTES as u64)?;
         let sums = sums.as_chunks().0.iter().copied().map(u64::from_be_bytes).collect();
         let content = Content { sha256: block.sha256, chunks: into_chunks(bytes.into()), sums };
-        if content.is_of(block) { Ok(content) } else { Err(wrong_checksum()) }
+        if content.matches_block(block) { Ok(content) } else { Err(wrong_checksum()) }
     }
 
+    /// Reads a whole block, and verifies its checksums. A damaged block counts as [`BlockError::Missing`].
     pub fn read(&self, block: &Block) -> Result<Content, BlockError> {
         let content = self.read_file(block).map_err(|error| self.unreadable(block, error))?;
-        // Somebody may have copied a sound file into its place.
+        // An operator may have copied a good file into its place.
         self.forget_damage(block.id);
         Ok(content)
     }
 
-    /// Reads a block whose hash and size have gone with its row. `None`: it is missing or damaged, or another history
-    /// has left a block with the same id.
+    /// Reads a block by its id alone, because its row in the tree, with the hash and the size, has expired. `None`
+    /// means that the file is missing or damaged, or that an earlier history of the cluster has left another block with
+    /// the same id.
     pub fn read_expired(&self, id: BlockId) -> Result<Option<Content>, BlockError> {
         let directory = self.directory_of(id / GROUP_IDS);
         let mut names = names_in(&directory)?;
@@ -173,19 +189,20 @@ impl BlockStore {
         Ok(())
     }
 
-    /// A block that the tree no longer has needs no repair.
+    /// Takes a block off the list of damaged ones, for example because the tree has dropped it.
     pub fn forget_damage(&self, id: BlockId) {
         self.damaged.lock().remove(&id);
     }
 
-    /// Returns if this node has the block, undamaged and durably. Rule 63: the process that renamed the file may have
-    /// been killed before it synced the directory.
+    /// Succeeds only if this node has the block, undamaged and durably. It syncs the directory, because the process
+    /// that renamed the file may have been killed before it did that.
     pub fn confirm(&self, block: &Block) -> Result<(), BlockError> {
         self.read(block)?;
         let directory = self.durable_directory_of(block)?;
         durable::sync_directory(&directory).map_err(failed(&directory))
     }
 
+    /// Returns the directory of the block's group, and first makes it durably if that is needed.
     pub(super) fn durable_directory_of(&self, block: &Block) -> Result<PathBuf, BlockError> {
         let group = block.id / GROUP_IDS;
         let directory = self.directory_of(block.id / GROUP_IDS);
@@ -197,6 +214,7 @@ impl BlockStore {
         Ok(directory)
     }
 
+    /// Fails if the disk has less free space than its reserve.
     pub fn check_room(&self) -> Result<(), BlockError> {
         let there =
             self.directory.ancestors().find(|path| path.exists()).unwrap_or(&self.directory);
@@ -230,8 +248,8 @@ impl BlockStore {
         Ok(())
     }
 
-    /// Large blocks bypass the page cache if the file system allows that. The mount has its own cache of the content,
-    /// and a node that only stores a copy would push its databases out of memory.
+    /// Writes the header and the content. Large blocks bypass the page cache if the file system allows that: the mount
+    /// has its own cache of the content, and a node that only stores a copy would push its databases out of memory.
     fn write(&self, file: &File, content: &Content) -> io::Result<()> {
         let mut header: Vec<u8> = content.sums.iter().flat_map(|sum| sum.to_be_bytes()).collect();
         header.resize(HEADER_BYTES, 0);
@@ -248,6 +266,7 @@ impl BlockStore {
         content.chunks.iter().zip(offsets).try_for_each(|(chunk, at)| file.write_all_at(chunk, at))
     }
 
+    /// Writes the block chunk by chunk through an aligned buffer, for `O_DIRECT`. The header goes with the first chunk.
     fn write_aligned(&self, file: &File, header: &[u8], content: &Content) -> io::Result<()> {
         let spare = self.buffers.lock().pop();
         let mut buffer = spare.unwrap_or_else(|| vec![0; CHUNK_BYTES as usize + 2 * HEADER_BYTES]);
@@ -272,13 +291,13 @@ impl BlockStore {
         Ok(())
     }
 
-    /// The groups that have a directory. The group of a block is its id divided by [`GROUP_IDS`].
+    /// Returns the groups that have a directory. The group of a block is its id divided by [`GROUP_IDS`].
     pub fn groups(&self) -> Result<Vec<i64>, BlockError> {
         let names = names_in(&self.directory)?;
         Ok(names.iter().filter_map(|name| i64::from_str_radix(name, 16).ok()).collect())
     }
 
-    /// The file names of the blocks in a group. It also removes what earlier processes have left unfinished.
+    /// Returns the file names of the blocks in a group. It also removes what earlier processes have left unfinished.
     pub fn list(&self, group: i64) -> Result<Vec<String>, BlockError> {
         let mut names = names_in(&self.directory_of(group))?;
         let own = format!("{UNFINISHED}.{:x}.", self.process);
@@ -296,7 +315,8 @@ impl BlockStore {
     }
 }
 
-/// The content in the file of a block. It ends where the checksum of its last piece fits.
+/// Returns the content in a block's file, whose size is unknown. It tries each possible amount of padding until the
+/// checksum of the last piece matches, and returns `None` if none does.
 fn unpadded<'a>(name: &str, file: &'a [u8]) -> Option<&'a [u8]> {
     let (header, padded) = file.split_at_checked(HEADER_BYTES)?;
     let (index, last) = padded.chunks(PIECE_BYTES as usize).enumerate().next_back()?;
@@ -306,13 +326,58 @@ fn unpadded<'a>(name: &str, file: &'a [u8]) -> Option<&'a [u8]> {
     let digits = name.split_once('-')?.1.get(..16)?;
     sha256[..8].copy_from_slice(&u64::from_str_radix(digits, 16).ok()?.to_be_bytes());
     let zeros = last.iter().rev().take(HEADER_BYTES).take_while(|byte| **byte == 0).count();
-    let fits = |padding: &usize| sum_of(&sha256, index, &last[..last.len() - padding]) == sum;
-    let padding = [0].into_iter().chain((1..=zeros).rev()).find(fits)?;
+    let matches_sum =
+        |padding: &usize| piece_checksum(&sha256, index, &last[..last.len() - padding]) == sum;
+    let padding = [0].into_iter().chain((1..=zeros).rev()).find(matches_sum)?;
     Some(&padded[..padded.len() - padding])
 }
 
 fn wrong_checksum() -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, "its checksum is wrong")
+}
+
+// After a recovery or a restore, the data of the node's earlier history is set aside in `aside/<id>`. Its blocks may be
+// the last copies. The name of a block includes its hash, so it does not matter which history a copy comes from.
+impl BlockStore {
+    /// Returns the stores that were set aside, each with the id that `litefs-py diverged list` shows.
+    pub fn asides(&self) -> Result<Vec<(String, Self)>, BlockError> {
+        let aside = self.directory().with_file_name("aside");
+        let store = |id: String| {
+            let directory = aside.join(&id).join(self.directory().file_name()?);
+            directory.is_dir().then(|| (id, Self::new(directory)))
+        };
+        Ok(names_in(&aside)?.into_iter().filter_map(store).collect())
+    }
+
+    /// Reads an undamaged copy from any store that was set aside.
+    pub(super) fn read_aside(&self, block: &Block) -> Option<Content> {
+        self.asides().ok()?.iter().find_map(|(_, store)| store.read_file(block).ok())
+    }
+
+    /// Reads any undamaged copy on this node's disk, including those that were set aside.
+    pub fn read_any(&self, block: &Block) -> Result<Content, BlockError> {
+        self.read(block).or_else(|error| self.read_aside(block).ok_or(error))
+    }
+
+    /// Moves a block here from a store that was set aside, if the copy there is the better one. That needs no room on
+    /// the disk. Returns whether it was moved.
+    pub fn adopt(&self, aside: &Self, block: &Block) -> Result<bool, BlockError> {
+        let from = aside.path_of(block);
+        let to = self.path_of(block);
+        if !from.try_exists().map_err(failed(&from))? || self.confirm(block).is_ok() {
+            return Ok(false);
+        }
+        match aside.read(block) {
+            Err(BlockError::Missing(_)) if to.exists() => return Ok(false),
+            // The undamaged pieces of a damaged copy are better than none.
+            Ok(_) | Err(BlockError::Missing(_)) => {}
+            Err(error) => return Err(error),
+        }
+        let directory = self.durable_directory_of(block)?;
+        fs::rename(&from, &to).map_err(failed(&from))?;
+        durable::sync_directory(&directory).map_err(failed(&from))?;
+        self.scrub(block).map(|()| true)
+    }
 }
 
 #[cfg(test)]

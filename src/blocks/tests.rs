@@ -100,7 +100,7 @@ impl Cluster {
     }
 }
 
-/// Rule 63.
+/// A file must not depend on one disk.
 #[tokio::test]
 async fn a_block_is_replicated_only_when_a_quorum_has_it() {
     let cluster = Cluster::start();
@@ -138,7 +138,7 @@ async fn a_fetch_passes_over_damaged_copies_and_repairs_its_own() {
     cluster.fetch().await.unwrap();
 }
 
-/// Rule 119: any quorum may have been the one that had it.
+/// A node that does not answer may belong to the quorum that has the block, unless an operator is removing it.
 #[tokio::test]
 async fn a_block_is_lost_only_if_a_quorum_lacks_it_or_its_nodes_are_given_up() {
     let cluster = Cluster::start();

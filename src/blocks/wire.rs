@@ -1,39 +1,58 @@
-//! What two nodes say on a stream of the purpose `Blocks`.
+//! The protocol by which nodes exchange blocks, with its client ([`Peer`]) and its server ([`Blocks::serve`]).
 //!
-//! One node asks, and the other one answers, one request at a time. A message is one frame in postcard's encoding. The
-//! content of a block follows its message, in one frame for each chunk.
+//! A *block* is an immutable file with up to 4 MiB of a large file. Blocks travel on streams of their own between the
+//! nodes (`Purpose::Blocks`), and not through the Raft log. One node asks, and the other one answers, one request at a
+//! time. A message is one frame in postcard's encoding. The content of a block follows its message, in one frame for
+//! each *chunk* of 1 MiB. The message has the checksums of the block's pieces of 64 KiB, against which the receiver
+//! checks the content.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use futures::future::BoxFuture;
+use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use tokio::sync::Semaphore;
+use tokio::time::Instant;
 
 use super::block::{BLOCK_BYTES, Block, CHUNK_BYTES, Content};
-use litefs_py_raft::links::{LinkError, Stream};
+use super::error::BlockError;
+use super::shared::Blocks;
+use litefs_py_base::NodeId;
+use litefs_py_mesh::{Connection, Purpose, StreamHandler};
+use litefs_py_raft::links::{LinkError, Links, Stream};
 
 /// How long the sender of a block may be silent.
 const SILENCE_MAX: Duration = Duration::from_secs(15);
 
-/// Rows of the tree, each by its id and its stamp.
+/// The content that a node has *released*: no file uses it, and the node does not need it either. Each item is the id
+/// of a row in the replicated database of files, and that row's stamp, which changes with each new use.
 pub type Released = BTreeSet<(i64, i64)>;
 
+/// A request to another node.
 #[derive(Debug, Serialize, Deserialize)]
 pub enum Request {
     /// Do you have this block, undamaged and durably?
     Confirm(Block),
     /// Store this block durably. It has these checksums, and its content follows.
     Put(Block, Vec<u64>),
+    /// Send me this block.
     Get(Block),
-    /// Up to which number of publication do you have all blocks?
+    /// Up to which number do you have all blocks? They are numbered in the order in which files first use them.
     Progress,
-    /// Which replaced content do you no longer need?
+    /// Which content have you released?
     Released,
 }
 
+/// The answer to a [`Request`].
 #[derive(Debug, Serialize, Deserialize)]
 pub enum Answer {
+    /// The node has the block, undamaged and durably.
     Stored,
+    /// The node lacks the block, or the content that it was sent is damaged.
     Missing,
     NoRoom,
     Failed(String),
@@ -43,6 +62,7 @@ pub enum Answer {
     Released(Released),
 }
 
+/// Sends a message, and after it the content of a block, if there is one.
 pub async fn send(
     stream: &mut Stream,
     message: &impl Serialize,
@@ -61,6 +81,7 @@ async fn receive_frame(stream: &mut Stream, limit: Duration) -> Result<bytes::By
     frame.ok_or_else(|| LinkError::new("the other node has closed the stream"))
 }
 
+/// Receives a message. It fails if the other node is silent for longer than `limit`.
 pub async fn receive<T: DeserializeOwned>(
     stream: &mut Stream,
     limit: Duration,
@@ -69,7 +90,7 @@ pub async fn receive<T: DeserializeOwned>(
     postcard::from_bytes(&frame).map_err(|error| LinkError::new(error.to_string()))
 }
 
-/// The caller has to check the content against its checksums.
+/// Receives the content that follows a message with these checksums. The caller has to check the content against them.
 pub async fn receive_content(
     stream: &mut Stream,
     block: &Block,
@@ -87,4 +108,139 @@ pub async fn receive_content(
         chunks.push(chunk);
     }
     Ok(Content { sha256: block.sha256, chunks, sums })
+}
+
+/// How many blocks may be on their way to one node. A slow node misses further ones, and fetches them later.
+const PUTS_MAX: usize = 8;
+
+/// How long the answer to a `Put` may take, which waits for the disk to sync, and the answer to any other request.
+const PUT_TIMEOUT: Duration = Duration::from_secs(30);
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// A stream that was idle for longer is not used again. The other node closes it after twice this time.
+pub const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The client for one other node, with a pool of streams to it.
+pub struct Peer {
+    node: NodeId,
+    links: Arc<dyn Links>,
+    /// The streams that are not in use, each with the time of its last answer.
+    idle: Mutex<Vec<(Stream, Instant)>>,
+    /// One permit for each block that may be on its way to the node.
+    pub puts: Semaphore,
+}
+
+impl Peer {
+    pub fn new(node: NodeId, links: Arc<dyn Links>) -> Self {
+        Self { node, links, idle: Mutex::default(), puts: Semaphore::new(PUTS_MAX) }
+    }
+
+    /// Sends a request, and returns the answer. `content` belongs to a `Put`. The answer to a `Get` comes with its
+    /// content, which is not checked yet.
+    pub async fn ask(
+        &self,
+        request: &Request,
+        content: Option<&Content>,
+    ) -> Result<(Answer, Option<Content>), LinkError> {
+        if !self.links.reaches(self.node.0) {
+            return Err(LinkError::new("the node cannot be reached"));
+        }
+        let idle = {
+            let mut idle = self.idle.lock();
+            idle.retain(|(_, since)| since.elapsed() < IDLE_TIMEOUT);
+            idle.pop()
+        };
+        if let Some((stream, _)) = idle {
+            match self.ask_on(stream, request, content).await {
+                // The node may have restarted since these streams were opened.
+                Err(_) => self.idle.lock().clear(),
+                answer => return answer,
+            }
+        }
+        self.ask_on(self.links.stream(self.node.0, Purpose::Blocks).await?, request, content).await
+    }
+
+    async fn ask_on(
+        &self,
+        mut stream: Stream,
+        request: &Request,
+        content: Option<&Content>,
+    ) -> Result<(Answer, Option<Content>), LinkError> {
+        send(&mut stream, request, content).await?;
+        let limit = if content.is_some() { PUT_TIMEOUT } else { ANSWER_TIMEOUT };
+        let answer = receive(&mut stream, limit).await?;
+        let received = match (request, &answer) {
+            (Request::Get(block), Answer::Content(sums)) => {
+                Some(receive_content(&mut stream, block, sums.clone()).await?)
+            }
+            _ => None,
+        };
+        self.idle.lock().push((stream, Instant::now()));
+        Ok((answer, received))
+    }
+}
+
+/// Returns the answer for a request that has failed with this error.
+fn refusal(error: BlockError) -> Answer {
+    match error {
+        BlockError::Missing(_) => Answer::Missing,
+        error if error.is_out_of_room() => Answer::NoRoom,
+        error => Answer::Failed(error.to_string()),
+    }
+}
+
+/// The handler of the streams that other nodes open for blocks.
+struct Server(Arc<Blocks>);
+
+impl StreamHandler for Server {
+    fn accept(&self, _from: NodeId, connection: Connection) -> BoxFuture<'_, ()> {
+        Box::pin(self.0.serve(connection.into()))
+    }
+}
+
+impl Blocks {
+    /// Returns the handler that the node registers for incoming streams of blocks.
+    pub fn handler(self: &Arc<Self>) -> Arc<dyn StreamHandler> {
+        Arc::new(Server(Arc::clone(self)))
+    }
+
+    /// Answers the requests on one stream, until it ends, breaks or stays idle.
+    pub async fn serve(self: &Arc<Self>, mut stream: Stream) {
+        while self.answer_next(&mut stream).await.is_ok() {}
+    }
+
+    async fn answer_next(self: &Arc<Self>, stream: &mut Stream) -> Result<(), LinkError> {
+        let stored = match receive(stream, 2 * IDLE_TIMEOUT).await? {
+            Request::Confirm(block) => self.on_disk(move |this| this.store.confirm(&block)).await,
+            Request::Put(block, sums) => {
+                let content = receive_content(stream, &block, sums).await?;
+                self.on_disk(move |this| {
+                    if content.matches_block(&block) {
+                        this.store.put(&block, &content)
+                    } else {
+                        Err(BlockError::Missing(block))
+                    }
+                })
+                .await
+            }
+            Request::Get(block) => {
+                match self.on_disk(move |this| this.store.read_any(&block)).await {
+                    Ok(content) => {
+                        let answer = Answer::Content(content.sums.clone());
+                        return send(stream, &answer, Some(&content)).await;
+                    }
+                    Err(error) => Err(error),
+                }
+            }
+            Request::Released => {
+                let answer = Answer::Released(self.released.lock().clone());
+                return send(stream, &answer, None).await;
+            }
+            Request::Progress => {
+                let answer = Answer::Progress(self.progress.load(Ordering::Acquire));
+                return send(stream, &answer, None).await;
+            }
+        };
+        send(stream, &stored.map_or_else(refusal, |()| Answer::Stored), None).await
+    }
 }

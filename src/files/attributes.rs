@@ -1,37 +1,54 @@
-//! What `stat` shows of an entry, and what `chmod`, `chown` and `touch` change.
+//! Answers `stat`, `chmod`, `chown` and `touch` for the files and directories of the mount.
+//!
+//! The attributes are stored in an [`Entry`], a row of the *tree*, which is the replicated SQLite database of all
+//! directories and ordinary files. An open file also has a *draft*: what programs on this node have written and not
+//! yet *published* (committed to a quorum). [`Attributes`] combines the two, so that a writer sees its own size and
+//! time. A SQLite database is stored outside the tree, but has an entry for its permissions and times.
+//!
+//! # Rules
+//!
+//! - **Only owners remove names in the root directory.** In the mount's top directory, only its owner removes or
+//!   renames a directory, or a file that no other user may write. Without it, one member of `mount.group` replaces
+//!   another application's data.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use parking_lot::Mutex;
+
+use super::context::Context;
 use super::database_entries::entry_beneath;
 use super::error::{FileError, Result};
 use super::finding::{Found, find_at};
 use super::instance::Instance;
-use super::link_counts::LinkCounts;
-use super::lock_check::LockCheck;
+use super::lost_locks::LockCheck;
 use super::open::Change;
-use super::open_files::OpenFiles;
-use super::queue::{CommitQueue, Kind};
-use super::records::{Recorder, Scope};
+use super::queue::ChangeKind;
+use super::records::ChangeScope;
 use super::tables::{
     Action, Entry, FileId, HOLE, NewAttributes, PIECE_BYTES, Permissions, PieceId, ROOT, Tables,
 };
-use super::tree::Tree;
 use litefs_py_base::DatabaseName;
 use litefs_py_commit::file_api::DatabaseFiles;
 
-/// The stamp of the root directory once a program has set its owner or mode. Until then the settings decide.
+/// The root directory has this value in [`Entry::stamp`] once a program has set its owner or mode. Until then its
+/// permissions come from the node's settings.
 const HAS_OWN_PERMISSIONS: i64 = 1;
 
+/// The attributes that `stat` reports for one entry.
 pub struct Stat {
     pub entry: Entry,
+    /// The link count (`st_nlink`).
     pub links: u32,
     /// The size without the holes.
     pub stored_bytes: u64,
 }
 
-/// The time of a database's last change, which is the same on all nodes. It is the time of the last commit, unless a
-/// program has set the entry's time since. In that case the entry's stamp is the time of that commit. A file that has
-/// just become a database keeps its time.
+/// Returns the modification time of a database, which is the same on all nodes. `None` means that it is unknown.
+///
+/// It is the time of the last commit, unless a program has set the time of the database's `entry` since. That case is
+/// recognised by the entry's stamp, which then equals the time of the last commit. A file that has just become a
+/// database keeps its time.
 pub fn database_mtime_ns(database: &dyn DatabaseFiles, entry: Option<&Entry>) -> Option<i64> {
     let committed_ms = database.committed_ms();
     let is_set = |entry: &&Entry| {
@@ -44,10 +61,12 @@ pub fn database_mtime_ns(database: &dyn DatabaseFiles, entry: Option<&Entry>) ->
         .or(committed_ms.map(|ms| ms.saturating_mul(1_000_000)))
 }
 
-fn names_of(entry: &Entry) -> u32 {
+/// Returns the link count of an entry that is not a directory, or that was removed.
+fn link_count(entry: &Entry) -> u32 {
     if entry.is_removed() { 0 } else { 1 + entry.hard_links }
 }
 
+/// Returns the size of a file without its holes. `pieces` has one id for each 64 KiB of the file.
 fn stored_bytes(size: u64, pieces: &[PieceId]) -> u64 {
     let stored = (0..).zip(pieces).filter(|(_, id)| **id != HOLE);
     stored
@@ -57,37 +76,24 @@ fn stored_bytes(size: u64, pieces: &[PieceId]) -> u64 {
 
 /// Shows and changes the attributes of entries, together with those that their drafts have.
 pub struct Attributes {
-    tree: Arc<Tree>,
-    queue: Arc<CommitQueue>,
-    recorder: Arc<Recorder>,
-    open_files: Arc<OpenFiles>,
+    context: Arc<Context>,
     link_counts: LinkCounts,
 }
 
 impl Attributes {
-    pub(crate) fn new(
-        tree: &Arc<Tree>,
-        queue: &Arc<CommitQueue>,
-        recorder: &Arc<Recorder>,
-        open_files: &Arc<OpenFiles>,
-    ) -> Self {
-        Self {
-            tree: Arc::clone(tree),
-            queue: Arc::clone(queue),
-            recorder: Arc::clone(recorder),
-            open_files: Arc::clone(open_files),
-            link_counts: LinkCounts::default(),
-        }
+    pub(crate) fn new(context: &Arc<Context>) -> Self {
+        Self { context: Arc::clone(context), link_counts: LinkCounts::default() }
     }
 
+    /// Returns the attributes of an instance, which is one version of a file as the kernel knows it.
     pub fn stat(&self, instance: Instance) -> Result<Stat> {
-        self.stat_of(instance, self.tree.entry(instance.file)?)
+        self.stat_of(instance, self.context.tree.entry(instance.file)?)
     }
 
     /// The mode that [`Self::stat`] would show for a file, at a fraction of its cost.
     pub fn mode(&self, instance: Instance) -> Result<u32> {
-        let entry = self.tree.entry(instance.file)?;
-        let of_draft = self.open_files.get(instance).ok().and_then(|open| {
+        let entry = self.context.tree.entry(instance.file)?;
+        let of_draft = self.context.open_files.get(instance).ok().and_then(|open| {
             let state = &open.draft.lock().state;
             state.new_permissions.or(entry.is_none().then_some(state.entry.permissions))
         });
@@ -95,30 +101,33 @@ impl Attributes {
         permissions.map(|permissions| permissions.mode).ok_or(FileError::Errno(libc::ESTALE))
     }
 
-    /// The permissions of what is at a path, if that is there and the tree can be read.
+    /// Returns the permissions at `path`, or `None` if nothing is there or the tree cannot be read.
     pub fn permissions_at(&self, path: &str) -> Option<Permissions> {
         if !path.is_empty() {
-            return Some(self.tree.entry_at(path.as_bytes()).ok()??.permissions);
+            return Some(self.context.tree.entry_at(path.as_bytes()).ok()??.permissions);
         }
-        let own = self.tree.entry(ROOT).ok()?.filter(|root| root.stamp == HAS_OWN_PERMISSIONS);
-        Some(own.map_or(self.tree.defaults.for_directory(), |root| root.permissions))
+        let own =
+            self.context.tree.entry(ROOT).ok()?.filter(|root| root.stamp == HAS_OWN_PERMISSIONS);
+        Some(own.map_or(self.context.tree.defaults.for_directory(), |root| root.permissions))
     }
 
-    /// Rule 181: refuses to let a user remove or rename what another user has in the root directory. Once a program has
-    /// set that directory's owner or mode, those alone decide.
+    /// Fails with EPERM if the user `uid` must not remove or rename this name of the root directory, because it belongs
+    /// to another user. Once a program has set that directory's owner or mode, those alone decide.
     pub fn check_removal(&self, (directory, name): (FileId, &[u8]), uid: u32) -> Result<()> {
-        if directory != ROOT || [0, self.tree.defaults.uid].contains(&uid) {
+        if directory != ROOT || [0, self.context.tree.defaults.uid].contains(&uid) {
             return Ok(());
         }
-        let is_set = self.tree.entry(ROOT)?.is_some_and(|root| root.stamp == HAS_OWN_PERMISSIONS);
-        let entry = match find_at(&self.tree, name, || self.tree.child(ROOT, name))? {
+        let is_set =
+            self.context.tree.entry(ROOT)?.is_some_and(|root| root.stamp == HAS_OWN_PERMISSIONS);
+        let entry = match find_at(&self.context.tree, name, || self.context.tree.child(ROOT, name))?
+        {
             Found::Database(database) | Found::Companion(database, _) => {
-                self.tree.entry_at(database.as_str().as_bytes())?
+                self.context.tree.entry_at(database.as_str().as_bytes())?
             }
             Found::Entry(entry) => Some(entry),
             Found::Nothing => None,
         };
-        if is_set || entry.is_none_or(|entry| entry.permissions.let_remove(uid)) {
+        if is_set || entry.is_none_or(|entry| entry.permissions.allows_removal_by(uid)) {
             return Ok(());
         }
         Err(FileError::refused(
@@ -127,9 +136,10 @@ impl Attributes {
         ))
     }
 
-    /// The entry as programs see it through this instance, with the size and the time of its draft.
+    /// Like [`Self::stat`], for a caller that has read the tree's `entry` already. If the instance is open, the size
+    /// and the time are those of its draft.
     pub fn stat_of(&self, instance: Instance, entry: Option<Entry>) -> Result<Stat> {
-        if let Ok(open) = self.open_files.get(instance) {
+        if let Ok(open) = self.context.open_files.get(instance) {
             let draft = open.draft.lock();
             let Entry { size, mtime_ns, version, .. } = draft.state.entry;
             let mut entry = match entry {
@@ -145,38 +155,43 @@ impl Attributes {
                 None => Entry { parent: 0, ..draft.state.entry.clone() },
             };
             entry.permissions = draft.state.new_permissions.unwrap_or(entry.permissions);
-            let links = names_of(&entry);
+            let links = link_count(&entry);
             return Ok(Stat { entry, links, stored_bytes: stored_bytes(size, &draft.pieces) });
         }
         let mut entry = entry.ok_or(FileError::Errno(libc::ESTALE))?;
-        let mut links = names_of(&entry);
+        let mut links = link_count(&entry);
         let mut stored = entry.size;
         if entry.is_directory() && !entry.is_removed() {
-            let count =
-                || self.tree.read(|tables| Ok(tables.entries().links_of_directory(entry.id)));
-            links = self.link_counts.of(&entry, count)?;
+            let count = || {
+                self.context.tree.read(|tables| Ok(tables.entries().links_of_directory(entry.id)))
+            };
+            links = self.link_counts.get_or_count(&entry, count)?;
         } else if entry.is_file() && entry.size >= PIECE_BYTES {
             stored = stored_bytes(
                 entry.size,
-                &self.tree.read(|tables| tables.entries().pieces(entry.id))?,
+                &self.context.tree.read(|tables| tables.entries().pieces(entry.id))?,
             );
         }
         if entry.id == ROOT && entry.stamp != HAS_OWN_PERMISSIONS {
-            entry.permissions = self.tree.defaults.for_directory();
+            entry.permissions = self.context.tree.defaults.for_directory();
         }
         Ok(Stat { entry, links, stored_bytes: stored })
     }
 
+    /// Changes the mode, the owner or the modification time of an entry.
+    ///
+    /// A new file that was never published keeps the change in its draft, so that it costs no commit of its own.
+    /// Otherwise the change is committed to the tree now, except for a time that belongs to unpublished writes.
     pub async fn set_attributes(&self, instance: Instance, mut new: NewAttributes) -> Result<()> {
-        if let Ok(open) = self.open_files.get(instance) {
+        if let Ok(open) = self.context.open_files.get(instance) {
             let _writer = open.writer.lock().await;
-            LockCheck::of_call_now()?;
+            LockCheck::check_current_call()?;
             let may_be_first = {
                 let state = &open.draft.lock().state;
                 state.is_unnamed()
                     || (state.is_unpublished() && state.entry.version == state.entry.id)
             };
-            let in_tree = if may_be_first { self.tree.entry(instance.file)? } else { None };
+            let in_tree = if may_be_first { self.context.tree.entry(instance.file)? } else { None };
             let mut draft = open.draft.lock();
             let state = &mut draft.state;
             // The first version of a new file gets its mode and its owner in the same commit as its content.
@@ -184,32 +199,35 @@ impl Attributes {
                 entry.version == entry.id && state.is_unpublished() && !state.stage.is_fenced()
             });
             if is_first && !(state.stage.is_overdue() && new.sets_permissions()) {
-                self.tree.check_grant(&state.users.path)?;
-                if let Some(entry) = in_tree.filter(|_| state.new_permissions.is_none()) {
+                self.context.tree.check_grant(&state.users.path)?;
+                if state.new_permissions.is_none()
+                    && let Some(entry) = in_tree
+                {
                     state.entry.permissions = entry.permissions;
                 }
                 if new.sets_permissions() {
                     state.new_permissions = Some(state.entry.permissions);
                 }
                 state.set_attributes(std::mem::take(&mut new));
-                draft.note();
+                draft.save_best_effort();
             } else if state.change != Change::None {
-                // The time goes with the content, and the permissions in the draft must not undo this change.
+                // The time is published with the content, and the permissions in the draft must not undo this change.
                 state.set_attributes(new);
                 new.mtime_ns = None;
-                draft.note();
+                draft.save_best_effort();
             }
         }
         if new == NewAttributes::default() {
             return Ok(());
         }
-        let tree = Arc::clone(&self.tree);
+        let tree = Arc::clone(&self.context.tree);
         let set = move |tables: &Tables<'_>| {
             let Some(old) = tables.entries().get(instance.file)? else { return Ok(()) };
             tree.check_grant_of(tables, old.id)?;
             let mut entry = old.clone();
             if entry.id == ROOT && entry.stamp != HAS_OWN_PERMISSIONS && new.sets_permissions() {
-                // The root directory belongs to no application, so this is never a part of a record.
+                // This update bypasses `perform`, and so could not be replicated as a record. It never has to be:
+                // records exist only in the directories of applications, and the root directory is not one.
                 entry.permissions = tree.defaults.for_directory();
                 entry.stamp = HAS_OWN_PERMISSIONS;
                 tables.entries().update(&mut entry)?;
@@ -221,15 +239,19 @@ impl Attributes {
                 tables.perform(Action::Attributes { id: entry.id, new })
             }
         };
-        self.recorder.change(Scope::of(&[instance.file], Kind::Small), set).await
+        self.context
+            .recorder
+            .change(ChangeScope::new(&[instance.file], ChangeKind::Small), set)
+            .await
     }
 
+    /// Changes the mode, the owner or the modification time of a database, in the entry that has its path.
     pub async fn set_database_attributes(
         &self,
         name: DatabaseName,
         new: NewAttributes,
     ) -> Result<()> {
-        let tree = Arc::clone(&self.tree);
+        let tree = Arc::clone(&self.context.tree);
         let set = move |tables: &Tables<'_>| {
             let database = tree.databases.find(&name).ok_or(FileError::Errno(libc::ESTALE))?;
             tree.check_grant(name.as_str().as_bytes())?;
@@ -241,7 +263,41 @@ impl Attributes {
             new.apply_to(&mut entry);
             if entry == old { Ok(()) } else { tables.entries().update(&mut entry) }
         };
-        self.queue.change_for_caller(Kind::Small, set).await
+        self.context.queue.change_for_caller(ChangeKind::Small, set).await
+    }
+}
+
+/// The maximum number of directories whose link count is cached.
+const COUNTS_MAX: usize = 4096;
+
+/// The link count of a directory, which is valid while the directory has this change time.
+#[derive(Clone, Copy)]
+struct LinkCount {
+    ctime_ns: i64,
+    links: u32,
+}
+
+/// A cache of the link counts of directories. Each walk of a path asks for the attributes of the directories on it,
+/// and counting subdirectories takes a query.
+#[derive(Default)]
+struct LinkCounts(Mutex<BTreeMap<FileId, LinkCount>>);
+
+impl LinkCounts {
+    /// Returns the cached count, or calls `count` if the directory has changed since.
+    fn get_or_count(&self, directory: &Entry, count: impl FnOnce() -> Result<u32>) -> Result<u32> {
+        let known = self.0.lock().get(&directory.id).copied();
+        if let Some(known) = known
+            && known.ctime_ns == directory.ctime_ns
+        {
+            return Ok(known.links);
+        }
+        let links = count()?;
+        let mut all = self.0.lock();
+        if all.len() >= COUNTS_MAX {
+            all.clear();
+        }
+        all.insert(directory.id, LinkCount { ctime_ns: directory.ctime_ns, links });
+        Ok(links)
     }
 }
 
@@ -258,7 +314,18 @@ mod tests {
 
     #[test]
     fn a_removed_file_has_no_links() {
-        let links = |parent| names_of(&Entry { parent, hard_links: 2, ..Entry::default() });
+        let links = |parent| link_count(&Entry { parent, hard_links: 2, ..Entry::default() });
         assert_eq!([ROOT, 0].map(links), [3, 0]);
+    }
+
+    #[test]
+    fn a_directory_is_counted_again_when_it_has_changed() {
+        let counts = LinkCounts::default();
+        let links = |ctime_ns, count| {
+            counts
+                .get_or_count(&Entry { id: 5, ctime_ns, ..Entry::default() }, || Ok(count))
+                .unwrap()
+        };
+        assert_eq!([links(1, 2), links(1, 9), links(2, 3)], [2, 2, 3]);
     }
 }

@@ -1,20 +1,43 @@
-//! Decides what the kernel may cache of names, attributes and content, and ends that when other nodes change them.
+//! Decides how long the kernel may cache names, attributes and content, given that other nodes change the same files.
+//!
+//! The mount asks [`KernelCache`] for the FUSE timeouts of each answer. The answers come from the *tree*, the
+//! replicated SQLite database of all directories and ordinary files, whose state on this node is identified by a
+//! [`Revision`]. There are two cases:
+//!
+//! - This node is the *sole writer* of the directory, because it runs the application that owns it. No other node can
+//!   change anything there, so the kernel may cache more, including the absence of a name.
+//! - Elsewhere, [`CachedEntries`] lists each answer that the kernel may cache. A node that changes the tree first
+//!   *announces* that to the others, which use their lists to find out how long their kernels may show the old state.
+//!
+//! # Rules
+//!
+//! - **Changes are announced.** A node announces a change of the tree to the others before its caller is answered, and
+//!   their reads of that name wait for it. Without it, a file is closed on one node, and the next request finds its
+//!   old size on another.
+//! - **Cached names expire, and are never invalidated.** The kernel caches names and attributes only briefly. An
+//!   announcement, a barrier (a wait for all earlier commits) and a lock wait until outdated names have expired.
+//!   Without it, a barrier returns and a renamed file still has its old name. Invalidating a name needs the lock of
+//!   its directory, and would deadlock with a local `create`, which holds that lock while it waits for the tree.
+//! - **Cached pages belong to one version.** The kernel keeps the cached pages of an inode only while that inode stands
+//!   for the same version of its file. A daemon that resumes a mount assumes that the pages of all open files are
+//!   outdated. Without it, a file is rewritten on another node with the same size and time, and readers get the old
+//!   content forever.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use super::cached_entries::{CACHE_TIME, CachedEntries, is_other_name};
-use super::error::Result;
-use super::hiding::COMPANIONS;
-use super::instance::Instance;
-use super::kernel::Notifier;
-use super::open_files::OpenFiles;
-use super::revision::Revision;
-use super::tables::{Entry, FileId, ROOT, Subject};
-use super::tree::Tree;
-use litefs_py_commit::{SOLE_WRITER_CACHE_EXPIRY, SOLE_WRITER_CACHE_TIME};
+use parking_lot::Mutex;
 
-/// For how long the kernel may use an answer without asking again.
+use super::context::Context;
+use super::error::Result;
+use super::finding::COMPANIONS;
+use super::instance::Instance;
+use super::lookups::Revision;
+use super::tables::{Entry, FileId, ROOT, Subject};
+use litefs_py_commit::{KERNEL_DELAY, SOLE_WRITER_CACHE_EXPIRY, SOLE_WRITER_CACHE_TIME};
+
+/// The FUSE timeouts of one answer: for how long the kernel may use it without asking again.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct CacheTimes {
     pub name: Duration,
@@ -26,67 +49,65 @@ const SOLE_WRITER_TIMES: CacheTimes =
 
 /// The kind of request in which the kernel asks for an entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+// RENAME Asked -> EntryRequest
 pub enum Asked {
     Attributes,
     Lookup,
     Listing,
 }
 
-/// The daemon itself creates and removes the files beside a database.
-fn is_of_companion(name: &[u8]) -> bool {
+/// Whether this may be the name of a file beside a database, such as its `-wal`. The daemon itself creates and
+/// removes those without a change of the tree, so they are never cached.
+fn is_companion_name(name: &[u8]) -> bool {
     COMPANIONS.iter().chain(&["-pos"]).any(|end| name.ends_with(end.as_bytes()))
 }
 
-/// Knows what the kernel may still show without asking. An answer that it may cache is recorded before it is given, so a
-/// change of another node either finds the record, or keeps the answer from being cached.
+/// Chooses the cache times, and tracks what the kernel may still show without asking.
+///
+/// An answer is listed before it is given. So a change of another node either finds it in the list, or keeps it from
+/// being cached.
 pub struct KernelCache {
-    tree: Arc<Tree>,
-    open_files: Arc<OpenFiles>,
-    notifier: Arc<Notifier>,
+    context: Arc<Context>,
     entries: CachedEntries,
 }
 
 impl KernelCache {
-    pub(crate) fn new(
-        tree: &Arc<Tree>,
-        open_files: &Arc<OpenFiles>,
-        notifier: &Arc<Notifier>,
-    ) -> Self {
-        Self {
-            tree: Arc::clone(tree),
-            open_files: Arc::clone(open_files),
-            notifier: Arc::clone(notifier),
-            entries: CachedEntries::default(),
-        }
+    pub(crate) fn new(context: &Arc<Context>) -> Self {
+        Self { context: Arc::clone(context), entries: CachedEntries::default() }
     }
 
-    /// For how long the kernel may remember that a directory lacks this name. Rule 87: that ends before the node shows a
-    /// change of the next writer. `revision` is that of the tree before the name was looked up.
+    /// Returns for how long the kernel may remember that a directory lacks this name, or `None` if it must not.
+    ///
+    /// Only a sole writer allows that. When it loses that role, it shows no change of the next writer until this time
+    /// has passed. `revision` is that of the tree before the name was looked up.
     pub fn absence_time(
         &self,
         directory: FileId,
         name: &[u8],
         revision: Revision,
     ) -> Option<Duration> {
-        (!is_of_companion(name) && self.is_cached_as_sole_writer(directory, revision))
+        (!is_companion_name(name) && self.is_cached_as_sole_writer(directory, revision))
             .then_some(SOLE_WRITER_CACHE_TIME)
     }
 
-    /// The daemon itself has created this name. Returns when the kernel no longer takes it for missing.
+    /// Waits until the kernel cannot have this path cached as missing. Call it after the daemon itself has created it.
     pub async fn until_name_is_seen(&self, path: &[u8]) {
-        if self.tree.own_epoch(path).is_some() {
-            self.tree.sleep(SOLE_WRITER_CACHE_EXPIRY).await;
+        if self.context.tree.own_epoch(path).is_some() {
+            self.context.tree.sleep(SOLE_WRITER_CACHE_EXPIRY).await;
         }
     }
 
-    /// The answer must not be from before the epoch began.
+    /// Whether an answer about this directory, read at `revision`, may be cached for a sole writer's time. The tree
+    /// must be unchanged since, or the answer could be from before this node became the sole writer.
     fn is_cached_as_sole_writer(&self, directory: FileId, revision: Revision) -> bool {
-        self.tree.is_sole_writer(directory) && self.tree.revision() == revision
+        self.context.tree.is_sole_writer(directory) && self.context.tree.revision() == revision
     }
 
-    /// The names of directories are cached, for the walks of paths. That of a file is only cached after a listing, for
-    /// `ls -l`, because another node's change of the file has to wait until that has run out. `revision`: that of the
-    /// tree before the entry was read.
+    /// Returns the cache times for an answer with this entry, and notes that the kernel will have it. `revision` is
+    /// that of the tree before the entry was read.
+    ///
+    /// Outside a sole writer's directory, the names of directories are cached, for the walks of paths. The name of a
+    /// file is cached only after a listing, for `ls -l`, because another node's change has to wait until it expires.
     pub fn allow_caching(
         &self,
         instance: Instance,
@@ -96,13 +117,13 @@ impl KernelCache {
     ) -> CacheTimes {
         // An empty file may be a database, or become one without any change of the tree.
         let may_change_unannounced =
-            (entry.is_file() && entry.size == 0) || is_of_companion(&entry.name);
+            (entry.is_file() && entry.size == 0) || is_companion_name(&entry.name);
         if may_change_unannounced || entry.is_removed() || entry.id == ROOT {
             return CacheTimes::default();
         }
-        let instances = self.open_files.of_file(entry.id);
-        // A file with several names can be changed through one in another directory, and one with several instances
-        // through another inode.
+        let instances = self.context.open_files.of_file(entry.id);
+        // A file with several names can be changed through a name in another directory. A file of which several
+        // versions (instances) are open can be changed through another inode.
         if entry.hard_links == 0
             && instances.iter().all(|open| open.instance == instance)
             && self.is_cached_as_sole_writer(entry.parent, revision)
@@ -123,56 +144,61 @@ impl KernelCache {
                 entry.is_directory() || (instances.is_empty() && entry.hard_links == 0)
             }
         };
-        // In this order, an announcement either finds the record, or is found here.
+        // In this order, an announcement either finds the new item in `entries`, or is found here.
         self.entries.add(instance, entry.clone(), revision, has_name);
-        if self.tree.announced(Subject::Entry(entry.id)).is_some()
-            || self.tree.revision() != revision
+        if self.context.tree.announced(Subject::Entry(entry.id)).is_some()
+            || self.context.tree.revision() != revision
         {
             return CacheTimes::default();
         }
-        let is_settled =
-            !entry.is_directory() || self.tree.announced(Subject::Listing(entry.id)).is_none();
+        let is_settled = !entry.is_directory()
+            || self.context.tree.announced(Subject::Listing(entry.id)).is_none();
         let time = |is_allowed| if is_allowed { CACHE_TIME } else { Duration::ZERO };
         CacheTimes { name: time(has_name), attributes: time(is_settled) }
     }
 
     /// Like [`Self::allow_caching`], for an entry that a program has just made. The kernel has its directory locked.
     pub fn allow_caching_new(&self, instance: Instance) -> CacheTimes {
-        let revision = self.tree.revision();
-        let is_cached = self.tree.named(instance.file).ok().flatten().is_some_and(|entry| {
-            entry.is_directory() && self.is_cached_as_sole_writer(entry.parent, revision)
-        });
+        let revision = self.context.tree.revision();
+        let is_cached =
+            self.context.tree.named(instance.file).ok().flatten().is_some_and(|entry| {
+                entry.is_directory() && self.is_cached_as_sole_writer(entry.parent, revision)
+            });
         if is_cached { SOLE_WRITER_TIMES } else { CacheTimes::default() }
     }
 
-    /// Rule 49: another node is about to change what these keys stand for. Returns until when the kernel may have one of
-    /// the names, so that the change is not answered while this node shows the old name.
+    /// Handles another node's announcement that it is about to change the [`Subject`]s with these keys.
+    ///
+    /// It invalidates their cached attributes. It returns until when the kernel may have one of the old names, which
+    /// the other node waits for before it answers its caller. `None` means that there is nothing to wait for.
     pub(crate) fn revoke_cached(&self, keys: &[u64]) -> Option<Instant> {
         let mut until = self.entries.outdated_until();
         for key in keys {
             // The key of an entry is its id, and that of a listing is the complement.
             let is_entry = key.cast_signed() > 0;
             let id: FileId = key.cast_signed();
-            for (instance, cached) in self.entries.of(if is_entry { id } else { !id }) {
-                self.notifier.drop_attributes(instance);
-                until = until.max(cached.name_until.filter(|_| is_entry));
+            for (instance, cached) in self.entries.for_file(if is_entry { id } else { !id }) {
+                self.context.notifier.drop_attributes(instance);
+                if is_entry {
+                    until = until.max(cached.name_until);
+                }
             }
         }
         until.filter(|until| *until > Instant::now())
     }
 
-    /// Rule 18: returns when the kernel shows nothing older than the tree that this node has now. This node may have
-    /// missed the announcements.
+    /// Waits until the kernel shows nothing older than the tree that this node has now, so that a read after a barrier
+    /// is not stale. It compares all cached entries with the tree, because this node may have missed announcements.
     pub async fn until_cache_is_current(&self) -> Result<()> {
-        let cached = self.entries.older_than(self.tree.revision());
+        let cached = self.entries.older_than(self.context.tree.revision());
         let mut until = self.entries.outdated_until();
         if !cached.is_empty() {
-            let newest: Vec<Option<Entry>> = self.tree.read(|tables| {
+            let newest: Vec<Option<Entry>> = self.context.tree.read(|tables| {
                 cached.iter().map(|(instance, _)| tables.entries().get(instance.file)).collect()
             })?;
             for ((instance, cached), newest) in cached.into_iter().zip(newest) {
                 if newest.as_ref() != Some(&cached.entry) {
-                    self.notifier.drop_attributes(instance);
+                    self.context.notifier.drop_attributes(instance);
                 }
                 if newest.is_none_or(|newest| is_other_name(&cached.entry, &newest)) {
                     until = until.max(cached.name_until);
@@ -180,36 +206,143 @@ impl KernelCache {
             }
         }
         if let Some(left) = until.and_then(|until| until.checked_duration_since(Instant::now())) {
-            self.tree.sleep(left).await;
+            self.context.tree.sleep(left).await;
         }
         Ok(())
     }
 
     /// Whether the kernel may have found the file by a name that it has cached from an older tree.
     pub fn has_older_name_cached(&self, file: FileId) -> bool {
-        let cached = self.entries.of(file);
+        let cached = self.entries.for_file(file);
         cached.iter().any(|(_, cached)| {
-            cached.name_until.is_some() && cached.revision != self.tree.revision()
+            cached.name_until.is_some() && cached.revision != self.context.tree.revision()
         })
     }
 
-    /// The kernel has just opened the instance. Returns whether it may keep the pages that it has cached. Rule 70: those
-    /// of another version would show old content for ever.
+    /// Returns whether the kernel may keep its cached pages of an instance that it has just opened
+    /// (`FOPEN_KEEP_CACHE`). Pages of another version would show old content forever.
     pub fn keeps_cache(&self, instance: Instance) -> bool {
-        let Ok(open) = self.open_files.get(instance) else { return false };
+        let Ok(open) = self.context.open_files.get(instance) else { return false };
         // A new version may have come since the lookup. The kernel would read it only up to the old size.
         let size = open.draft.lock().state.entry.size;
-        if self.entries.of(instance.file).iter().any(|(_, cached)| cached.entry.size != size) {
-            self.notifier.drop_attributes(instance);
+        if self.entries.for_file(instance.file).iter().any(|(_, cached)| cached.entry.size != size)
+        {
+            self.context.notifier.drop_attributes(instance);
         }
         open.cache.lock().may_be_kept()
     }
 
-    /// The kernel reads or releases a handle. So it has finished an open, with which it dropped any pages that it was
-    /// not allowed to keep (`fuse_open`).
+    /// Notes that the kernel has read or released a handle of the instance. That proves that it has finished the open,
+    /// in which it dropped any pages that it was not allowed to keep (`fuse_open`).
     pub fn note_opened(&self, instance: Instance) {
-        if let Ok(open) = self.open_files.get(instance) {
-            open.cache.lock().is_of_draft = true;
+        if let Ok(open) = self.context.open_files.get(instance) {
+            open.cache.lock().matches_draft = true;
         }
+    }
+}
+
+/// How long the kernel may cache a name or attributes that another node could change. That is long enough for the
+/// walks of a few paths, and for `ls -l` to use a part of a listing.
+pub const CACHE_TIME: Duration = Duration::from_millis(50);
+
+/// Expired items are dropped from [`CachedEntries`] only when it has at least this many.
+const PRUNE_MIN: usize = 256;
+
+/// What the kernel was told about one instance, and until when it may rely on that.
+#[derive(Clone)]
+pub struct Cached {
+    /// The entry as the tree had it at `revision`.
+    pub entry: Entry,
+    pub revision: Revision,
+    attributes_until: Instant,
+    /// `None` means that the kernel was not allowed to cache the name.
+    pub name_until: Option<Instant>,
+}
+
+/// The content of [`CachedEntries`].
+#[derive(Default)]
+struct CachedState {
+    all: BTreeMap<Instance, Cached>,
+    /// The length of `all` after expired items were last dropped.
+    pruned_len: usize,
+    /// Until this time, the kernel may have a name that `all` does not show, because a newer answer has replaced it.
+    outdated_until: Option<Instant>,
+}
+
+/// The list of the names and attributes that the kernel may still use without asking.
+#[derive(Default)]
+pub struct CachedEntries(Mutex<CachedState>);
+
+/// Whether the two entries differ in their directory, name or version.
+pub fn is_other_name(one: &Entry, other: &Entry) -> bool {
+    (one.parent, &one.name, one.version) != (other.parent, &other.name, other.version)
+}
+
+impl CachedEntries {
+    /// Notes that the kernel is about to get the attributes of an instance, and also its name if `has_name` is set.
+    pub fn add(&self, instance: Instance, entry: Entry, revision: Revision, has_name: bool) {
+        let mut state = self.0.lock();
+        let now = Instant::now();
+        if state.all.len() >= PRUNE_MIN.max(2 * state.pruned_len) {
+            state.all.retain(|_, cached| cached.attributes_until > now);
+            state.pruned_len = state.all.len();
+        }
+        let attributes_until = now + CACHE_TIME + KERNEL_DELAY;
+        let mut name_until = has_name.then_some(attributes_until);
+        match state.all.remove(&instance) {
+            Some(old) if is_other_name(&old.entry, &entry) => {
+                state.outdated_until = state.outdated_until.max(old.name_until);
+            }
+            old => name_until = name_until.or(old.and_then(|old| old.name_until)),
+        }
+        state.all.insert(instance, Cached { entry, revision, attributes_until, name_until });
+    }
+
+    /// Returns what the kernel may still have cached of one file.
+    pub fn for_file(&self, file: FileId) -> Vec<(Instance, Cached)> {
+        self.unexpired(Instance { file, number: 0 }..=Instance { file, number: u16::MAX }, |_| true)
+    }
+
+    /// Returns what the kernel may still have cached, and was read at another revision of the tree.
+    pub fn older_than(&self, revision: Revision) -> Vec<(Instance, Cached)> {
+        self.unexpired(.., |cached| cached.revision != revision)
+    }
+
+    fn unexpired(
+        &self,
+        instances: impl std::ops::RangeBounds<Instance>,
+        counts: impl Fn(&Cached) -> bool,
+    ) -> Vec<(Instance, Cached)> {
+        let state = self.0.lock();
+        let now = Instant::now();
+        let all = state.all.range(instances);
+        all.filter(|(_, cached)| cached.attributes_until > now && counts(cached))
+            .map(|(instance, cached)| (*instance, cached.clone()))
+            .collect()
+    }
+
+    pub fn outdated_until(&self) -> Option<Instant> {
+        self.0.lock().outdated_until
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A name that the kernel may still have must be waited for, or it would outlast a barrier.
+    #[test]
+    fn a_cached_name_is_remembered_when_its_entry_is_shown_again() {
+        let cached = CachedEntries::default();
+        let instance = Instance { file: 5, number: 0 };
+        let named = |name: &[u8]| Entry { id: 5, name: name.to_vec(), ..Entry::default() };
+        let name_until = || cached.0.lock().all[&instance].name_until;
+        let has_name = true;
+        cached.add(instance, named(b"old"), Revision::empty(0), has_name);
+        let until = name_until();
+        cached.add(instance, named(b"old"), Revision::empty(0), !has_name);
+        assert!(until.is_some() && name_until() == until && cached.outdated_until().is_none());
+        cached.add(instance, named(b"new"), Revision::empty(0), !has_name);
+        assert_eq!((name_until(), cached.outdated_until()), (None, until));
     }
 }

@@ -1,11 +1,26 @@
-//! Chooses between publishing a draft, merging it and setting it aside (newest-wins).
+//! The policy for concurrent writes to one file from several nodes, as two pure functions.
 //!
-//! [`choose`] needs only what the entries say. If it asks for a merge, that compares the bytes, and [`choose_in_conflict`]
-//! decides if both versions have changed the same ones.
+//! What programs write stays on their node as a *draft*, until it is *published*: committed as the file's next version.
+//! Another node may have published a version meanwhile. The draft is then merged into that version, or *set aside*,
+//! which means stored as a separate file in `lost+found`. The aim is the promise `newest-wins`: nothing acknowledged is
+//! replaced by something older.
+//!
+//! [`crate::publish`] first calls [`choose`], which needs only metadata. If that asks for a merge, the merge compares
+//! the bytes, and [`choose_in_conflict`] decides which version loses if both have changed the same ones.
+//!
+//! # Rules
+//!
+//! - **A late draft loses.** A draft that failed to be published, or that waited on a node that was down, loses against
+//!   any version that was made since the draft's first change. Without it, a node returns, and its old counter or its
+//!   old log lines replace what the others have acknowledged.
+//! - **A change in place never overwrites unread bytes.** A draft that changes a file in place loses if a later version
+//!   has changed one of the same bytes, even to the same value. After a merge, the other node's bytes cannot be
+//!   overwritten until they were read. Without it, two nodes raise a counter in turns, each `fsync` succeeds, and half
+//!   of the changes are gone.
 
-/// What the draft's programs have done to the file.
+/// How the programs have written the draft.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Work {
+pub enum WritePattern {
     /// They have opened it with `O_TRUNC`, and have written nothing.
     Emptied,
     /// They have appended, and the bytes could not be added to the newest version.
@@ -14,11 +29,12 @@ pub enum Work {
     Rewritten,
     /// They have changed some bytes, and may have computed those from the others.
     InPlace,
-    /// They use it as shared memory, which another node does too (Rule 141).
+    /// They use the file as shared memory, as another node's programs did first ([`crate::shared_memory`]).
     SharedMemory,
 }
 
-impl Work {
+impl WritePattern {
+    /// Whether the draft replaces the whole file, and so depends on no earlier version.
     pub fn is_whole_file(self) -> bool {
         matches!(self, Self::Emptied | Self::Rewritten)
     }
@@ -27,76 +43,84 @@ impl Work {
 /// How the file's newest version relates to the one that the draft began with.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Newest {
+    /// The draft began with the newest version.
     Same,
-    /// An earlier attempt of this draft has made it.
+    /// An earlier attempt to publish this same draft made the newest version.
     Own,
-    /// Somebody else has made it before the draft's first change.
+    /// Another writer made it before the draft's first change.
     Earlier,
-    /// Somebody else has made it between the draft's first and last change.
+    /// Another writer made it between the draft's first and last change.
     Meanwhile,
-    /// Somebody else has made it after the draft's last change.
+    /// Another writer made it after the draft's last change.
     Later,
 }
 
 impl Newest {
+    /// Whether another writer has published a version since the draft's first change.
     fn has_overtaken(self) -> bool {
         matches!(self, Self::Meanwhile | Self::Later)
     }
 }
 
-/// What has led to the attempt.
+/// Why the draft is being published now.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Occasion {
-    /// A program waits for it.
+pub enum Trigger {
+    /// A program's call waits for it, such as `close` or `fsync`.
     Call,
+    /// The node publishes it by itself, while the file may still be open.
     Writeback,
-    /// Rule 44: an earlier attempt has failed, or the node was paused or had no daemon.
+    /// An earlier attempt has failed, or the node was paused or had no daemon.
     Late,
 }
 
+/// The input of both decisions.
 #[derive(Debug, Clone, Copy)]
-pub struct Facts {
-    pub work: Work,
+pub struct PublishFacts {
+    pub pattern: WritePattern,
     pub newest: Newest,
     /// The newest version has replaced the whole file.
     pub is_newest_whole: bool,
-    pub occasion: Occasion,
+    pub trigger: Trigger,
 }
 
-impl Facts {
-    /// One whole file replaces another. That is no conflict, because a local disk keeps only one of them too.
+impl PublishFacts {
+    /// Whether one whole file replaces another. That is no conflict, because a local disk also keeps only one of them.
     pub fn are_both_whole(self) -> bool {
-        self.work.is_whole_file() && self.is_newest_whole
+        self.pattern.is_whole_file() && self.is_newest_whole
     }
 
-    /// Rule 44: a late draft must not replace a version that was acknowledged since its first change.
+    /// Whether the draft is late, and would replace a version that was acknowledged since its first change.
     pub fn is_too_late(self) -> bool {
-        self.occasion == Occasion::Late && self.newest.has_overtaken()
+        self.trigger == Trigger::Late && self.newest.has_overtaken()
     }
 }
 
+/// What to do with a draft.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Choice {
     /// The draft becomes the next version as it is.
     Publish,
-    /// Rule 43: the bytes that it has changed are put onto the newest version.
+    /// The bytes that the draft has changed are put onto the newest version.
     Merge,
-    /// It has nothing that the newest version lacks, and its programs go on with that.
+    /// The draft has nothing that the newest version lacks. It is dropped, and its programs go on with that version.
     Yield,
-    /// It goes to `lost+found`. Its programs get one error, and go on with the newest version.
+    /// The draft goes to `lost+found`. Its programs get one error, and go on with the newest version.
     SetAsideAndGoOn,
-    /// It goes to `lost+found`, and its programs get errors until they open the file again.
+    /// The draft goes to `lost+found`, and its programs get errors until they open the file again.
     SetAside,
 }
 
-pub fn choose(facts: Facts) -> Choice {
-    let Facts { work, newest, occasion, .. } = facts;
-    match work {
+/// Decides what to do with a draft, without looking at any content.
+pub fn choose(facts: PublishFacts) -> Choice {
+    let PublishFacts { pattern, newest, trigger, .. } = facts;
+    match pattern {
         // The other version was written after `O_TRUNC`, so there is nothing to lose.
-        Work::Emptied if newest.has_overtaken() && occasion != Occasion::Call => Choice::Yield,
-        // A log goes on without the lines that came late.
-        Work::Appended => Choice::SetAsideAndGoOn,
-        Work::SharedMemory => Choice::SetAside,
+        WritePattern::Emptied if newest.has_overtaken() && trigger != Trigger::Call => {
+            Choice::Yield
+        }
+        // Appends get here only if they could not be added to the newest version. A log goes on without those lines.
+        WritePattern::Appended => Choice::SetAsideAndGoOn,
+        WritePattern::SharedMemory => Choice::SetAside,
         _ if facts.is_too_late() => Choice::SetAside,
         _ if newest == Newest::Same => Choice::Publish,
         _ => Choice::Merge,
@@ -108,8 +132,9 @@ pub fn choose(facts: Facts) -> Choice {
 pub enum Overlap {
     /// The newest version has changed none of these bytes.
     None,
-    /// It has changed some, to the values that the draft has too.
+    /// It has changed some of them, all to the values that the draft has too.
     Equal,
+    /// It has changed at least one of them to another value.
     Different,
 }
 
@@ -121,45 +146,56 @@ pub enum Loser {
     Newest,
 }
 
-pub fn choose_in_conflict(facts: Facts, overlap: Overlap) -> Loser {
-    let Facts { work, newest, occasion, .. } = facts;
-    match (work, overlap) {
+/// Decides which version loses, after a merge has found this `overlap` between the draft and the newest version.
+pub fn choose_in_conflict(facts: PublishFacts, overlap: Overlap) -> Loser {
+    let PublishFacts { pattern, newest, trigger, .. } = facts;
+    match (pattern, overlap) {
         _ if newest == Newest::Own || facts.are_both_whole() => Loser::Neither,
-        (_, Overlap::None) | (Work::Emptied | Work::Rewritten, Overlap::Equal) => Loser::Neither,
-        // Against a change of some bytes, a close wins, and otherwise the one that was written last.
-        (Work::Emptied | Work::Rewritten, Overlap::Different) => {
-            if occasion != Occasion::Call && newest == Newest::Later {
+        (_, Overlap::None) | (WritePattern::Emptied | WritePattern::Rewritten, Overlap::Equal) => {
+            Loser::Neither
+        }
+        // The draft is a whole file, and the newest version has changed only some bytes. The draft wins if a call such
+        // as `close` publishes it. Otherwise the one that was written last wins.
+        (WritePattern::Emptied | WritePattern::Rewritten, Overlap::Different) => {
+            if trigger != Trigger::Call && newest == Newest::Later {
                 Loser::Draft
             } else {
                 Loser::Newest
             }
         }
-        // Rule 140. Equal bytes count too: two programs that raise the same old counter write the same number.
-        (Work::InPlace | Work::Appended | Work::SharedMemory, _) => Loser::Draft,
+        // Equal bytes conflict too: two programs that raise the same old counter write the same number.
+        (WritePattern::InPlace | WritePattern::Appended | WritePattern::SharedMemory, _) => {
+            Loser::Draft
+        }
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::Newest::{Earlier, Later, Meanwhile, Own, Same};
-    use super::Occasion::{Call, Late, Writeback};
-    use super::Work::{Appended, Emptied, InPlace, Rewritten, SharedMemory};
+    use super::Trigger::{Call, Late, Writeback};
+    use super::WritePattern::{Appended, Emptied, InPlace, Rewritten, SharedMemory};
     use super::*;
 
     const NEWEST: [Newest; 5] = [Same, Own, Earlier, Meanwhile, Later];
 
-    /// The newest version has changed only a part of the file.
-    fn beside_a_part(work: Work, newest: Newest, occasion: Occasion) -> Facts {
-        Facts { work, newest, is_newest_whole: false, occasion }
+    /// Returns the facts for a newest version that has changed only a part of the file.
+    fn beside_a_part(pattern: WritePattern, newest: Newest, trigger: Trigger) -> PublishFacts {
+        PublishFacts { pattern, newest, is_newest_whole: false, trigger }
     }
 
     #[test]
     fn of_two_whole_files_only_a_late_one_is_set_aside() {
-        let facts = |work, occasion| Facts { work, newest: Later, is_newest_whole: true, occasion };
-        let choices = [Call, Writeback, Late].map(|occasion| choose(facts(Rewritten, occasion)));
+        let facts = |pattern, trigger| PublishFacts {
+            pattern,
+            newest: Later,
+            is_newest_whole: true,
+            trigger,
+        };
+        let choices = [Call, Writeback, Late].map(|trigger| choose(facts(Rewritten, trigger)));
         assert_eq!(choices, [Choice::Merge, Choice::Merge, Choice::SetAside]);
-        for occasion in [Call, Writeback] {
-            let loser = |work| choose_in_conflict(facts(work, occasion), Overlap::Different);
+        for trigger in [Call, Writeback] {
+            let loser = |pattern| choose_in_conflict(facts(pattern, trigger), Overlap::Different);
             let losers = [Loser::Neither, Loser::Neither, Loser::Draft];
             assert_eq!([Emptied, Rewritten, InPlace].map(loser), losers);
         }
@@ -170,7 +206,7 @@ mod tests {
         use Choice::{Merge, Publish, SetAside, SetAsideAndGoOn, Yield};
         let all = &[Call, Writeback, Late][..];
         // The columns are those of `NEWEST`.
-        for (works, occasions, choices) in [
+        for (patterns, triggers, choices) in [
             (&[Emptied][..], &[Call][..], [Publish, Merge, Merge, Merge, Merge]),
             (&[Emptied], &[Writeback, Late], [Publish, Merge, Merge, Yield, Yield]),
             (&[Rewritten, InPlace], &[Call, Writeback], [Publish, Merge, Merge, Merge, Merge]),
@@ -178,14 +214,14 @@ mod tests {
             (&[Appended], all, [SetAsideAndGoOn; 5]),
             (&[SharedMemory], all, [SetAside; 5]),
         ] {
-            for (&work, &occasion) in pairs(works, occasions) {
-                let found = NEWEST.map(|newest| choose(beside_a_part(work, newest, occasion)));
-                assert_eq!(found, choices, "{work:?}, {occasion:?}");
+            for (&pattern, &trigger) in pairs(patterns, triggers) {
+                let found = NEWEST.map(|newest| choose(beside_a_part(pattern, newest, trigger)));
+                assert_eq!(found, choices, "{pattern:?}, {trigger:?}");
             }
         }
     }
 
-    /// Rule 140: only a whole file ever replaces bytes that its programs have not seen.
+    /// Only a whole file ever replaces bytes that its programs have not seen.
     #[test]
     fn each_conflict_has_one_loser() {
         use Loser::{Draft, Neither, Newest};
@@ -193,7 +229,7 @@ mod tests {
         let whole = &[Emptied, Rewritten][..];
         let all = &[Call, Writeback, Late][..];
         // The columns are those of `NEWEST`, without the first: the same version needs no merge.
-        for (works, occasions, overlap, losers) in [
+        for (patterns, triggers, overlap, losers) in [
             (&[Emptied, Rewritten, InPlace][..], all, None, [Neither; 4]),
             (whole, all, Equal, [Neither; 4]),
             (whole, &[Call], Different, [Neither, Newest, Newest, Newest]),
@@ -201,10 +237,10 @@ mod tests {
             (&[InPlace], all, Equal, [Neither, Draft, Draft, Draft]),
             (&[InPlace], all, Different, [Neither, Draft, Draft, Draft]),
         ] {
-            for (&work, &occasion) in pairs(works, occasions) {
+            for (&pattern, &trigger) in pairs(patterns, triggers) {
                 let loser =
-                    |newest| choose_in_conflict(beside_a_part(work, newest, occasion), overlap);
-                assert_eq!(NEWEST.map(loser)[1..], losers, "{work:?}, {occasion:?}, {overlap:?}");
+                    |newest| choose_in_conflict(beside_a_part(pattern, newest, trigger), overlap);
+                assert_eq!(NEWEST.map(loser)[1..], losers, "{pattern:?}, {trigger:?}, {overlap:?}");
             }
         }
     }

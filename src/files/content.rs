@@ -1,4 +1,15 @@
-//! Opening, reading, writing and closing ordinary files.
+//! Answers the FUSE calls on open ordinary files: open, read, write, truncate, fsync, flush and release.
+//!
+//! Each open version of a file, an *instance*, has a [`Draft`]: the version that was opened, and what programs on this
+//! node have written since. Reads and writes go to the draft. `close` and `fsync` *publish* it, which commits it to a
+//! quorum as the file's next version in the *tree*, the replicated SQLite database of all ordinary files. A draft that
+//! must not be published, for example because its program has lost a lock, is *fenced*: its calls fail with EIO.
+//!
+//! Content is addressed in *pieces* of 64 KiB. Those of large files lie in *blocks*, immutable files of up to 4 MiB,
+//! which this node may first have to fetch from another one. So reads and writes are retried after such a fetch.
+//!
+//! Writes inside an application's directory need its *grant*, the right of one node to run that application.
+//! A `thread` argument is the id of the program's thread that makes the call.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -8,20 +19,17 @@ use std::time::{Duration, Instant};
 
 use futures::future::{Either, select};
 
+use super::context::Context;
 use super::error::{FileError, Result};
 use super::instance::{Instance, inode_of};
-use super::kernel::Notifier;
-use super::leases::Leases;
-use super::open::{Change, Draft, DraftState, OpenFile, Opener, Origin, Stage};
-use super::open_files::{InTree, OpenFiles};
+use super::open::{Change, Draft, DraftState, OpenFile, Opener, Origin, SplitAppend, Stage};
+use super::open_files::InTree;
 use super::process::can_write;
 use super::publish::{Cause, Publisher};
-use super::records::Committer;
 use super::salvage::follow_packing;
 use super::shared_memory;
 use super::space::check_room;
 use super::tables::{FileId, HOLE, PIECE_BYTES, PieceId, check_size};
-use super::tree::Tree;
 use super::writeback::Writeback;
 use litefs_py_base::procfs::process_and_parent;
 use litefs_py_commit::file_api::Access;
@@ -32,14 +40,18 @@ const PAGE_BYTES: u64 = 4096;
 /// The size of a SQLite database is a multiple of this.
 const PAGE_BYTES_MIN: u64 = 512;
 
-/// How long a `close` waits for `/proc`. A process that closes a file in `execve` holds locks that a reader there may need.
+/// How long a `close` waits for `/proc`. A process that closes a file in `execve` holds locks that a reader there may
+/// need.
 const DESCRIPTORS_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How the offset of a write is determined.
 #[derive(Debug, Clone, Copy)]
+// RENAME Writing -> WriteMode
 pub enum Writing {
+    /// An ordinary write, at the offset that the kernel gives.
     AtOffset,
-    /// The file was opened with `O_APPEND`. The request's number identifies a resent write.
+    /// The file was opened with `O_APPEND`. The number of the FUSE request identifies a write that the kernel resends
+    /// after a restart of the daemon.
     Append(u64),
     /// The kernel writes back pages of a mapping of this handle.
     Mapped(u64),
@@ -47,31 +59,19 @@ pub enum Writing {
 
 /// Answers the calls on the handles of ordinary files.
 pub struct FileContent {
-    tree: Arc<Tree>,
-    committer: Arc<Committer>,
-    open_files: Arc<OpenFiles>,
-    notifier: Arc<Notifier>,
-    leases: Arc<Leases>,
+    context: Arc<Context>,
     publisher: Arc<Publisher>,
     writeback: Arc<Writeback>,
 }
 
 impl FileContent {
     pub(crate) fn new(
-        tree: &Arc<Tree>,
-        committer: &Arc<Committer>,
-        open_files: &Arc<OpenFiles>,
-        notifier: &Arc<Notifier>,
-        leases: &Arc<Leases>,
+        context: &Arc<Context>,
         publisher: &Arc<Publisher>,
         writeback: &Arc<Writeback>,
     ) -> Self {
         Self {
-            tree: Arc::clone(tree),
-            committer: Arc::clone(committer),
-            open_files: Arc::clone(open_files),
-            notifier: Arc::clone(notifier),
-            leases: Arc::clone(leases),
+            context: Arc::clone(context),
             publisher: Arc::clone(publisher),
             writeback: Arc::clone(writeback),
         }
@@ -79,14 +79,16 @@ impl FileContent {
 
     /// Whether a program that looked the name up again would get another instance.
     pub fn is_superseded(&self, instance: Instance) -> Result<bool> {
-        let Some(entry) = self.tree.named(instance.file)? else { return Ok(true) };
-        Ok(self.open_files.get(instance).is_ok_and(|open| {
+        let Some(entry) = self.context.tree.named(instance.file)? else { return Ok(true) };
+        Ok(self.context.open_files.get(instance).is_ok_and(|open| {
             let state = &open.draft.lock().state;
             state.stage.is_fenced()
                 || (!state.is_unpublished() && state.entry.version < entry.version)
         }))
     }
 
+    /// Registers a new handle of an instance. It fails with [`FileError::IsDatabase`] if the file has become a
+    /// database, and with EROFS if the handle would write and this node may not write the file.
     pub fn open(
         &self,
         instance: Instance,
@@ -96,60 +98,76 @@ impl FileContent {
     ) -> Result<()> {
         let writes = access == Access::Write;
         if writes {
-            self.tree.check_writable()?;
+            self.context.tree.check_writable()?;
         }
-        self.open_files.open(instance, handle, writes, opener, || {
-            let Some((entry, pieces)) = self.tree.version(instance.file)? else { return Ok(None) };
-            let path = (!entry.is_removed()).then(|| self.tree.path_of(&entry)).transpose()?;
+        self.context.open_files.open(instance, handle, writes, opener, || {
+            let Some((entry, pieces)) = self.context.tree.version(instance.file)? else {
+                return Ok(None);
+            };
+            let path =
+                (!entry.is_removed()).then(|| self.context.tree.path_of(&entry)).transpose()?;
             if let Some(path) = &path {
-                if let Some(name) = self.tree.database_at(path)? {
+                if let Some(name) = self.context.tree.database_at(path)? {
                     return Err(FileError::IsDatabase(name));
                 }
                 if writes {
-                    self.tree.check_grant(path)?;
+                    self.context.tree.check_grant(path)?;
                 }
                 if writes && entry.hard_links > 0 {
-                    self.tree.read(|tables| self.tree.check_grant_of(tables, entry.id))?;
+                    self.context
+                        .tree
+                        .read(|tables| self.context.tree.check_grant_of(tables, entry.id))?;
                 }
             }
             Ok(Some(InTree { entry, pieces, path }))
         })
     }
 
-    /// Whether the kernel need not report each `close` of a reader of this file. That would release the process's record
-    /// locks, which no program has now, and for which no other node waits in this directory. Rule 127: a conflicting
-    /// request waits for the RELEASE, so that it does not find a closed file locked.
+    /// Whether the kernel may omit the FLUSH at each `close` of a read-only handle of this file.
+    ///
+    /// A FLUSH only has to release the process's `fcntl` locks. So it is skipped if the file has no lock now, and no
+    /// other node can write in its directory. A lock that is taken later ends with the RELEASE, and a conflicting
+    /// request waits for that, so that it does not find a closed file locked.
     pub fn may_skip_flush(&self, file: FileId, may_be_sqlite: bool) -> bool {
-        let Ok(Some((entry, _))) = self.tree.version(file) else { return false };
+        let Ok(Some((entry, _))) = self.context.tree.version(file) else { return false };
         // The handle would stay when the file becomes a database, and SQLite relies on what `close` does.
         let may_be_database = may_be_sqlite && entry.size.is_multiple_of(PAGE_BYTES_MIN);
         !may_be_database
-            && self.tree.is_sole_writer(entry.parent)
-            && !self.leases.held().has_lock(|locker, _| locker.file == file)
+            && self.context.tree.is_sole_writer(entry.parent)
+            && !self.context.leases.held().has_lock(|locker, _| locker.file == file)
     }
 
+    /// Reads from the draft. It returns fewer than `len` bytes only at the end of the file.
     pub async fn read(&self, instance: Instance, offset: u64, len: u32) -> Result<Vec<u8>> {
-        let open = self.leases.usable(instance)?;
+        let open = self.context.leases.usable(instance)?;
         let len = u64::from(len);
         let mut fetched = Vec::new();
+        // A piece may be gone because the leader has *packed* it into a block. The draft then switches to that block,
+        // and the read is tried once more.
         let mut may_follow = true;
-        open.draft.lock().unseen.forget(&(offset..offset.saturating_add(len)));
+        open.draft.lock().unread_changes.forget(&(offset..offset.saturating_add(len)));
         loop {
             let reads_blocks = open.draft.lock().reads_blocks(offset, len);
             let read = if reads_blocks {
                 // The disk may take long, and the FUSE workers are needed for commits.
                 let open = Arc::clone(&open);
-                let tree = Arc::clone(&self.tree);
-                self.tree.block_pool.run(move || open.draft.lock().read(&tree, offset, len)).await?
+                let tree = Arc::clone(&self.context.tree);
+                self.context
+                    .tree
+                    .block_pool
+                    .run(move || open.draft.lock().read(&tree, offset, len))
+                    .await?
             } else {
-                open.draft.lock().read(&self.tree, offset, len)
+                open.draft.lock().read(&self.context.tree, offset, len)
             };
             match read {
                 Err(FileError::PieceGone) if std::mem::take(&mut may_follow) => {
                     let writer = open.writer.lock().await;
-                    follow_packing(&self.tree, &writer, &open)?;
+                    follow_packing(&self.context.tree, &writer, &open)?;
                 }
-                Err(error) => Box::pin(self.tree.fetch_missing(error, &mut fetched)).await?,
+                Err(error) => {
+                    Box::pin(self.context.tree.fetch_missing(error, &mut fetched)).await?;
+                }
                 read => return read,
             }
         }
@@ -157,67 +175,69 @@ impl FileContent {
 
     /// lseek(2): finds the next hole or the next data from `offset` on. The end of the file counts as a hole.
     pub async fn seek(&self, instance: Instance, offset: u64, wants_hole: bool) -> Result<u64> {
-        let open = self.leases.usable(instance)?;
+        let open = self.context.leases.usable(instance)?;
         let may_have_filled_holes = {
             let draft = open.draft.lock();
             draft.state.may_be_mapped() && draft.pieces.contains(&HOLE)
         };
         if may_have_filled_holes {
             // Only the kernel has what programs have just stored through a mapping, and a copy must not skip that.
-            self.notifier.drop_cache(&open).await?;
+            self.context.notifier.drop_cache(&open).await?;
         }
         let draft = open.draft.lock();
         let size = draft.state.entry.size;
         seek_in(&draft.pieces, size, offset, wants_hole).ok_or(FileError::Errno(libc::ENXIO))
     }
 
-    /// `thread` is the thread that makes the change.
+    /// Applies `edit` to the draft. It first slows a fast writer down, and repeats the edit after fetching a block.
     async fn edit(
         &self,
         instance: Instance,
         thread: u32,
         edit: impl Fn(&Arc<OpenFile>, &mut Draft) -> Result<()>,
     ) -> Result<()> {
-        let open = self.open_files.get(instance)?;
+        let open = self.context.open_files.get(instance)?;
         let mut fetched = Vec::new();
-        let parts = (&*self.tree, &*self.open_files, &**self.leases.held(), &*self.notifier);
-        let checked = shared_memory::check_write(parts, &open, thread).await;
+        let checked = shared_memory::check_write(&self.context, &open, thread).await;
         checked.inspect_err(|_| open.cache.lock().has_failed_write = true)?;
         let writer = open.writer.lock().await;
         self.writeback.throttle(&writer, &open).await;
         // An edit reads all that it needs before it changes anything.
         while let Err(error) = self.try_edit(&open, thread, &edit) {
-            let fetching = self.tree.fetch_missing(error, &mut fetched);
+            let fetching = self.context.tree.fetch_missing(error, &mut fetched);
             fetching.await.inspect_err(|_| open.cache.lock().has_failed_write = true)?;
         }
         Ok(())
     }
 
+    /// Makes one attempt at an edit, if the thread still may write. It also notes the file locks under which the thread
+    /// writes (the draft's `guards`), because the draft must not be published without them.
     fn try_edit(
         &self,
         open: &Arc<OpenFile>,
         thread: u32,
         edit: impl FnOnce(&Arc<OpenFile>, &mut Draft) -> Result<()>,
     ) -> Result<()> {
-        self.leases.usable(open.instance)?;
+        self.context.leases.usable(open.instance)?;
         let mut draft = open.draft.lock();
-        // A database has taken its handles meanwhile.
+        // The file has become a database meanwhile, which has taken over its handles.
         if draft.state.handles.is_empty() {
             return Err(FileError::Errno(libc::ESTALE));
         }
-        self.tree.check_grant(&draft.state.users.path)?;
-        self.leases.held().note_guards(&mut draft, thread)?;
+        self.context.tree.check_grant(&draft.state.users.path)?;
+        self.context.leases.held().note_guards(&mut draft, thread)?;
         draft.split_append = None;
         draft.writers.insert(thread);
-        self.tree.databases.cluster().add_draft_write(&draft.state.users.path);
+        self.context.tree.databases.cluster().add_draft_write(&draft.state.users.path);
         let done = edit(open, &mut draft);
         if draft.state.change == Change::None {
-            draft.guarded = None;
+            draft.noted_locks = None;
             draft.state.edits.guards.clear();
         }
         done
     }
 
+    /// Writes to the draft. No quorum has the bytes when this returns, unless the program syncs after each append.
     pub async fn write(
         &self,
         instance: Instance,
@@ -226,32 +246,36 @@ impl FileContent {
         how: Writing,
         thread: u32,
     ) -> Result<()> {
-        let tree = &*self.tree;
-        tree.keep_pace(bytes.len()).await;
+        let tree = &*self.context.tree;
+        tree.wait_for_throttle(bytes.len()).await;
         match how {
             Writing::AtOffset => {
                 self.edit(instance, thread, |_, draft| draft.write(tree, offset, bytes)).await
             }
             Writing::Append(request) => {
                 let append = |open: &Arc<OpenFile>, draft: &mut Draft| {
-                    // The kernel has not heard yet what other nodes appended.
+                    // The bytes landed at another offset, because the kernel does not know yet what other nodes
+                    // appended.
                     if draft.append(tree, request, bytes)? != offset {
-                        self.notifier.changed_beneath_kernel(open, draft, None);
+                        self.context.notifier.changed_beneath_kernel(open, draft, None);
                     }
                     // The kernel ends a request after a part of a page that it has not cached
-                    // (`fuse_fill_write_pages`).
+                    // (`fuse_fill_write_pages`). So one write(2) may have a second request to come, and the draft must
+                    // not be published in between.
                     let within = offset % PAGE_BYTES;
                     let may_continue =
                         within > 0 && (offset + bytes.len() as u64).is_multiple_of(PAGE_BYTES);
-                    draft.split_append = may_continue.then(|| (thread, Instant::now()));
+                    draft.split_append =
+                        may_continue.then(|| SplitAppend { thread, at: Instant::now() });
                     Ok(())
                 };
                 self.edit(instance, thread, append).await?;
-                self.publish_before_sync(&self.open_files.get(instance)?, thread).await;
+                self.publish_before_sync(&self.context.open_files.get(instance)?, thread).await;
                 Ok(())
             }
             Writing::Mapped(handle) => {
                 let opener = self
+                    .context
                     .open_files
                     .get(instance)?
                     .draft
@@ -272,7 +296,7 @@ impl FileContent {
     }
 
     /// If a program syncs each append, the append itself waits for the commit that the `fsync` would wait for. That
-    /// costs it nothing, and the record is safe even if the machine is lost between the two calls.
+    /// costs it nothing, and the bytes are safe even if the machine is lost between the two calls.
     async fn publish_before_sync(&self, open: &Arc<OpenFile>, thread: u32) {
         let is_expected = {
             let mut habit = open.appends.lock();
@@ -289,15 +313,21 @@ impl FileContent {
 
     /// Empties the file for `O_TRUNC`.
     pub async fn empty(&self, instance: Instance, thread: u32) -> Result<()> {
-        self.edit(instance, thread, |_, draft| draft.truncate(&self.tree, 0, Change::Emptied)).await
+        self.edit(instance, thread, |_, draft| {
+            draft.truncate(&self.context.tree, 0, Change::Emptied)
+        })
+        .await
     }
 
     pub async fn truncate(&self, instance: Instance, size: u64, thread: u32) -> Result<()> {
-        self.edit(instance, thread, |_, draft| draft.truncate(&self.tree, size, Change::Rewritten))
-            .await
+        self.edit(instance, thread, |_, draft| {
+            draft.truncate(&self.context.tree, size, Change::Rewritten)
+        })
+        .await
     }
 
-    /// fallocate(2). It reserves no space, but fails if this node has none. `zeroes`: it discards what the range holds.
+    /// fallocate(2). It reserves no space, but fails if this node has none. With `zeroes` it discards what the range
+    /// holds, and with `grows` it extends the file to the end of the range.
     pub async fn allocate(
         &self,
         instance: Instance,
@@ -310,18 +340,20 @@ impl FileContent {
             if grows && range.end > draft.state.entry.size {
                 check_size(range.end)?;
                 check_room(
-                    &self.tree.directory,
+                    &self.context.tree.directory,
                     range.end - range.start.max(draft.state.entry.size),
                 )?;
-                draft.truncate(&self.tree, range.end, Change::Rewritten)?;
+                draft.truncate(&self.context.tree, range.end, Change::Rewritten)?;
             }
-            if zeroes { draft.punch_hole(&self.tree, range.clone()) } else { Ok(()) }
+            if zeroes { draft.punch_hole(&self.context.tree, range.clone()) } else { Ok(()) }
         };
         self.edit(instance, thread, allocate).await
     }
 
+    /// fsync(2). It publishes the draft, and also waits for the earlier changes of the file's application that no
+    /// quorum has yet.
     pub async fn sync(&self, instance: Instance, thread: u32) -> Result<()> {
-        let open = self.open_files.get(instance)?;
+        let open = self.context.open_files.get(instance)?;
         {
             let mut habit = open.appends.lock();
             habit.syncs_each = std::mem::take(&mut habit.since_sync) == 1;
@@ -330,15 +362,16 @@ impl FileContent {
         published.and(report_lost_writes(&open, |state| handles_of(state, thread)))?;
         // The file may have been moved since it was opened.
         let opened_at = || open.draft.lock().state.users.path.clone();
-        self.committer
-            .commit_before(&self.tree.path(instance.file).unwrap_or_else(|_| opened_at()))
+        self.context
+            .committer
+            .commit_before(&self.context.tree.path(instance.file).unwrap_or_else(|_| opened_at()))
             .await?;
-        self.leases.usable(instance).map(drop)
+        self.context.leases.usable(instance).map(drop)
     }
 
-    /// A process closes a descriptor of a handle.
+    /// Handles the `close` of one descriptor, which publishes the draft if the handle can write.
     pub async fn flush(&self, instance: Instance, handle: u64, thread: u32) -> Result<()> {
-        let open = self.open_files.get(instance)?;
+        let open = self.context.open_files.get(instance)?;
         let writes = open.draft.lock().state.handles.get(&handle) == Some(&true);
         if !writes || self.awaits_content(&open, handle, thread).await {
             return Ok(());
@@ -351,8 +384,8 @@ impl FileContent {
         published.and(report_lost_writes(&open, |_| vec![handle]))
     }
 
-    /// Whether only other processes have changed the draft, and each of them still has the file to close. A new child closes
-    /// the log that it has inherited, and need not wait for a quorum to take its parent's lines.
+    /// Whether only other processes have changed the draft, and each of them still has the file open for writing. The
+    /// closing process then need not wait for a quorum. An example is a new child that closes its parent's log.
     async fn is_left_to_writers(&self, open: &OpenFile, thread: u32) -> bool {
         let writers = open.draft.lock().writers.clone();
         if writers.is_empty() || writers.contains(&thread) {
@@ -370,34 +403,37 @@ impl FileContent {
         .await
     }
 
-    /// Returns false if `/proc` does not answer in time.
+    /// Runs a `question` that reads `/proc` on another thread. Returns false if it does not finish in time.
     async fn ask_proc(&self, question: impl FnOnce() -> bool + Send + 'static) -> bool {
-        let found = pin!(self.tree.block_pool.run(question));
-        let timeout = pin!(self.tree.sleep(DESCRIPTORS_TIMEOUT));
+        let found = pin!(self.context.tree.block_pool.run(question));
+        let timeout = pin!(self.context.tree.sleep(DESCRIPTORS_TIMEOUT));
         matches!(select(found, timeout).await, Either::Left((Ok(true), _)))
     }
 
-    /// Whether the file was only emptied, and the handle has another descriptor, whose `close` is still to come. A shell closes
-    /// one before its command writes to `> file`. The kernel takes a descriptor out of the process before it flushes it
-    /// (`close`, fs/open.c).
+    /// Whether the file was only emptied, and the handle has another descriptor, whose `close` is still to come. A
+    /// shell closes one before its command writes to `> file`. The kernel takes a descriptor out of the process before
+    /// it flushes it (`close`, fs/open.c).
     async fn awaits_content(&self, open: &OpenFile, handle: u64, thread: u32) -> bool {
         let opener = {
             let state = &open.draft.lock().state;
             let is_emptied = state.change == Change::Emptied
                 && state.origin == Origin::Tree
                 && state.stage == Stage::Live;
-            state.users.openers.get(&handle).filter(|_| is_emptied).map(|opener| opener.pid)
+            match state.users.openers.get(&handle) {
+                Some(opener) if is_emptied => opener.pid,
+                _ => return false,
+            }
         };
-        let Some(opener) = opener else { return false };
         // `/proc` does not say to which handle a descriptor belongs.
-        let has_other_writer = self.open_files.of_file(open.instance.file).iter().any(|open| {
-            open.draft
-                .lock()
-                .state
-                .handles
-                .iter()
-                .any(|(other, writes)| *other != handle && *writes)
-        });
+        let has_other_writer =
+            self.context.open_files.of_file(open.instance.file).iter().any(|open| {
+                open.draft
+                    .lock()
+                    .state
+                    .handles
+                    .iter()
+                    .any(|(other, writes)| *other != handle && *writes)
+            });
         if has_other_writer {
             return false;
         }
@@ -405,9 +441,10 @@ impl FileContent {
         self.ask_proc(move || [opener, thread].into_iter().any(|pid| can_write(pid, inode))).await
     }
 
-    /// The last close of a handle. What a program stored through a mapping may have come after its last flush.
+    /// Handles the last close of a handle. The last writer publishes once more, because what a program stored through a
+    /// mapping may have arrived after its last flush.
     pub async fn release(&self, instance: Instance, handle: u64) -> Result<()> {
-        let open = self.open_files.get(instance)?;
+        let open = self.context.open_files.get(instance)?;
         let is_last_writer = {
             let handles = &open.draft.lock().state.handles;
             handles.get(&handle) == Some(&true)
@@ -422,24 +459,26 @@ impl FileContent {
             let mut draft = open.draft.lock();
             draft.state.handles.remove(&handle).ok_or(FileError::Errno(libc::ESTALE))?;
             draft.state.users.openers.remove(&handle);
-            draft.state.users.untold.remove(&handle);
-            draft.note();
+            draft.state.users.unreported_handles.remove(&handle);
+            draft.save_best_effort();
         }
-        self.open_files.close_if_unused(instance);
+        self.context.open_files.close_if_unused(instance);
         published
     }
 }
 
-/// The next hole or the next data from `offset` on, in a file with these pieces.
+/// Returns the offset of the next hole or the next data from `offset` on, or `None` if there is none.
 fn seek_in(pieces: &[PieceId], size: u64, offset: u64, wants_hole: bool) -> Option<u64> {
+    if offset >= size {
+        return None;
+    }
     let mut rest = pieces.iter().enumerate().skip((offset / PIECE_BYTES) as usize);
     rest.find(|(_, id)| (**id == HOLE) == wants_hole)
         .map(|(index, _)| offset.max(index as u64 * PIECE_BYTES))
         .or(wants_hole.then_some(size))
-        .filter(|_| offset < size)
 }
 
-/// The handles that this thread's process has opened. If there are none, it may be using any of the others.
+/// Returns the handles that this thread's process has opened. If there are none, it may be using any, so all count.
 fn handles_of(state: &DraftState, thread: u32) -> Vec<u64> {
     let process = process_and_parent(thread).map(|(process, _)| process);
     let is_own = |handle: &u64| state.users.openers.get(handle).map(|it| it.pid) == process;
@@ -447,22 +486,24 @@ fn handles_of(state: &DraftState, thread: u32) -> Vec<u64> {
     if own.is_empty() { others } else { own }
 }
 
-/// As on a disk, the next `close` or `fsync` of each handle reports a writeback that failed. `handles` gives the caller's.
+/// Fails with EIO if writes through one of the caller's `handles` went to `lost+found` instead of into the file.
+///
+/// As on a local disk, the next `close` or `fsync` of each handle reports that once. A fenced draft always reports it.
 fn report_lost_writes(
     open: &OpenFile,
     handles: impl FnOnce(&DraftState) -> Vec<u64>,
 ) -> Result<()> {
     let mut draft = open.draft.lock();
-    if draft.state.users.untold.is_empty() {
+    if draft.state.users.unreported_handles.is_empty() {
         return Ok(());
     }
     let handles = handles(&draft.state);
-    if !handles.iter().any(|handle| draft.state.users.untold.contains(handle)) {
+    if !handles.iter().any(|handle| draft.state.users.unreported_handles.contains(handle)) {
         return Ok(());
     }
     if !draft.state.stage.is_fenced() {
-        draft.state.users.untold.retain(|handle| !handles.contains(handle));
-        draft.note();
+        draft.state.users.unreported_handles.retain(|handle| !handles.contains(handle));
+        draft.save_best_effort();
     }
     Err(FileError::Errno(libc::EIO))
 }
@@ -470,6 +511,7 @@ fn report_lost_writes(
 #[cfg(test)]
 mod tests {
     use super::*;
+
     use crate::open::new_open_file;
 
     #[test]

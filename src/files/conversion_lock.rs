@@ -1,31 +1,32 @@
-//! The lock that a node holds on a file while it makes a database of it (Rule 35).
+//! The lock that a node holds on an ordinary file while it converts the file into a database ([`crate::to_database`]).
 //!
-//! It is a record lock in the tree, so it keeps the programs of all nodes from locking the file, and ends with the
-//! node's lease. [`Tree::is_hidden`] also keeps their writes from being published.
+//! It is an `fcntl` lock in the cluster-wide lock table, so it keeps the programs of all nodes from locking the file,
+//! and ends with the node's lease if the node dies. [`Tree::is_hidden`] also keeps their writes from being committed.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::error::{FileError, Result};
-use super::holdings::Holder;
+use super::held_locks::Holder;
 use super::leases::{Leases, LockChange};
 use super::tables::{FileId, Locker, Tables};
 use super::tree::Tree;
 use litefs_py_base::ports::LockKind;
 use litefs_py_logic::life_cycle::{CONVERSION_LOCK, FileUse};
 
-/// The kernel's owners are hashes of addresses, and its process ids are far smaller.
+/// The lock's owner and pid, which no program can have. The kernel's owners are hashes of addresses, and its process
+/// ids are far smaller.
 const OWNER: i64 = 0;
 const NO_PROCESS: u32 = u32::MAX;
 
-/// How long a call waits for another conversion (bounded-answer).
+/// How long a call waits for another conversion before it fails.
 const CONVERSION_TIMEOUT: Duration = Duration::from_secs(10);
 
 fn locker_of(file: FileId) -> Locker {
     Locker { file, is_flock: false, owner: OWNER }
 }
 
-/// What the record locks of all nodes say of a file.
+/// Returns whether the `fcntl` locks of all nodes show the file as unused, used by a program, or being converted.
 pub fn use_by_locks(tables: &Tables<'_>, file: FileId) -> Result<FileUse> {
     Ok(FileUse::of_locks(tables.locks().locked_ranges(file)?))
 }
@@ -50,7 +51,7 @@ pub async fn await_conversion(tree: &Tree, file: FileId, errno: i32) -> Result<(
 pub struct ConversionLocks(Arc<Leases>);
 
 impl ConversionLocks {
-    /// The conversions of the previous daemon have ended with it.
+    /// Releases the conversion locks of the previous daemon, whose conversions have ended with it.
     pub fn new(leases: &Arc<Leases>) -> Self {
         leases.held().release(|locker, _| *locker == locker_of(locker.file));
         Self(Arc::clone(leases))

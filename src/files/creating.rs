@@ -1,53 +1,46 @@
-//! Creates a file and opens it in one step: without a name (`O_TMPFILE`), or in an application's directory without a commit
-//! of its own.
+//! Creates a file and opens it in one step, before a quorum has its name.
 //!
-//! Rule 86: the record of such a name waits for that of its first content. Each sync includes it, so that a file whose
-//! directory was synced is not lost with its machine.
+//! The file starts as a *draft*, which holds what programs on this node write until it is *published* (committed to a
+//! quorum). There are two such cases:
+//!
+//! - A file from `O_TMPFILE` has no name until it is linked ([`crate::links`]).
+//! - In the directory of an application that runs on this node, the new name is a *record*: a small description of
+//!   the change, which this node shows at once and sends later. So `open(O_CREAT)` needs no commit of its own.
+//!
+//! After a restart of the daemon, the kernel resends unanswered requests, so both cases first look for their result.
+//!
+//! # Rules
+//!
+//! - **A new name may wait for its content.** The record of a new file's name may wait for the record of its content.
+//!   Each sync and each transaction of its node includes the name. Without it, a program syncs the directory, and the
+//!   file is lost with its machine.
 
 use std::sync::Arc;
 
 use super::content::FileContent;
+use super::context::Context;
 use super::error::{FileError, Result};
 use super::instance::Instance;
 use super::names::{NewEntry, RequestId, make_in};
 use super::open::{Draft, OpenFile, Opener, Origin, Stage};
 use super::open_files::OpenFiles;
-use super::queue::{CommitQueue, Kind};
-use super::records::{Committer, Promise, Recorder, Scope};
+use super::queue::ChangeKind;
+use super::records::{ChangeScope, Durability};
 use super::tables::{Entry, FileId, Permissions, Tables, join};
-use super::tree::Tree;
 
 /// Makes files whose draft exists before a quorum has their name.
 pub struct Creator {
-    tree: Arc<Tree>,
-    queue: Arc<CommitQueue>,
-    recorder: Arc<Recorder>,
-    committer: Arc<Committer>,
-    open_files: Arc<OpenFiles>,
+    context: Arc<Context>,
     content: Arc<FileContent>,
 }
 
 impl Creator {
-    pub(crate) fn new(
-        tree: &Arc<Tree>,
-        queue: &Arc<CommitQueue>,
-        recorder: &Arc<Recorder>,
-        committer: &Arc<Committer>,
-        open_files: &Arc<OpenFiles>,
-        content: &Arc<FileContent>,
-    ) -> Self {
-        Self {
-            tree: Arc::clone(tree),
-            queue: Arc::clone(queue),
-            recorder: Arc::clone(recorder),
-            committer: Arc::clone(committer),
-            open_files: Arc::clone(open_files),
-            content: Arc::clone(content),
-        }
+    pub(crate) fn new(context: &Arc<Context>, content: &Arc<FileContent>) -> Self {
+        Self { context: Arc::clone(context), content: Arc::clone(content) }
     }
 
-    /// Creates a file and opens it for writing, without a commit of its own. Returns `None` if that is not possible, and
-    /// the caller has to [`make`](crate::Names::make) the file.
+    /// Creates a file in an application's directory and opens it for writing, without a commit of its own. Returns
+    /// `None` if that is not possible, and the caller has to [`make`](crate::Names::make) the file.
     pub async fn create_ahead(
         &self,
         (parent, name): (FileId, &[u8]),
@@ -55,18 +48,21 @@ impl Creator {
         (handle, opener): (u64, Opener),
         thread: u32,
     ) -> Result<Option<Instance>> {
-        if let Some(instance) = created_before(&self.open_files, new.request, handle) {
-            return self.committer.commit_all().await.map(|()| Some(instance));
+        if let Some(instance) = created_before(&self.context.open_files, new.request, handle) {
+            return self.context.committer.commit_all().await.map(|()| Some(instance));
         }
-        let Some(writer) = self.recorder.writer_of(parent).filter(|_| !new.request.is_resent)
-        else {
+        let Some(writer) = self.context.recorder.writer_of(parent) else { return Ok(None) };
+        if new.request.is_resent {
             return Ok(None);
-        };
-        let path = join(&self.tree.path(parent)?, name);
+        }
+        let path = join(&self.context.tree.path(parent)?, name);
         let entries = [parent];
-        let scope = Scope { promise: Promise::Later, ..Scope::of(&entries, Kind::NewName) };
-        let make = |tables: &Tables<'_>| make_in(&self.tree, tables, parent, name, new);
-        let entry = match self.recorder.record(&writer, &scope, &make).await {
+        let scope = ChangeScope {
+            durability: Durability::Later,
+            ..ChangeScope::new(&entries, ChangeKind::NewName)
+        };
+        let make = |tables: &Tables<'_>| make_in(&self.context.tree, tables, parent, name, new);
+        let entry = match self.context.recorder.record(&writer, &scope, &make).await {
             Ok(Some(entry)) => entry,
             Ok(None) | Err(FileError::Errno(libc::EEXIST)) => return Ok(None),
             Err(error) => return Err(error),
@@ -75,18 +71,19 @@ impl Creator {
         let mut draft = self.new_draft(instance, entry, (handle, opener));
         draft.state.origin = Origin::NewName;
         draft.state.users.path = path;
-        self.open_files.insert(draft);
-        // From now on, a close, a sync and the writeback all publish the draft, and with it the name.
+        self.context.open_files.insert(draft);
+        // Emptying the file marks the draft as changed. From then on, a close, a sync and the periodic writeback all
+        // publish it, and with it the name. If that fails, the name is committed now.
         if self.content.truncate(instance, 0, thread).await.is_err() {
-            self.open_files.get(instance)?.draft.lock().note();
-            if let Err(error) = self.committer.commit_all().await {
+            self.context.open_files.get(instance)?.draft.lock().save_best_effort();
+            if let Err(error) = self.context.committer.commit_all().await {
                 return self.content.release(instance, handle).await.and(Err(error));
             }
         }
         Ok(Some(instance))
     }
 
-    /// Makes a file that only this node has, and opens it. The tree only gives it an id.
+    /// Creates and opens a file without a name (`O_TMPFILE`), which only this node has. A commit allocates its id.
     pub async fn make_unnamed(
         &self,
         directory: FileId,
@@ -94,10 +91,10 @@ impl Creator {
         (handle, opener): (u64, Opener),
         request: RequestId,
     ) -> Result<Instance> {
-        if let Some(instance) = created_before(&self.open_files, request, handle) {
+        if let Some(instance) = created_before(&self.context.open_files, request, handle) {
             return Ok(instance);
         }
-        let tree = Arc::clone(&self.tree);
+        let tree = Arc::clone(&self.context.tree);
         let draw = move |tables: &Tables<'_>| {
             tree.check_grant(&tables.entries().path(directory)?)?;
             let id = tables.next_number()?;
@@ -106,30 +103,30 @@ impl Creator {
             let ctime_ns = tables.now_ns();
             Ok(Entry { id, permissions, mtime_ns, ctime_ns, version: id, ..Entry::default() })
         };
-        let entry = self.queue.change(Kind::NewName, draw).await?;
+        let entry = self.context.queue.change(ChangeKind::NewName, draw).await?;
         let instance = Instance { file: entry.id, number: 0 };
         let mut draft = self.new_draft(instance, entry, (handle, opener));
         draft.state.stage = Stage::Nameless;
-        draft.note();
-        self.open_files.insert(draft);
+        draft.save_best_effort();
+        self.context.open_files.insert(draft);
         Ok(instance)
     }
 
-    /// The draft of a new file, with the handle that writes it.
+    /// Returns the draft of a new file, with the handle that writes it.
     fn new_draft(
         &self,
         instance: Instance,
         entry: Entry,
         (handle, opener): (u64, Opener),
     ) -> Draft {
-        let mut draft = self.open_files.new_draft(instance, entry);
+        let mut draft = self.context.open_files.new_draft(instance, entry);
         draft.state.handles.insert(handle, true);
         draft.state.users.openers.insert(handle, opener);
         draft
     }
 }
 
-/// The file that the previous daemon has created and opened for this request.
+/// Returns the file that the previous daemon created and opened for this request, if the request is a resent one.
 fn created_before(open_files: &OpenFiles, request: RequestId, handle: u64) -> Option<Instance> {
     let has_handle = |open: &Arc<OpenFile>| open.draft.lock().state.handles.contains_key(&handle);
     let open_files = request.is_resent.then(|| open_files.all())?;
@@ -139,7 +136,7 @@ fn created_before(open_files: &OpenFiles, request: RequestId, handle: u64) -> Op
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::start::Start;
+    use crate::state::Start;
 
     #[test]
     fn only_a_resent_request_finds_the_file_that_has_its_handle() {

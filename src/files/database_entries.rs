@@ -1,26 +1,31 @@
-//! The entry beneath a database, which has its mode, owner, times and inode number, and the directories that lead to it.
+//! Gives each SQLite database a place in the directory hierarchy.
+//!
+//! The pages of a database are replicated apart from the *tree*, the internal database of all directories and ordinary
+//! files. Its mode, owner, times and inode number come from a row of the tree with the same path, the entry *beneath*
+//! the database, which the database hides. A database that was imported or restored, and not created on the mount, may
+//! lack that entry and its directories. This module finds them, and makes those that are missing.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::executor::block_on;
 
+use super::context::Context;
 use super::error::Result;
-use super::queue::{CommitQueue, Kind};
-use super::tables::{Entry, FileId, Permissions, Tables};
-use super::tree::Tree;
-use crate::tables::Expected;
+use super::queue::ChangeKind;
+use super::tables::{Entry, Expected, FileId, Permissions, Tables};
 use litefs_py_base::DatabaseName;
 
 /// How long a lookup waits until a new database has its content.
 const FIRST_COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The file whose path is that of the database with this suffix.
+/// Returns the tree's regular file whose path is that of the database plus `suffix`, such as `""` or `"-wal"`.
 pub fn part(tables: &Tables<'_>, name: &DatabaseName, suffix: &str) -> Result<Option<Entry>> {
     tables.entries().file_at(format!("{name}{suffix}").as_bytes())
 }
 
-/// The entry that a database hides. One that was imported, or is older than the tree, gets it now.
+/// Returns the entry that a database hides. If the database was imported, or is older than the tree, this makes the
+/// entry and its directories, with the permissions `defaults`.
 pub fn entry_beneath(
     defaults: Permissions,
     tables: &Tables<'_>,
@@ -35,21 +40,22 @@ pub fn entry_beneath(
     tables.entries().insert(directory, name.as_bytes(), defaults, b"")
 }
 
-/// Fits the databases into the tree, including those that no program has created on the mount.
+/// Maintains the entries and directories of the databases, including those that no program has created on the mount.
 pub struct DatabaseEntries {
-    tree: Arc<Tree>,
-    queue: Arc<CommitQueue>,
+    context: Arc<Context>,
 }
 
 impl DatabaseEntries {
-    pub(crate) fn new(tree: &Arc<Tree>, queue: &Arc<CommitQueue>) -> Self {
-        Self { tree: Arc::clone(tree), queue: Arc::clone(queue) }
+    pub(crate) fn new(context: &Arc<Context>) -> Self {
+        Self { context: Arc::clone(context) }
     }
 
-    /// A database has its name as soon as the log has its first transaction. It looks empty until that is applied, which
-    /// waits for the tree, so that no row is shown before its file (Rule 73).
+    /// Waits until a database that another node has just created has its content on this node.
+    ///
+    /// The name exists as soon as the Raft log has the first transaction, but the database looks empty until that is
+    /// applied. Applying waits for the tree, so that no row is shown before a file that was written earlier.
     pub async fn await_first_commit(&self, name: &DatabaseName) {
-        let databases = &self.tree.databases;
+        let databases = &self.context.tree.databases;
         if databases
             .find(name)
             .is_some_and(|new| new.state().incarnation().is_none() && !new.state().shows(u64::MAX))
@@ -58,31 +64,33 @@ impl DatabaseEntries {
         }
     }
 
-    /// The id by which all nodes `flock` a database.
+    /// Returns the id of the database's entry, by which all nodes `flock` it. It makes the entry if there is none.
     pub async fn id_of(&self, database: &DatabaseName) -> Result<FileId> {
-        if let Some(entry) = self.tree.read(|tables| part(tables, database, ""))? {
+        if let Some(entry) = self.context.tree.read(|tables| part(tables, database, ""))? {
             return Ok(entry.id);
         }
         let database = database.clone();
-        let defaults = self.tree.defaults;
+        let defaults = self.context.tree.defaults;
         let make = move |tables: &Tables<'_>| Ok(entry_beneath(defaults, tables, &database)?.id);
-        self.queue.change(Kind::Small, make).await
+        self.context.queue.change(ChangeKind::Small, make).await
     }
 
-    /// Gives the entry beneath a database its permissions before the import, so that the content never has others. Returns
-    /// the entry if it is new.
+    /// Sets the permissions of a database's entry before the import, so that the content is never exposed with other
+    /// ones. Returns the entry's id if this call has created it, and otherwise `None`.
     pub async fn prepare_import(
         &self,
         database: &DatabaseName,
         permissions: Permissions,
     ) -> Result<Option<FileId>> {
         let database = database.clone();
-        let tree = Arc::clone(&self.tree);
+        let tree = Arc::clone(&self.context.tree);
         let prepare = move |tables: &Tables<'_>| {
             if tree.databases.find(&database).is_some() {
                 return Ok(None);
             }
+            // Inside an application's directory, only the node that runs the application may write.
             tree.check_grant(database.as_str().as_bytes())?;
+            // A tombstone is the entry that a deleted database has left behind.
             if let Some(deleted) = part(tables, &database, "")?.filter(Entry::is_tombstone) {
                 tables.entries().remove(&deleted, Expected::File)?;
             }
@@ -92,13 +100,13 @@ impl DatabaseEntries {
             tables.entries().update(&mut entry)?;
             Ok(is_new.then_some(entry.id))
         };
-        self.queue.change(Kind::Small, prepare).await
+        self.context.queue.change(ChangeKind::Small, prepare).await
     }
 
-    /// Removes the entry of [`Self::prepare_import`] after a failure, unless somebody has filled it.
+    /// Removes the entry that [`Self::prepare_import`] created, after a failed import, unless it has content by now.
     pub async fn abandon_import(&self, database: &DatabaseName, id: FileId) -> Result<()> {
         let database = database.clone();
-        let tree = Arc::clone(&self.tree);
+        let tree = Arc::clone(&self.context.tree);
         let remove = move |tables: &Tables<'_>| match part(tables, &database, "")? {
             Some(entry)
                 if entry.id == id
@@ -109,20 +117,20 @@ impl DatabaseEntries {
             }
             _ => Ok(()),
         };
-        self.queue.change(Kind::Small, remove).await
+        self.context.queue.change(ChangeKind::Small, remove).await
     }
 
-    /// Makes the directories of a database that no program has created. Blocks.
+    /// Makes the missing directories on the path of a database. Blocks the calling thread.
     pub fn make_directory_of(&self, database: &DatabaseName) -> Result<()> {
         let directory = database.split().0.as_bytes();
         if directory.is_empty()
-            || self.tree.entry_at(directory)?.is_some_and(|entry| entry.is_directory())
+            || self.context.tree.entry_at(directory)?.is_some_and(|entry| entry.is_directory())
         {
             return Ok(());
         }
         let database = database.clone();
-        let tree = Arc::clone(&self.tree);
-        block_on(self.queue.change(Kind::Small, move |tables| {
+        let tree = Arc::clone(&self.context.tree);
+        block_on(self.context.queue.change(ChangeKind::Small, move |tables| {
             match tree.databases.find(&database) {
                 Some(_) => tables
                     .entries()
@@ -138,14 +146,15 @@ impl DatabaseEntries {
         let path = database.as_str();
         for (end, _) in path.match_indices('/') {
             let directory = &path.as_bytes()[..end];
-            if self.tree.database_at(directory)?.is_some()
-                || self.tree.entry_at(directory)?.is_some_and(|entry| !entry.is_directory())
+            if self.context.tree.database_at(directory)?.is_some()
+                || self.context.tree.entry_at(directory)?.is_some_and(|entry| !entry.is_directory())
             {
                 return Ok(true);
             }
         }
         Ok(database.is_tree()
             || self
+                .context
                 .tree
                 .entry_at(path.as_bytes())?
                 .is_some_and(|entry| (entry.size > 0 && !entry.is_tombstone()) || !entry.is_file()))

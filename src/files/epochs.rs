@@ -1,4 +1,17 @@
-//! Ends one epoch of an application's directory, and begins the next.
+//! Hands the files in an application's directory over from one run of the application to the next, as in a failover.
+//!
+//! Only the node with the application's *grant* may run it and write its directory. Each new grant has a higher
+//! number, its *epoch*. The node's supervision of applications calls this module at three points:
+//!
+//! 1. Before a node gives a grant up, [`Epochs::publish_directory`] commits the *drafts* in the directory, which are
+//!    the writes that only this node has so far.
+//! 2. Before a node gets a grant, [`Epochs::fence_directory`] *fences* the drafts that an earlier run has left on it:
+//!    they go to `lost+found`, and their handles never write again.
+//! 3. With the new grant, [`Epochs::begin_epoch`] frees the file locks of the earlier run, which are rows of the
+//!    *tree*, the replicated SQLite database of all ordinary files.
+//!
+//! [`Epochs`] also publishes drafts for the *output gate*, which holds back an application's answers to its clients
+//! until a quorum has the writes before them.
 
 use std::sync::Arc;
 
@@ -6,25 +19,26 @@ use futures::executor::block_on;
 use futures::future::{BoxFuture, join_all};
 
 use super::caching::KernelCache;
+use super::context::Context;
 use super::error::Result;
 use super::instance::Instance;
 use super::open::OpenFile;
-use super::open_files::OpenFiles;
 use super::pool::Pool;
 use super::publish::{Cause, Publisher};
-use super::queue::{CommitQueue, Kind};
-use super::records::Committer;
+use super::queue::ChangeKind;
 use super::tables::{Entry, FileId, Tables};
-use super::tree::{Tree, VERDICT_TIMEOUT};
+use super::tree::VERDICT_TIMEOUT;
 use litefs_py_base::applications::is_within;
 use litefs_py_commit::DraftSource;
 
+/// Whether any name of the file lies in or below `directory`.
 fn lies_in(tables: &Tables<'_>, file: FileId, directory: &str) -> Result<bool> {
     let Some(entry) = tables.entries().named(file)? else { return Ok(false) };
     Ok(tables.entries().paths(&entry)?.iter().any(|path| is_within(path, directory.as_bytes())))
 }
 
-/// It changes the tree even if there are no locks.
+/// Frees the locks of all nodes on the files in `directory`. It allocates a number too, so that the transaction changes
+/// the tree even if there are no locks.
 fn free_locks_in(tables: &Tables<'_>, directory: &str) -> Result<()> {
     for file in tables.locks().locked_files()? {
         if lies_in(tables, file, directory)? {
@@ -34,53 +48,46 @@ fn free_locks_in(tables: &Tables<'_>, directory: &str) -> Result<()> {
     tables.next_number().map(drop)
 }
 
-/// Keeps what an application's former instance has open or locked from reaching into the next epoch.
+/// Keeps what an application's previous run has open or locked from affecting the next epoch.
 pub struct Epochs {
-    tree: Arc<Tree>,
-    queue: Arc<CommitQueue>,
-    committer: Arc<Committer>,
-    open_files: Arc<OpenFiles>,
+    context: Arc<Context>,
     cache: Arc<KernelCache>,
     publisher: Arc<Publisher>,
-    slow_pool: Pool,
-    /// A publication for the output gate goes on in these threads, because a draft must learn its outcome.
+    /// The threads that publish for the output gate. An attempt goes on there even if the gate stops waiting, because a
+    /// draft must learn its outcome.
     gate_pool: Pool,
 }
 
 impl Epochs {
+    /// Also registers the new object with the output gate, which keeps a weak reference.
     pub(crate) fn new(
-        tree: &Arc<Tree>,
-        queue: &Arc<CommitQueue>,
-        committer: &Arc<Committer>,
-        open_files: &Arc<OpenFiles>,
+        context: &Arc<Context>,
         cache: &Arc<KernelCache>,
         publisher: &Arc<Publisher>,
-        slow_pool: &Pool,
     ) -> Arc<Self> {
         let epochs = Arc::new(Self {
-            tree: Arc::clone(tree),
-            queue: Arc::clone(queue),
-            committer: Arc::clone(committer),
-            open_files: Arc::clone(open_files),
+            context: Arc::clone(context),
             cache: Arc::clone(cache),
             publisher: Arc::clone(publisher),
-            slow_pool: slow_pool.clone(),
-            gate_pool: Pool::new(tree.databases.cluster().runtime()),
+            gate_pool: Pool::new(context.tree.databases.cluster().runtime()),
         });
-        tree.databases.cluster().find_drafts_in(Arc::downgrade(&epochs) as _);
+        context.tree.databases.cluster().find_drafts_in(Arc::downgrade(&epochs) as _);
         epochs
     }
 
-    /// The files in a directory that programs on this node are writing.
+    /// Returns the files in a directory that are open for writing on this node, or have unpublished writes.
     fn drafts_in(&self, directory: &str) -> Result<Vec<Arc<OpenFile>>> {
         let mut drafts = Vec::new();
-        for open in self.open_files.all() {
+        for open in self.context.open_files.all() {
             let is_written = {
                 let state = &open.draft.lock().state;
                 state.has_writer() || state.is_unpublished()
             };
             if is_written
-                && self.tree.read(|tables| lies_in(tables, open.instance.file, directory))?
+                && self
+                    .context
+                    .tree
+                    .read(|tables| lies_in(tables, open.instance.file, directory))?
             {
                 drafts.push(open);
             }
@@ -88,17 +95,22 @@ impl Epochs {
         Ok(drafts)
     }
 
-    /// Publishes what an instance has left behind, before its node releases the grant. A draft that fails goes to
-    /// `lost+found` later.
+    /// Commits all that the application has left behind on this node, before the node releases the grant. A draft that
+    /// fails goes to `lost+found` later.
     pub async fn publish_directory(&self, directory: &str) -> Result<()> {
         let drafts = self.drafts_in(directory)?;
         join_all(drafts.iter().map(|open| self.publisher.publish(open, Cause::Call(0)))).await;
-        self.tree.databases.cluster().commit_pending(directory.as_bytes(), VERDICT_TIMEOUT).await?;
-        self.committer.commit_all().await
+        self.context
+            .tree
+            .databases
+            .cluster()
+            .commit_pending(directory.as_bytes(), VERDICT_TIMEOUT)
+            .await?;
+        self.context.committer.commit_all().await
     }
 
-    /// Rule 54: what is unpublished now goes to `lost+found`, and the handles that are open now never write again. So an
-    /// old instance cannot overwrite the work of a later one. Blocks.
+    /// Fences all drafts in the directory: what is unpublished goes to `lost+found`, and the handles that are open
+    /// never write again. So an old run cannot overwrite the work of a later one. Blocks the calling thread.
     pub fn fence_directory(&self, directory: &str) -> Result<()> {
         for open in self.drafts_in(directory)? {
             open.draft.lock().fence();
@@ -106,16 +118,18 @@ impl Epochs {
         Ok(())
     }
 
-    /// Rule 133: a program may have a version open whose record was lost. No other one must get that for the newest.
+    /// Fences the open files whose version is newer than the tree's. Such a version came from a
+    /// [record](crate::records) that was still uncommitted when its epoch ended, and so never took effect. No other
+    /// program must get it as the newest version.
     pub(super) fn fence_lost_versions(&self) -> Result<()> {
-        if !self.tree.own_records.has_losses() {
+        if !self.context.tree.own_records.has_losses() {
             return Ok(());
         }
-        for open in self.open_files.all() {
+        for open in self.context.open_files.all() {
             let mut draft = open.draft.lock();
             let is_older = |entry: Entry| entry.version < draft.state.entry.version;
             if !draft.state.stage.is_fenced()
-                && self.tree.entry(open.instance.file)?.is_some_and(is_older)
+                && self.context.tree.entry(open.instance.file)?.is_some_and(is_older)
             {
                 draft.fence();
             }
@@ -123,29 +137,31 @@ impl Epochs {
         Ok(())
     }
 
-    /// Rule 54: the handles of this instance never write again, so they cannot overwrite the work of a later epoch.
+    /// Fences one open file, so that its handles cannot overwrite the work of a later epoch.
     pub fn fence(&self, instance: Instance) -> Result<()> {
-        self.open_files.get(instance).map(|open| open.draft.lock().fence())
+        self.context.open_files.get(instance).map(|open| open.draft.lock().fence())
     }
 
-    /// Rule 55: frees all locks in a directory, in a transaction that always changes the tree. The log then refuses
-    /// every transaction that a node built before it knew of the present grant, because its base is outdated.
+    /// Frees all locks in a directory, in a transaction that always changes the tree. The Raft log then refuses every
+    /// transaction that a node built before it knew of the present grant, because its base is outdated.
     pub async fn begin_epoch(self: &Arc<Self>, directory: &str) -> Result<()> {
         let directory = directory.to_owned();
         let begin = move |tables: &Tables<'_>| free_locks_in(tables, &directory);
-        self.queue.submit(Kind::Locks, begin).await?;
-        let me = Arc::clone(self);
-        self.slow_pool.try_run(move || me.fence_lost_versions()).await?;
+        self.context.queue.submit(ChangeKind::Locks, begin).await?;
+        let this = Arc::clone(self);
+        self.context.slow_pool.try_run(move || this.fence_lost_versions()).await?;
         self.cache.until_cache_is_current().await
     }
 }
 
 impl DraftSource for Epochs {
+    /// Publishes the drafts in a directory for the output gate. The result says whether all of them were published.
     fn publish_drafts(self: Arc<Self>, directory: String) -> BoxFuture<'static, bool> {
         let pool = self.gate_pool.clone();
         let publish = move || {
             let Ok(drafts) = self.drafts_in(&directory) else { return false };
-            // Writeback retries a draft that has failed, at a pace that suits its size.
+            // A draft that has failed before is left to the periodic writeback, which retries at a pace that suits its
+            // size.
             let has_failed = |open: &Arc<OpenFile>| {
                 let state = &open.draft.lock().state;
                 state.is_unpublished() && state.stage.is_overdue()
@@ -164,7 +180,7 @@ mod tests {
     use crate::tables::fixtures::{DIRECTORY, FILE, on, tree};
     use litefs_py_base::ports::{ByteRange, LockKind};
 
-    /// Rule 55: the new instance must not find its lock file held, and older transactions must be outdated.
+    /// The application's new run must not find its lock file held, and older transactions must be outdated.
     #[test]
     fn a_new_epoch_frees_only_the_locks_in_its_directory_and_always_changes_the_tree() {
         let sql = tree();

@@ -1,10 +1,11 @@
-//! Why an operation on a file fails.
+//! The error type of this crate, and the `errno` that a program gets for each error.
 
 use litefs_py_base::transfer::TransferError;
 use litefs_py_base::{DatabaseName, Txid};
 use litefs_py_blocks::BlockError;
 use litefs_py_commit::Undecided;
 
+/// Why an operation on a file has failed.
 #[derive(Debug, thiserror::Error)]
 pub enum FileError {
     /// An error that any file system could return, such as ENOENT. It is not logged.
@@ -15,8 +16,10 @@ pub enum FileError {
     Refused { errno: i32, why: String },
     #[error("{0} is a database now; open it again")]
     IsDatabase(DatabaseName),
+    /// A piece (64 KiB of a file's content) has expired, because no current version used it.
     #[error("the file was replaced long ago, and its content is gone; open it again")]
     PieceGone,
+    /// A block was sent to a quorum of a set of voters that has changed since.
     #[error("the voters have changed while a file was sent; try again")]
     VotersChanged,
     #[error(transparent)]
@@ -32,6 +35,7 @@ pub enum FileError {
     Tree(#[from] rusqlite::Error),
 }
 
+/// The result of an operation on a file.
 pub type Result<T> = std::result::Result<T, FileError>;
 
 impl FileError {
@@ -64,7 +68,7 @@ impl FileError {
         !matches!(self, Self::Cluster(_) | Self::Errno(_))
     }
 
-    /// The same error for another change of the same transaction.
+    /// Returns an equivalent error, for another change of the same transaction. The type cannot be `Clone`.
     pub(super) fn duplicate(&self) -> Self {
         match self {
             Self::Errno(errno) => Self::Errno(*errno),

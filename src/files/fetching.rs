@@ -1,6 +1,14 @@
-//! Fetches the blocks that this node lacks, in the order of their publication.
+//! Copies to this node's disk the blocks that it lacks, and reports which are missing.
+//!
+//! A *block* is an immutable file with up to 4 MiB of a large file. Its writer waits only for a quorum, so a node that
+//! was down or slow misses some. The *tree*, the replicated SQLite database of all ordinary files, has a row for each
+//! block, and numbers the blocks in the order in which files first used them (their *publication*). The [`Fetcher`]
+//! follows these numbers with a cursor, in a round each second. It also fetches damaged blocks again, and retries
+//! those that failed.
+//!
+//! Other nodes ask for the cursor before they change the voters. `litefs-py status` shows the count of missing bytes.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Instant;
@@ -10,39 +18,40 @@ use futures::future::join_all;
 use parking_lot::Mutex;
 
 use super::error::{FileError, Result};
-use super::fetched::Fetched;
 use super::tables::{ROOT, Tables};
 use super::tree::Tree;
 use litefs_py_base::Position;
 use litefs_py_base::engine::BlockStatus;
 use litefs_py_blocks::{Absence, Block, BlockError, BlockId, Content};
 
-/// How many rows are read in one transaction, and how many blocks are fetched at the same time.
+/// How many rows are read in one transaction.
 const ROWS_AT_ONCE: i64 = 512;
+/// How many blocks are fetched at the same time.
 const FETCHES_AT_ONCE: usize = 4;
 
-/// So many blocks after the fetcher's cursor are looked up on the disk. Later ones count as missing.
+/// A count looks up this many blocks after the fetcher's cursor on the disk. Later ones count as missing.
 const LOOKUPS_MAX: i64 = 2048;
 
-/// What one round of fetching leaves to the next.
+/// The state that the fetching job keeps from one round to the next.
 #[derive(Default)]
-pub(crate) struct Rounds {
+pub(crate) struct FetchRounds {
+    /// When failed blocks were last retried.
     retried: Option<Instant>,
     search: Option<Search>,
 }
 
-/// The last search for the files of absent blocks.
+/// The last search for the files that use absent blocks, with the blocks and the tree's position at that time.
 struct Search {
     blocks: BTreeSet<BlockId>,
     position: Position,
-    /// The searches take at most a tenth of the time.
+    /// The earliest time of the next search, chosen so that searches take at most a tenth of the time.
     next: Instant,
 }
 
 /// Brings the published blocks to this node's disk, and knows which are missing.
 pub struct Fetcher {
     tree: Arc<Tree>,
-    fetched: Mutex<Fetched>,
+    fetched: Mutex<FetchProgress>,
     /// The result of the last count.
     status: Mutex<BlockStatus>,
 }
@@ -52,7 +61,7 @@ impl Fetcher {
         Self { tree: Arc::clone(tree), fetched: Mutex::default(), status: Mutex::default() }
     }
 
-    /// Calls `visit` with the blocks that were published after `cursor`, some at a time.
+    /// Calls `visit` with batches of the blocks that were published after `cursor`, each with its publication number.
     fn for_published(
         &self,
         mut cursor: i64,
@@ -61,16 +70,17 @@ impl Fetcher {
         loop {
             let rows =
                 self.tree.read(|tables| tables.blocks().published_after(cursor, ROWS_AT_ONCE))?;
-            let Some((last, _)) = rows.last().filter(|_| !self.tree.is_stopped()) else {
+            let Some((last, _)) = rows.last() else { return Ok(()) };
+            if self.tree.is_stopped() {
                 return Ok(());
-            };
+            }
             cursor = *last;
             visit(&rows)?;
         }
     }
 
-    /// Runs one round of fetching. Blocks.
-    pub(crate) fn fetch_blocks(&self, rounds: &mut Rounds) -> Result<()> {
+    /// Runs one round of fetching. Blocks the calling thread.
+    pub(crate) fn fetch_blocks(&self, rounds: &mut FetchRounds) -> Result<()> {
         let position = self.tree.position();
         if !self.tree.exists() || self.has_all_blocks() {
             return Ok(());
@@ -85,7 +95,8 @@ impl Fetcher {
         Ok(())
     }
 
-    fn fetch_published(&self, rounds: &mut Rounds) -> Result<()> {
+    /// Fetches the damaged blocks and those that are due for a retry, and then all blocks after the cursor.
+    fn fetch_published(&self, rounds: &mut FetchRounds) -> Result<()> {
         let store = &self.tree.blocks.store;
         let is_retry_due = rounds.retried.is_none_or(|at| at.elapsed() >= self.tree.expiry / 12);
         let mut again = Vec::new();
@@ -134,20 +145,22 @@ impl Fetcher {
         })
     }
 
-    /// Gets one block out of turn. If nobody provides it, [`Self::block_status`] says so before this returns. Blocks.
+    /// Fetches one block out of turn. If nobody provides it, [`Self::block_status`] says so before this returns. Blocks
+    /// the calling thread.
     pub fn fetch_block(&self, block: &Block) -> std::result::Result<Content, BlockError> {
         let content = block_on(self.tree.blocks.fetch(*block, self.tree.quorums()));
         if let Some(absence) = content.as_ref().err().and_then(BlockError::absence) {
-            let is_news = self.fetched.lock().absent.is_empty();
+            let is_first_absence = self.fetched.lock().absent.is_empty();
             self.fetched.lock().note_failure(block.id, Some(absence));
-            if is_news && let Err(error) = self.count_blocks() {
+            if is_first_absence && let Err(error) = self.count_blocks() {
                 tracing::debug!(%error, "the fetcher's next round counts the blocks");
             }
         }
         content
     }
 
-    /// Moves the cursor. Other nodes may rely on it only if no node has the blocks that could not be fetched.
+    /// Moves the cursor, and sets the progress that other nodes are told. They are told 0 while this node has failed to
+    /// fetch a block that another node may have.
     fn report_progress(&self, cursor: i64) {
         let mut fetched = self.fetched.lock();
         fetched.cursor = cursor;
@@ -155,7 +168,8 @@ impl Fetcher {
         self.tree.blocks.progress.store(if is_complete { cursor } else { 0 }, Ordering::Release);
     }
 
-    /// It fails only if no other block could be fetched now either.
+    /// Fetches these blocks at the same time, and notes each failure. It returns an error only for a cause that would
+    /// stop any other fetch too, such as a full disk or no quorum.
     fn fetch_some(&self, blocks: &[Block]) -> Result<()> {
         if blocks.is_empty() {
             return Ok(());
@@ -183,7 +197,8 @@ impl Fetcher {
         Ok(())
     }
 
-    /// No index leads from a block to its files, so this reads the rows of all files.
+    /// Updates the list of the files that use absent blocks, and logs new ones. No index leads from a block to its
+    /// files, so this reads the rows of all files, and is rate-limited.
     fn find_unreadable_files(&self, last: &mut Option<Search>) -> Result<()> {
         let blocks: BTreeSet<_> = self.fetched.lock().absent.keys().copied().collect();
         let position = self.tree.position();
@@ -211,7 +226,7 @@ impl Fetcher {
         Ok(())
     }
 
-    /// The result of the last count. It answers from memory.
+    /// Returns the result of the last [`Self::count_blocks`], from memory.
     pub fn block_status(&self) -> BlockStatus {
         self.status.lock().clone()
     }
@@ -222,9 +237,11 @@ impl Fetcher {
         self.fetched.lock().settled == Some(position) && self.tree.blocks.store.damaged().is_empty()
     }
 
-    /// Rule 76: a published block counts as missing unless it was seen on the disk, or it is lost and no file uses it.
-    /// A restored cluster has the rows of such blocks until they expire. The count does not wait for a round, which a slow
-    /// link can hold up. Blocks.
+    /// Counts the bytes of the blocks that this node lacks. Blocks the calling thread.
+    ///
+    /// A published block counts as missing unless it was seen on the disk, so that a node that was just wiped does not
+    /// look complete. The exception is a lost block that no file uses, whose row a restored cluster has until it
+    /// expires. The count does not wait for a round of fetching, which a slow link can hold up.
     pub fn count_blocks(&self) -> Result<BlockStatus> {
         if !self.tree.exists() {
             return Ok(BlockStatus::default());
@@ -270,5 +287,59 @@ impl Fetcher {
         let status = self.tree.read(count)?;
         self.status.lock().clone_from(&status);
         Ok(status)
+    }
+}
+
+/// How far this node has got with fetching blocks.
+#[derive(Default)]
+pub struct FetchProgress {
+    /// This node has all blocks up to this publication number, except for those in `failed`.
+    pub cursor: i64,
+    /// The blocks that could not be fetched or repaired.
+    pub failed: BTreeSet<BlockId>,
+    /// The failed blocks that no node and no backup has provided, each with the reason.
+    pub absent: BTreeMap<BlockId, Absence>,
+    /// The paths of the files that use the absent blocks.
+    pub unreadable_files: BTreeSet<String>,
+    /// The position of the tree at the last round, if that round left nothing to do.
+    pub settled: Option<Position>,
+}
+
+impl FetchProgress {
+    pub fn forget(&mut self, block: BlockId) {
+        self.failed.remove(&block);
+        self.absent.remove(&block);
+    }
+
+    /// Notes a failed fetch. `absence` is `None` if it had a local cause, such as this node's disk.
+    pub fn note_failure(&mut self, block: BlockId, absence: Option<Absence>) {
+        self.forget(block);
+        self.failed.insert(block);
+        self.absent.extend(absence.map(|absence| (block, absence)));
+        self.settled = None;
+    }
+
+    /// Whether another node may have a block that this one has failed to get.
+    pub fn lacks_blocks_of_others(&self) -> bool {
+        let is_elsewhere = |id| self.absent.get(id).is_none_or(|why| *why == Absence::Unreachable);
+        self.failed.iter().any(is_elsewhere)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_block_that_no_node_has_leaves_this_node_complete() {
+        let mut fetched = FetchProgress::default();
+        let lacks_after = |absence| {
+            fetched.note_failure(7, absence);
+            fetched.lacks_blocks_of_others()
+        };
+        let absences = [Some(Absence::Unreachable), Some(Absence::Lost), None];
+        assert_eq!(absences.map(lacks_after), [true, false, true]);
+        fetched.forget(7);
+        assert!(!fetched.lacks_blocks_of_others());
     }
 }

@@ -1,13 +1,23 @@
-//! Decides whether a name stands for a database, for a file beside one, or for an entry of the tree.
+//! Decides whether a name on the mount stands for a database, for a file beside one, or for an ordinary entry.
+//!
+//! Directories and ordinary files are entries of the *tree*, an internal SQLite database. The databases of programs are
+//! replicated separately, and each *hides* the tree's entry of the same path. It also hides its *companions*, the names
+//! with the suffixes `-journal`, `-wal` and `-shm`, which the daemon serves itself. A deleted database may leave its
+//! entry behind, marked as a *tombstone*, which counts as absent.
+//!
+//! The calls that look up, make, remove or rename a name use [`find_at`] or [`find_to_change`]. The methods of [`Tree`]
+//! below answer what the databases hide.
 
 use super::error::Result;
-use super::hiding::COMPANIONS;
-use super::tables::{Action, Entry, FileId, Name, Tables, join};
+use super::tables::{Action, Entry, Expected, FileId, Name, Tables, join};
 use super::tree::Tree;
-use crate::tables::Expected;
 use litefs_py_base::DatabaseName;
+use litefs_py_commit::Except;
+use litefs_py_commit::file_api::DatabaseFiles;
+use litefs_py_logic::life_cycle::CONVERSION_LOCK;
 
-/// The mount shows a database's position under this name, unless an ordinary file has it.
+/// The mount shows a database's position (its transaction number and checksum) in a file with this suffix, unless an
+/// ordinary file has that name.
 pub const POSITION: &str = "-pos";
 
 /// What a name stands for.
@@ -19,7 +29,7 @@ pub enum Found {
     Nothing,
 }
 
-/// `entry` reads the entry of this path. The databases of the root directory are found without it.
+/// Returns what `path` stands for. `entry` reads the tree's entry of that path, and is called only if it is needed.
 pub fn find_at(
     tree: &Tree,
     path: &[u8],
@@ -42,7 +52,7 @@ fn find_database(tree: &Tree, path: &[u8]) -> Result<Option<Found>> {
     })
 }
 
-/// The path of the database that this would be a companion of, and the suffix.
+/// Splits the path of a companion or a `-pos` file into the path of its database and the suffix.
 fn split_companion(path: &[u8]) -> Option<(&[u8], &'static str)> {
     let base = |suffix: &'static str| Some((path.strip_suffix(suffix.as_bytes())?, suffix));
     COMPANIONS.into_iter().chain([POSITION]).find_map(base)
@@ -54,7 +64,10 @@ fn find_in(tree: &Tree, tables: &Tables<'_>, parent: FileId, name: &[u8]) -> Res
     })
 }
 
-/// What a name stands for, in a transaction that may take the name.
+/// Returns what a name stands for, in a transaction that is about to make, remove or rename it.
+///
+/// It fails if the name belongs to an application that runs on another node. It removes a tombstone, so that the name
+/// is free.
 pub fn find_to_change(
     tree: &Tree,
     tables: &Tables<'_>,
@@ -73,13 +86,92 @@ pub fn find_to_change(
     }
 }
 
-/// The file that is gone if this name is removed.
+/// Returns the id of the entry if this is its only name, so that removing the name removes the file.
 pub fn last_name_of(entry: &Entry) -> Option<FileId> {
     (entry.hard_links == 0).then_some(entry.id)
 }
 
+/// Removes the name under which `entry` was found. It fails if the entry is not of the `expected` kind.
 pub fn remove_entry(tables: &Tables<'_>, entry: &Entry, expected: Expected) -> Result<()> {
-    tables.perform(Action::Remove { name: Name::of(entry), expected, last_of: last_name_of(entry) })
+    tables.perform(Action::Remove {
+        name: Name::from_entry(entry),
+        expected,
+        last_of: last_name_of(entry),
+    })
+}
+
+/// The suffixes of the files that SQLite keeps beside a database.
+pub const COMPANIONS: [&str; 3] = ["-journal", "-wal", "-shm"];
+
+/// Whether the file beneath a new database has been used as an ordinary file. Until the database's first commit, the
+/// other nodes see an empty file, and may have written it, linked it, or put a companion beside it.
+pub fn is_filled(tables: &Tables<'_>, path: &[u8]) -> Result<bool> {
+    for suffix in COMPANIONS {
+        if tables.entries().at(&[path, suffix.as_bytes()].concat())?.is_some() {
+            return Ok(true);
+        }
+    }
+    Ok(tables.entries().file_at(path)?.is_some_and(|entry| entry.size > 0 || entry.hard_links > 0))
+}
+
+/// Returns the path of the database file, if `path` has the suffix of a companion.
+pub fn main_path_of(path: &[u8]) -> Option<&[u8]> {
+    COMPANIONS.iter().find_map(|suffix| path.strip_suffix(suffix.as_bytes()))
+}
+
+impl Tree {
+    /// Whether a database has taken the place of this file, or of the file whose companion it is, or is about to.
+    /// Writes must not be committed to such a file, because nobody would find them.
+    pub fn is_hidden(&self, tables: &Tables<'_>, entry: &Entry, path: &[u8]) -> Result<bool> {
+        let main_path = main_path_of(path);
+        if entry.is_tombstone() || self.database_at(main_path.unwrap_or(path))?.is_some() {
+            return Ok(true);
+        }
+        let main = match main_path {
+            Some(path) => tables.entries().file_at(path)?.map(|main| main.id),
+            None => Some(entry.id),
+        };
+        let Some(main) = main else { return Ok(false) };
+        Ok(tables.locks().locked_ranges(main)?.contains(&CONVERSION_LOCK))
+    }
+
+    /// Returns the database at this path, if there is one.
+    ///
+    /// A database without any commit exists only on this node. If no program has it open, and the file beneath it has
+    /// been used or removed meanwhile, this discards the database and returns `None`.
+    pub fn database_at(&self, path: &[u8]) -> Result<Option<DatabaseName>> {
+        let name = str::from_utf8(path).ok().and_then(|path| DatabaseName::of_path(path).ok());
+        let Some(database) =
+            name.filter(|name| !name.is_tree()).and_then(|name| self.databases.find(&name))
+        else {
+            return Ok(None);
+        };
+        let has_changed = |tables: &Tables<'_>| {
+            Ok(is_filled(tables, path)?
+                || tables.entries().file_at(path)?.is_none_or(|entry| entry.is_tombstone()))
+        };
+        let is_outdated = database.state().incarnation().is_none()
+            && !database.is_open()
+            && self.read(has_changed)?
+            && self.databases.ordinary_files().discard_empty(&database.name, Except::Nobody);
+        Ok((!is_outdated).then(|| database.name.clone()))
+    }
+
+    /// Whether the entry is a tombstone whose database is gone, so that it must not show as an empty file.
+    pub fn is_deleted(&self, tables: &Tables<'_>, entry: &Entry) -> Result<bool> {
+        Ok(entry.is_tombstone() && self.database_at(&tables.entries().path(entry.id)?)?.is_none())
+    }
+
+    /// Returns the databases in this directory, and in the directories below it.
+    pub fn databases_below(&self, directory: &[u8]) -> Result<Vec<DatabaseName>> {
+        let Ok(directory) = str::from_utf8(directory) else { return Ok(Vec::new()) };
+        let prefix = if directory.is_empty() { String::new() } else { format!("{directory}/") };
+        let names = self.databases.names_with(&prefix);
+        names
+            .iter()
+            .filter_map(|name| self.database_at(name.as_str().as_bytes()).transpose())
+            .collect()
+    }
 }
 
 #[cfg(test)]

@@ -1,4 +1,17 @@
-//! Which node may write in the directory of an application.
+//! Checks that only the node which runs an application changes the files in that application's directory.
+//!
+//! A *grant* is the right of one node to run an application, and its *epoch* is a number that rises with each new
+//! grant. Unless the application runs on every machine, that node is the *sole writer* of the directory, and the other
+//! nodes answer changes there with EROFS. The methods here extend [`Tree`], the replicated SQLite database of all
+//! directories and ordinary files. Those that take [`Tables`] run inside one of its transactions.
+//!
+//! # Rules
+//!
+//! - **Each change checks the grant.** Each change of the tree checks the grant in its own transaction, for all names
+//!   of a file. No link or rename gives a file names in two applications. A new epoch ([`crate::epochs`]) changes the
+//!   tree, which outdates all transactions that were built before it, and frees the directory's file locks and write
+//!   locks. Without it, the application's old instance still writes files, and the new one exits because its lock file
+//!   is held.
 
 use super::error::{FileError, Result};
 use super::tables::{Entry, FileId, Name, Tables, join};
@@ -8,20 +21,20 @@ use litefs_py_logic::cluster::applications::Grant;
 
 /// What a change at a path touches.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Extent {
+enum Reach {
+    /// Only the entry at the path changes.
     Entry,
     /// The entry moves, with all that lies below it.
     Subtree,
 }
 
 impl Tree {
-    /// Rule 55: fails if `path` lies in the directory of an application that this node may not write, so that an old
-    /// instance changes no files. `moves`: the change also affects everything below the path. The path is only looked up
-    /// if there are any applications.
+    /// Fails with EROFS if a change at `path` touches the directory of an application that this node may not write.
+    /// `path` is called only if there are any applications.
     fn check_grants<P: AsRef<[u8]>>(
         &self,
         path: impl FnOnce() -> Result<P>,
-        extent: Extent,
+        reach: Reach,
     ) -> Result<()> {
         let cluster = self.databases.cluster();
         if cluster.applications().is_empty() {
@@ -33,7 +46,7 @@ impl Tree {
         for (name, application) in applications.all() {
             let directory = application.options.directory.as_bytes();
             let is_touched = is_within(path, directory)
-                || (extent == Extent::Subtree && is_within(directory, path));
+                || (reach == Reach::Subtree && is_within(directory, path));
             if is_touched && !application.may_write(cluster.me()) {
                 let why = format!(
                     "this directory belongs to the application {name}, which does not run here; write where it runs, or stop it"
@@ -44,12 +57,13 @@ impl Tree {
         Ok(())
     }
 
+    /// Fails with EROFS if `path` lies in the directory of an application that this node may not write.
     pub fn check_grant(&self, path: &[u8]) -> Result<()> {
-        self.check_grants(|| Ok(path), Extent::Entry)
+        self.check_grants(|| Ok(path), Reach::Entry)
     }
 
-    /// Like [`Self::check_grant`], for a change of an entry. That shows under each of its names, so all of them count. One
-    /// that has lost its name belongs to no application.
+    /// Like [`Self::check_grant`], for a change of an entry. The change shows under each of the entry's names, so all
+    /// of them are checked. An entry that has lost its last name belongs to no application.
     pub fn check_grant_of(&self, tables: &Tables<'_>, id: FileId) -> Result<()> {
         if self.databases.cluster().applications().is_empty() {
             return Ok(());
@@ -90,6 +104,7 @@ impl Tree {
         let entries = tables.entries();
         let from = join(&entries.path(entry.parent)?, &entry.name);
         let to = join(&entries.path(to.parent)?, &to.name);
+        // A file can gain an application only if the move enters an application's directory, or creates one.
         let enters = applications.all().any(|(_, application)| {
             let directory = application.options.directory.as_bytes();
             is_within(directory, &to) || (is_within(&to, directory) && !is_within(&from, directory))
@@ -117,15 +132,16 @@ impl Tree {
         parent: FileId,
         name: &[u8],
     ) -> Result<()> {
-        self.check_grants(|| Ok(join(&tables.entries().path(parent)?, name)), Extent::Subtree)
+        self.check_grants(|| Ok(join(&tables.entries().path(parent)?, name)), Reach::Subtree)
     }
 
-    /// The grant of the directory in which this path lies, as far as this node has applied the log.
+    /// Returns the grant of the application whose directory has this path, as far as this node has applied the Raft
+    /// log.
     pub fn grant_of(&self, path: &[u8]) -> Option<Grant> {
         self.databases.cluster().applications().owner_of(path)?.1.grant
     }
 
-    /// The epoch in which this node is the sole writer at this path.
+    /// Returns the epoch of this node's grant at this path, or `None` if this node is not the sole writer there.
     pub fn own_epoch(&self, path: &[u8]) -> Option<u64> {
         self.databases.cluster().own_epoch(path)
     }

@@ -1,18 +1,33 @@
-//! Shares the [`Holdings`] between threads.
+//! Tracks which programs on this node hold file locks, and whether they may still trust them.
+//!
+//! `flock` and `fcntl` locks are cluster-wide: they are rows of the *tree*, the replicated SQLite database of all
+//! ordinary files. A node has its locks under a *lease*, which it must keep renewing ([`crate::leases`]). If it cannot,
+//! the other nodes free them, and the locks are *lost*. A program that works under a lost lock, or under one whose
+//! lease may have run out, must change nothing more.
+//!
+//! A [`Locker`] is one lock owner on one file, as the kernel identifies it, and a [`Holder`] is the process behind it.
+//! [`Holdings`] is the list of both. The tree is updated to follow this list, and the list is saved in the data
+//! directory, so that it survives a restart of the daemon. [`HeldLocks`] shares it between threads, and answers whether
+//! a given thread works under a doubtful lock.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::io;
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
 
 use super::error::{FileError, Result};
-use super::holdings::{Holder, Holdings, Lease};
 use super::instance::inode_of;
-use super::open::Draft;
-use super::process::Lineage;
-use super::start::Start;
+use super::open::{Draft, NotedLocks};
+use super::process::{Lineage, parent_and_start_ticks};
+use super::state::Start;
 use super::tables::{FileId, Locker};
+use litefs_py_base::clock::since_boot;
 use litefs_py_commit::LOST_LOCK;
 use litefs_py_store::off_worker;
 
@@ -31,19 +46,20 @@ impl HeldLocks {
         Self { directory: directory.to_owned(), lease, holdings: Mutex::new(holdings) }
     }
 
-    /// Whether some locker of this node holds a lock, or believes so.
+    /// Whether any lock that matches `which` is held on this node, or is lost and not yet released.
     pub fn has_lock(&self, which: impl Fn(&Locker, &Holder) -> bool) -> bool {
         let holdings = self.holdings.lock();
         holdings.holders.iter().chain(&holdings.lost).any(|(locker, holder)| which(locker, holder))
     }
 
-    /// The lockers of some holders, whether those still have their locks or not.
+    /// Returns the lockers of the holders that match `which`, whether those still have their locks or not.
     pub fn lockers(&self, which: impl Fn(&Holder) -> bool) -> BTreeSet<Locker> {
         let holdings = self.holdings.lock();
         let all = holdings.holders.iter().chain(&holdings.lost);
         all.filter(|(_, holder)| which(holder)).map(|(locker, _)| *locker).collect()
     }
 
+    /// Returns the holder of a locker, or `None` if it has no lock, or has lost it.
     pub fn holder(&self, locker: Locker) -> Option<Holder> {
         self.holdings.lock().holders.get(&locker).copied()
     }
@@ -54,22 +70,23 @@ impl HeldLocks {
         chosen.map(|(locker, holder)| (*locker, *holder)).collect()
     }
 
-    /// The holders that have lost their locks, and have not released them yet.
+    /// Returns the holders that have lost their locks, and have not released them yet.
     pub fn lost(&self) -> Vec<(Locker, Holder)> {
         self.holdings.lock().lost.iter().map(|(locker, holder)| (*locker, *holder)).collect()
     }
 
-    /// The tree follows with the next renewal.
+    /// Removes the matching locks from the list. The tree drops them with the next renewal of the lease.
     pub fn release(&self, which: impl Fn(&Locker, &Holder) -> bool) {
         self.holdings.lock().release(which, &self.directory);
     }
 
-    /// Rule 142: fails if a thread works under a lock that another node may have by now.
+    /// Fails with EIO if a thread works under a lock that another node may have by now.
     pub fn check(&self, thread: u32) -> Result<()> {
         self.check_with(thread, |_| false)
     }
 
-    /// Like [`Self::check`]. `has_ended` knows of further locks that are lost. Unless any is, this reads nothing.
+    /// Like [`Self::check`], but the locks for which `has_ended` holds count as lost too. It reads `/proc` only if some
+    /// lock is doubtful.
     pub fn check_with(&self, thread: u32, has_ended: impl Fn(&Locker) -> bool) -> Result<()> {
         let doubtful: Vec<(Locker, Holder)> = {
             let holdings = self.holdings.lock();
@@ -82,7 +99,7 @@ impl HeldLocks {
             return Ok(());
         }
         let works_under_one = || {
-            let process = Lineage::of(thread);
+            let process = Lineage::for_thread(thread);
             doubtful.iter().any(|(locker, holder)| {
                 holder.acts_for(&process) || (!holder.is_alive() && self.is_heir(&process, *locker))
             })
@@ -95,42 +112,43 @@ impl HeldLocks {
     }
 
     /// Whether a process has inherited a lock from a holder that has ended, as a daemon does that forks after locking.
-    /// It has the file open, and has not locked that by itself.
+    /// That is assumed if the process has the file open, and works under no other lock on it.
     fn is_heir(&self, process: &Lineage, locker: Locker) -> bool {
         let others = self.holders(|other, _| other.file == locker.file && *other != locker);
         process.has_open(inode_of(locker.file))
             && !others.iter().any(|(_, holder)| holder.acts_for(process))
     }
 
-    /// Rule 45: notes the locks under which a thread changes a draft, so that it is not published without them. These are
-    /// the locks on the file itself, and those of the thread's process and its ancestors. Fails if that process may have
-    /// lost a lock.
+    /// Notes in a draft (a file's uncommitted writes) the locks under which a thread changes it, so that it is not
+    /// committed without them. These *guards* are the locks on the file itself, and those of the thread's process and
+    /// its ancestors. Fails if that process may have lost a lock.
     pub fn note_guards(&self, draft: &mut Draft, thread: u32) -> Result<()> {
         let generation = {
             let holdings = self.holdings.lock();
             let has_locks = !holdings.holders.is_empty() || !holdings.lost.is_empty();
-            let is_noted = draft.guarded == Some((thread, holdings.generation));
+            let is_noted =
+                draft.noted_locks == Some(NotedLocks { thread, generation: holdings.generation });
             if !has_locks || (is_noted && !holdings.is_expired(self.lease)) {
                 return Ok(());
             }
             holdings.generation
         };
-        let writer = Lineage::of(thread);
+        let writer = Lineage::for_thread(thread);
         let file = draft.instance().file;
         let guards = self.holders(|locker, holder| locker.file == file || holder.acts_for(&writer));
         // In this order, a lock that is lost meanwhile is either among the guards, or found here.
         self.check(thread)?;
         draft.state.edits.guards.extend(guards.into_iter().map(|(locker, _)| locker));
-        draft.guarded = Some((thread, generation));
+        draft.noted_locks = Some(NotedLocks { thread, generation });
         Ok(())
     }
 
-    /// Whether a program has locked this file, and other nodes may have ended that.
+    /// Whether a program has locked this file, and the lease has run out, so that other nodes may have freed the lock.
     pub fn has_lapsed(&self, file: FileId) -> bool {
         self.holdings.lock().has_lapsed(file, self.lease)
     }
 
-    /// Returns the holders whose locks the tree does not have any more.
+    /// Marks the lockers that are not `in_tree` as lost, and returns them with their holders.
     pub fn lose_all_but(&self, in_tree: &BTreeSet<Locker>) -> Vec<(Locker, Holder)> {
         self.holdings.lock().lose_all_but(in_tree, &self.directory)
     }
@@ -143,7 +161,7 @@ impl HeldLocks {
     }
 
     /// See [`Holdings::renew`].
-    pub fn renew(&self, renewal: (Duration, bool), granted: Option<(Locker, Holder)>) {
+    pub fn renew(&self, renewal: Renewal, granted: Option<(Locker, Holder)>) {
         self.holdings.lock().renew(renewal, granted, &self.directory);
     }
 
@@ -152,9 +170,244 @@ impl HeldLocks {
         self.holdings.lock().is_without_lease_for(lockers)
     }
 
-    /// At this time of [`Lease::clock`], the node had a quorum and its locks needed no lease.
+    /// Notes that at this time of [`Lease::clock`], the node had a quorum and its locks needed no lease.
     pub fn confirm(&self, time: Duration) {
         self.holdings.lock().confirmed = time;
+    }
+}
+
+/// The files in which the holders are saved, and those that have lost their locks.
+const HOLDERS_FILE: &str = "locks";
+const LOST_FILE: &str = "lost-locks";
+/// The file in which the parent processes of both kinds of holders are saved.
+const PARENTS_FILE: &str = "lock-parents";
+
+/// The value of [`Holdings::renewed`] while the locks need no lease, because all lie in the directories of applications
+/// that this node runs. No clock reaches it, so such locks do not lapse for lack of a renewal.
+const WITHOUT_LEASE: Duration = Duration::from_secs(1 << 40);
+
+/// The duration of a lease, and the clock that measures it.
+///
+/// A node trusts its locks for this time after it began its last successful renewal. The other nodes wait longer before
+/// they free them, so a paused node does not overwrite the work of the next holder.
+#[derive(Clone, Copy)]
+pub struct Lease {
+    /// The duration, which must be the same on all nodes.
+    pub time: Duration,
+    /// Returns the time since the machine was started, so that saved values stay valid across a restart of the daemon.
+    pub clock: fn() -> Duration,
+}
+
+impl Default for Lease {
+    fn default() -> Self {
+        Self { time: Duration::from_secs(15), clock: since_boot }
+    }
+}
+
+/// The result of a transaction that has renewed the lease, or has found that none is needed.
+#[derive(Clone, Copy)]
+pub struct Renewal {
+    /// When the transaction began, by [`Lease::clock`].
+    pub began: Duration,
+    pub needs_lease: bool,
+}
+
+/// A pid with the start time of its process, because a later process can get the same pid.
+type Process = (u32, Option<u64>);
+
+/// The process that has taken a lock.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub struct Holder {
+    /// The file handle through which it asked. `None` means that the mount has ended, and the lock then stays until the
+    /// process ends.
+    pub handle: Option<u64>,
+    /// It is 0 for a process outside the daemon's PID namespace.
+    pub(super) pid: u32,
+    start_ticks: Option<u64>,
+    #[serde(skip)]
+    parent: Option<u32>,
+}
+
+impl Holder {
+    pub fn new(handle: u64, pid: u32) -> Self {
+        let (parent, start_ticks) = parent_and_start_ticks(pid).unzip();
+        Self { handle: Some(handle), pid, start_ticks, parent }
+    }
+
+    fn process(&self) -> Process {
+        (self.pid, self.start_ticks)
+    }
+
+    pub(super) fn is_alive(&self) -> bool {
+        parent_and_start_ticks(self.pid).is_some_and(|(_, ticks)| Some(ticks) == self.start_ticks)
+    }
+
+    /// Returns the process that stands for the lock: the holder while it lives, and then its parent, as after `flock 9`
+    /// in a script. `None` means that both are gone.
+    pub(super) fn owner(&self) -> Option<u32> {
+        if self.is_alive() {
+            return Some(self.pid);
+        }
+        // A later process may have got the parent's id.
+        let is_older = |parent: &u32| {
+            parent_and_start_ticks(*parent)
+                .is_some_and(|(_, ticks)| Some(ticks) <= self.start_ticks)
+        };
+        self.parent.filter(is_older)
+    }
+
+    /// Whether both the mount and the process have ended, so that nobody will release the lock.
+    pub(super) fn has_ended(&self) -> bool {
+        self.handle.is_none() && !self.is_alive()
+    }
+
+    /// Whether this is a lock that the process of `other` took on an earlier mount, which has ended.
+    pub(super) fn is_left_by(&self, other: &Self) -> bool {
+        self.handle.is_none() && self.process() == other.process()
+    }
+
+    /// Whether a process works under this lock: it is the holder, or descends from it. `flock 9` in a script ends at
+    /// once, and leaves the lock to its parent. Processes that the daemon cannot see count as one.
+    pub(super) fn acts_for(&self, process: &Lineage) -> bool {
+        if self.pid == 0 {
+            return process.is_unknown();
+        }
+        process.contains(self.pid)
+            || (self.parent.is_some_and(|parent| process.contains(parent)) && !self.is_alive())
+    }
+}
+
+/// The list of the locks of this node's programs, with the state of their lease. Each change is saved at once.
+#[derive(Default, Serialize, Deserialize)]
+pub struct Holdings {
+    pub holders: BTreeMap<Locker, Holder>,
+    /// The time of the last renewal, by [`Lease::clock`], or [`WITHOUT_LEASE`].
+    renewed: Duration,
+    /// When this node last found, with a quorum, that its locks need no lease. It changes too often to be saved.
+    #[serde(skip)]
+    pub confirmed: Duration,
+    /// The holders whose locks have ended with the lease. They stay here until their programs release the locks.
+    #[serde(skip)]
+    pub lost: BTreeMap<Locker, Holder>,
+    /// A counter that rises with each new or lost holder, so that a draft knows when to note its guards again.
+    #[serde(skip)]
+    pub generation: u64,
+}
+
+fn load_or_default<T: DeserializeOwned + Default>(path: &Path) -> T {
+    fs::read(path).ok().and_then(|bytes| postcard::from_bytes(&bytes).ok()).unwrap_or_default()
+}
+
+/// Overwrites the file in place, so that a full disk rarely matters. The rest of a longer old list is never read.
+fn save_in_place(path: &Path, value: &impl Serialize) {
+    let write = || {
+        let bytes = postcard::to_vec(value).map_err(io::Error::other)?;
+        let file = fs::File::options().write(true).create(true).truncate(false).open(path)?;
+        file.write_all_at(&bytes, 0)
+    };
+    if let Err(error) = write() {
+        tracing::error!(%error, "the next daemon will not know which locks programs have");
+    }
+}
+
+impl Holdings {
+    /// Loads what the previous daemon has saved. On a new mount, its handles are void, and lost locks are forgotten.
+    pub fn load(directory: &Path, start: Start) -> Self {
+        let mut holdings: Self = load_or_default(&directory.join(HOLDERS_FILE));
+        if start == Start::ResumedMount {
+            holdings.lost = load_or_default(&directory.join(LOST_FILE));
+        } else {
+            holdings.holders.values_mut().for_each(|holder| holder.handle = None);
+            holdings.save_lost(directory);
+            holdings.save(directory);
+        }
+        let parents: BTreeMap<Process, Option<u32>> =
+            load_or_default(&directory.join(PARENTS_FILE));
+        for holder in holdings.holders.values_mut().chain(holdings.lost.values_mut()) {
+            holder.parent = parents.get(&holder.process()).copied().flatten();
+        }
+        holdings
+    }
+
+    fn save(&self, directory: &Path) {
+        save_in_place(&directory.join(HOLDERS_FILE), self);
+    }
+
+    fn save_lost(&self, directory: &Path) {
+        save_in_place(&directory.join(LOST_FILE), &self.lost);
+    }
+
+    fn save_parents(&self, directory: &Path) {
+        let all = self.holders.values().chain(self.lost.values());
+        let parents: BTreeMap<_, _> = all.map(|holder| (holder.process(), holder.parent)).collect();
+        save_in_place(&directory.join(PARENTS_FILE), &parents);
+    }
+
+    /// Notes a renewal of the lease, and the lock that the same transaction has `granted`, if any.
+    pub fn renew(
+        &mut self,
+        Renewal { began, needs_lease }: Renewal,
+        granted: Option<(Locker, Holder)>,
+        directory: &Path,
+    ) {
+        if let Some((locker, holder)) = granted {
+            if self.lost.remove(&locker).is_some() {
+                self.save_lost(directory);
+            }
+            self.holders.insert(locker, holder);
+            self.save_parents(directory);
+            self.generation += 1;
+        }
+        self.renewed = if needs_lease { began } else { WITHOUT_LEASE };
+        self.confirmed = began;
+        self.save(directory);
+    }
+
+    pub fn release(&mut self, which: impl Fn(&Locker, &Holder) -> bool, directory: &Path) {
+        if self.lost.extract_if(.., |locker, holder| which(locker, holder)).count() > 0 {
+            self.save_lost(directory);
+        }
+        if self.holders.extract_if(.., |locker, holder| which(locker, holder)).count() > 0 {
+            self.save(directory);
+        }
+    }
+
+    /// Marks the lockers that are not `in_tree` as lost, and returns them with their holders.
+    pub fn lose_all_but(
+        &mut self,
+        in_tree: &BTreeSet<Locker>,
+        directory: &Path,
+    ) -> Vec<(Locker, Holder)> {
+        let lost: Vec<_> =
+            self.holders.extract_if(.., |locker, _| !in_tree.contains(locker)).collect();
+        if !lost.is_empty() {
+            self.lost.extend(lost.iter().copied());
+            self.generation += 1;
+            // In this order, the next daemon finds each holder in at least one of the files.
+            self.save_lost(directory);
+            self.save(directory);
+        }
+        lost
+    }
+
+    /// Whether programs have exactly these locks, and no lease has to be renewed for them.
+    pub fn is_without_lease_for(&self, lockers: &BTreeSet<Locker>) -> bool {
+        self.holders.keys().eq(lockers) && (lockers.is_empty() || self.renewed == WITHOUT_LEASE)
+    }
+
+    /// Whether the lease has run out, so that other nodes may have freed this node's locks.
+    pub fn is_expired(&self, lease: Lease) -> bool {
+        let trusted = if self.renewed == WITHOUT_LEASE { self.confirmed } else { self.renewed };
+        (lease.clock)() > trusted + lease.time
+    }
+
+    /// Whether a program has locked this file on the present mount, and the lease has run out.
+    pub fn has_lapsed(&self, file: FileId, lease: Lease) -> bool {
+        self.is_expired(lease)
+            && self
+                .holders
+                .iter()
+                .any(|(locker, holder)| locker.file == file && holder.handle.is_some())
     }
 }
 
@@ -169,7 +422,7 @@ mod tests {
     const LEASE: Lease = Lease { time: Duration::from_secs(15), clock: || NOW };
     const LOCKER: Locker = Locker { file: 9, is_flock: true, owner: 1 };
 
-    /// The guards that a write of this process gets, or its error number.
+    /// Returns the guards that a write of this process gets, or its error number.
     fn guards(held: &HeldLocks) -> std::result::Result<Vec<Locker>, i32> {
         let directory = tempfile::tempdir().unwrap();
         let open = new_open_file(directory.path());
@@ -178,18 +431,18 @@ mod tests {
         Ok(draft.state.edits.guards.iter().copied().collect())
     }
 
-    /// Rule 37: a node that was paused must not overwrite the work of the next holder.
+    /// A node that was paused must not overwrite the work of the next holder.
     #[test]
     fn a_holder_writes_nothing_while_its_lease_has_run_out() {
         let directory = tempfile::tempdir().unwrap();
         let held = HeldLocks::load(directory.path(), LEASE, Start::NewMount);
         held.renew(
-            (Duration::from_secs(84), true),
+            Renewal { began: Duration::from_secs(84), needs_lease: true },
             Some((LOCKER, Holder::new(1, std::process::id()))),
         );
         assert!(held.has_lapsed(LOCKER.file));
         assert_eq!(guards(&held), Err(libc::EIO));
-        held.renew((Duration::from_secs(85), true), None);
+        held.renew(Renewal { began: Duration::from_secs(85), needs_lease: true }, None);
         assert!(!held.has_lapsed(LOCKER.file));
         assert_eq!(guards(&held), Ok(vec![LOCKER]));
     }
@@ -202,7 +455,7 @@ mod tests {
         child.wait().unwrap();
         let directory = tempfile::tempdir().unwrap();
         let next_daemon = || HeldLocks::load(directory.path(), LEASE, Start::ResumedMount);
-        next_daemon().renew((NOW, true), Some((LOCKER, holder)));
+        next_daemon().renew(Renewal { began: NOW, needs_lease: true }, Some((LOCKER, holder)));
         assert_eq!(guards(&next_daemon()), Ok(vec![LOCKER]));
         next_daemon().lose_all_but(&BTreeSet::new());
         assert_eq!(guards(&next_daemon()), Err(libc::EIO));

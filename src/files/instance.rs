@@ -1,4 +1,4 @@
-//! What an inode of the kernel stands for.
+//! The identity of files toward programs and the kernel: inode numbers, and instances of open versions.
 
 use super::tables::{FileId, ROOT};
 
@@ -16,10 +16,12 @@ pub fn file_of_inode(inode: u64) -> Option<FileId> {
     if inode == ROOT_INODE { Some(ROOT) } else { inode.checked_sub(FIRST_INODE)?.try_into().ok() }
 }
 
-/// One of the versions of a file that are open on this node. Rule 32: the kernel has an inode for each, so that readers
-/// do not share a cache of mixed versions.
+/// One of the versions of a file that are open on this node. The kernel has a separate inode for each, so that readers
+/// do not share a page cache of mixed versions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+// RENAME Instance -> FileInstance
 pub struct Instance {
     pub file: FileId,
+    /// It tells the open versions of the file apart, and is reused once a version is closed.
     pub number: u16,
 }

@@ -1,4 +1,8 @@
-//! Keeps the kernel's cache of open files in step with their drafts.
+//! Tells the kernel when its cache of an open file is outdated, and makes it write back changed mappings.
+//!
+//! The daemon's view of an open file, its *draft*, can change without a write through this kernel: for example, when
+//! another node's changes are merged into it. The mount implements [`Kernel`] with FUSE notifications, and the rest of
+//! this crate calls it through the [`Notifier`].
 
 use std::io;
 use std::sync::{Arc, OnceLock};
@@ -20,7 +24,7 @@ pub trait Kernel: Send + Sync {
     fn write_back(&self) -> io::Result<()>;
 }
 
-/// Tells the kernel of changes. Until a mount is attached, there is nobody to tell.
+/// Sends notifications to the kernel. They do nothing until a mount is attached.
 pub struct Notifier {
     kernel: OnceLock<Arc<dyn Kernel>>,
     pool: Pool,
@@ -31,7 +35,7 @@ impl Notifier {
         Self { kernel: OnceLock::new(), pool }
     }
 
-    /// Only the first call counts.
+    /// Connects the mount. Only the first call has an effect.
     pub fn attach(&self, kernel: Arc<dyn Kernel>) {
         let _ = self.kernel.set(kernel);
     }
@@ -53,8 +57,11 @@ impl Notifier {
         self.kernel.get().map_or(Ok(()), |kernel| kernel.write_back())
     }
 
-    /// The draft has bytes now that did not come from the kernel. Rule 16: the kernel is told on a thread that nobody
-    /// waits for, because it may wait for a request of the mount. `earlier`: the draft that it has replaced.
+    /// Schedules an invalidation, because the draft has got bytes that did not come from the kernel. `earlier` is the
+    /// draft that it has replaced.
+    ///
+    /// The invalidation runs on a thread that nobody waits for. It may itself wait for a request of the mount, so a
+    /// FUSE worker would deadlock.
     pub(crate) fn changed_beneath_kernel(
         &self,
         open: &Arc<OpenFile>,
@@ -64,7 +71,9 @@ impl Notifier {
         let Some(kernel) = self.kernel.get().cloned() else { return };
         let mut cache = open.cache.lock();
         cache.changes += 1;
-        cache.earlier.extend(earlier.filter(|_| draft.state.may_be_mapped()));
+        if draft.state.may_be_mapped() {
+            cache.earlier.extend(earlier);
+        }
         if !std::mem::replace(&mut cache.is_scheduled, true) {
             let open = Arc::clone(open);
             self.pool.start(move || {
@@ -91,8 +100,8 @@ fn drop_cache(open: &OpenFile, kernel: &dyn Kernel) {
     let size = is_behind.then(|| open.draft.lock().state.entry.size);
     kernel.drop_cache(open.instance, size);
     let mut cache = open.cache.lock();
-    cache.told = cache.told.max(changes);
-    if cache.told == cache.changes {
+    cache.invalidated = cache.invalidated.max(changes);
+    if cache.invalidated == cache.changes {
         cache.earlier.clear();
     }
 }

@@ -1,51 +1,38 @@
-//! Hard links, and the first name of a file that was created without one (`O_TMPFILE`).
+//! Answers link(2): adds a hard link to a file, or gives a file from `O_TMPFILE` its first name.
+//!
+//! Names are rows of the *tree*, the replicated SQLite database of all directories and ordinary files. What a program
+//! has written stays on its node as a *draft* until it is *published* (committed to a quorum). Other nodes must never
+//! see the new name with old or partial content. So a hard link first publishes the file's drafts, and a first name is
+//! committed in one transaction with the content.
+//!
+//! Both fail in the directory of an application whose *grant*, the right to run it, another node has.
 
 use std::sync::Arc;
 
+use super::context::Context;
 use super::error::FileError::{self, Errno};
 use super::error::Result;
 use super::finding::{Found, find_to_change};
 use super::instance::Instance;
 use super::names::RequestId;
-use super::open::{OpenFile, Sent};
-use super::open_files::OpenFiles;
+use super::open::{OpenFile, SentParts};
 use super::publish::{Cause, Publisher};
-use super::queue::{CommitQueue, Kind};
-use super::records::{Recorder, Scope};
-use super::sending::Sender;
+use super::queue::ChangeKind;
+use super::records::ChangeScope;
 use super::tables::{Action, Entry, FileId, Name, Tables, join};
-use super::tree::Tree;
 
 /// Gives files further names.
 pub struct Links {
-    tree: Arc<Tree>,
-    queue: Arc<CommitQueue>,
-    recorder: Arc<Recorder>,
-    open_files: Arc<OpenFiles>,
-    sender: Arc<Sender>,
+    context: Arc<Context>,
     publisher: Arc<Publisher>,
 }
 
 impl Links {
-    pub(crate) fn new(
-        tree: &Arc<Tree>,
-        queue: &Arc<CommitQueue>,
-        recorder: &Arc<Recorder>,
-        open_files: &Arc<OpenFiles>,
-        sender: &Arc<Sender>,
-        publisher: &Arc<Publisher>,
-    ) -> Self {
-        Self {
-            tree: Arc::clone(tree),
-            queue: Arc::clone(queue),
-            recorder: Arc::clone(recorder),
-            open_files: Arc::clone(open_files),
-            sender: Arc::clone(sender),
-            publisher: Arc::clone(publisher),
-        }
+    pub(crate) fn new(context: &Arc<Context>, publisher: &Arc<Publisher>) -> Self {
+        Self { context: Arc::clone(context), publisher: Arc::clone(publisher) }
     }
 
-    /// link(2). Returns the file under its new name.
+    /// Gives the file the further name `name` in the directory `parent`. Returns its entry under the new name.
     pub async fn link(
         &self,
         instance: Instance,
@@ -53,17 +40,21 @@ impl Links {
         request: RequestId,
         thread: u32,
     ) -> Result<Entry> {
-        let unnamed =
-            self.open_files.get(instance).ok().filter(|open| open.draft.lock().state.is_unnamed());
+        let unnamed = self
+            .context
+            .open_files
+            .get(instance)
+            .ok()
+            .filter(|open| open.draft.lock().state.is_unnamed());
         if let Some(open) = unnamed {
             return self.give_first_name(&open, parent, name).await;
         }
         // Otherwise other nodes would see the new name with the old content.
-        for open in self.open_files.of_file(instance.file) {
+        for open in self.context.open_files.of_file(instance.file) {
             self.publisher.publish(&open, Cause::Call(thread)).await?;
         }
         let name = name.to_vec();
-        let tree = Arc::clone(&self.tree);
+        let tree = Arc::clone(&self.context.tree);
         let link = move |tables: &Tables<'_>| {
             let file = tables.entries().named(instance.file)?.ok_or(Errno(libc::ENOENT))?;
             tree.check_grant_of(tables, file.id)?;
@@ -83,19 +74,27 @@ impl Links {
                     })?;
                     tables.entries().existing(&name)
                 }
+                // The kernel has resent the request after a restart of the daemon, which had made the link already.
                 Found::Entry(entry) if request.is_resent && entry.id == file.id => Ok(entry),
                 _ => Err(Errno(libc::EEXIST)),
             }
         };
-        self.recorder.change(Scope::of(&[parent, instance.file], Kind::NewName), link).await
+        self.context
+            .recorder
+            .change(ChangeScope::new(&[parent, instance.file], ChangeKind::NewName), link)
+            .await
     }
 
+    /// Returns the error for a kind of file that cannot have hard links.
     pub fn no_link() -> FileError {
         let why = "a database, a socket or a pipe cannot have hard links; copy it, or use a symbolic link";
         FileError::refused(libc::EPERM, why)
     }
 
-    /// The name and the content are committed together, so no node ever shows a part of the file.
+    /// Commits the name and the content of a file from `O_TMPFILE` together, so that no node shows a part of it.
+    ///
+    /// Most of the content is uploaded first. If some of that expires, or the voters change before the commit, the
+    /// upload starts again, up to three times.
     async fn give_first_name(
         &self,
         open: &Arc<OpenFile>,
@@ -104,14 +103,15 @@ impl Links {
     ) -> Result<Entry> {
         let _writer = open.writer.lock().await;
         let own = open.draft.lock().state.entry.clone();
-        let _hold = self.tree.holds.take();
+        // The hold keeps the committed content from being deleted early, until the draft refers to it.
+        let _hold = self.context.tree.holds.take();
         let mut attempts = 0..3;
         let (entry, pieces, path) = loop {
-            let upload = self.sender.send_ahead(open).await?;
+            let upload = self.context.sender.send_ahead(open).await?;
             let own = own.clone();
             let name = name.to_vec();
-            let kind = Kind::Content(upload.bytes());
-            let tree = Arc::clone(&self.tree);
+            let kind = ChangeKind::Content(upload.bytes());
+            let tree = Arc::clone(&self.context.tree);
             let insert = move |tables: &Tables<'_>| {
                 let found = find_to_change(&tree, tables, parent, &name)?;
                 let mut entry = insert_once(tables, found, &own, (parent, &name))?;
@@ -121,11 +121,11 @@ impl Links {
                 tables.contents().set(&mut entry, &pieces, own.size)?;
                 Ok((entry, pieces, tables.entries().path(own.id)?))
             };
-            match self.queue.change_for_caller(kind, insert).await {
+            match self.context.queue.change_for_caller(kind, insert).await {
                 Err(FileError::PieceGone | FileError::VotersChanged)
                     if attempts.next().is_some() =>
                 {
-                    open.draft.lock().sent = Sent::default();
+                    open.draft.lock().sent = SentParts::default();
                 }
                 named => break named?,
             }
@@ -137,7 +137,8 @@ impl Links {
     }
 }
 
-/// Gives the file `own` its first name, which now stands for `found`.
+/// Inserts the entry `own` under its first name, unless an earlier attempt has. `found` is what the name stands for
+/// now.
 fn insert_once(
     tables: &Tables<'_>,
     found: Found,

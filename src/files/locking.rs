@@ -1,31 +1,39 @@
-//! `flock` and `fcntl` locks, for the whole cluster (lock-protects).
+//! Answers `flock` and `fcntl` lock requests on ordinary files, with locks that hold across the whole cluster.
 //!
-//! As on NFS, a lock shows its holder the newest version, and its release publishes what the holder wrote. Here that
-//! holds for all files that the holder has open.
+//! A lock is a row of the *tree*, the replicated SQLite database of all ordinary files, so taking or releasing one is a
+//! commit. [`crate::leases`] makes those commits, and frees the locks of a node that dies. A [`Locker`] is one lock
+//! owner on one file, as the kernel identifies it, and a [`Holder`] is the process behind it.
+//!
+//! A lock protects what is done under it (the promise `lock-protects`). As on NFS, taking it shows its holder the
+//! newest version of the file, and releasing it *publishes* (commits) what the holder wrote. Here that extends to all
+//! files that the holder has open. For this, each *draft*, a file's writes that only this node has, lists the locks
+//! under which it was written as its *guards*.
+//!
+//! Blocking requests queue on two levels. The nodes that wait for an exclusive lock have their order in the tree. On
+//! each node, the requests for the same lock form a line ([`Waiters`]), and only the first of them watches the tree.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use futures::future::{Either, join_all, select};
+use parking_lot::Mutex;
+use tokio::sync::Notify;
 
 use super::caching::KernelCache;
+use super::context::Context;
 use super::error::{FileError, Result};
-use super::holdings::Holder;
-use super::kernel::Notifier;
-use super::leases::{Leases, LockChange};
-use super::lock_check::LockCheck;
+use super::held_locks::Holder;
+use super::leases::LockChange;
+use super::lost_locks::LockCheck;
 use super::open::{OpenFile, Opener};
-use super::open_files::OpenFiles;
 use super::process::Lineage;
 use super::publish::{Cause, Publisher};
-use super::queue::{CommitQueue, Kind};
+use super::queue::ChangeKind;
 use super::shared_memory;
-use super::tables::{FileId, FileLock, Locker, Tables, Wanted};
-use super::tree::Tree;
-use super::waiters::Waiters;
+use super::tables::{FileId, FileLock, Locker, Tables, WantedLock};
 use litefs_py_base::engine::{ProblemKind, SafetyProblem};
 use litefs_py_base::ports::{ByteRange, LockKind};
 use litefs_py_commit::file_api::{self, WAL_INDEX_IN_USE};
@@ -36,25 +44,26 @@ const PRECEDENCE_TIMEOUT: Duration = Duration::from_millis(500);
 /// The first waiter looks at the lock at least this often, in case the tree was replaced.
 const WATCH_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// What a program asks for.
+/// A program's request for a lock.
 #[derive(Clone, Copy)]
 pub struct LockRequest {
     pub locker: Locker,
     pub holder: Holder,
     pub range: ByteRange,
     pub kind: LockKind,
-    /// It waits for as long as it takes, so it has a place among the waiters of all nodes.
+    /// Whether the call blocks until it gets the lock. Only such a request takes a place among the waiters.
     pub waits: bool,
-    /// It rises with each request of this node.
+    /// A number that rises with each request of this node, and so orders its waiters.
     pub number: u64,
+    /// The id of the calling thread.
     pub thread: u32,
 }
 
 impl LockRequest {
-    fn wanted(&self) -> Wanted {
+    fn wanted(&self) -> WantedLock {
         let Locker { file, is_flock, .. } = self.locker;
         let is_exclusive = self.kind == LockKind::Exclusive;
-        Wanted {
+        WantedLock {
             file,
             is_flock,
             first_byte: self.range.start,
@@ -64,7 +73,8 @@ impl LockRequest {
     }
 }
 
-enum Attempt {
+/// The result of one transaction that tries to take a lock.
+enum LockOutcome {
     Granted,
     Conflict,
     /// The lock is free, but another node has waited longer.
@@ -73,8 +83,9 @@ enum Attempt {
     MappedElsewhere,
 }
 
+/// Turns a failed commit into ENOLCK.
 fn no_lock(error: &FileError) -> FileError {
-    // EAGAIN would say that somebody else does the job.
+    // EAGAIN would tell the program that another one has the lock, and is doing the job.
     FileError::refused(libc::ENOLCK, error.to_string())
 }
 
@@ -89,53 +100,41 @@ async fn unless<T>(
     }
 }
 
-/// Answers the requests of programs for locks. [`Leases`] knows who has them.
+/// Answers the requests of programs for locks. [`crate::leases`] knows who has them.
 pub struct FileLocks {
-    tree: Arc<Tree>,
-    queue: Arc<CommitQueue>,
-    open_files: Arc<OpenFiles>,
-    leases: Arc<Leases>,
+    context: Arc<Context>,
     publisher: Arc<Publisher>,
     cache: Arc<KernelCache>,
-    notifier: Arc<Notifier>,
     waiters: Waiters,
     has_unseen_programs: AtomicBool,
 }
 
 impl FileLocks {
     pub(crate) fn new(
-        tree: &Arc<Tree>,
-        queue: &Arc<CommitQueue>,
-        open_files: &Arc<OpenFiles>,
-        leases: &Arc<Leases>,
+        context: &Arc<Context>,
         publisher: &Arc<Publisher>,
         cache: &Arc<KernelCache>,
-        notifier: &Arc<Notifier>,
     ) -> Self {
         Self {
-            tree: Arc::clone(tree),
-            queue: Arc::clone(queue),
-            open_files: Arc::clone(open_files),
-            leases: Arc::clone(leases),
+            context: Arc::clone(context),
             publisher: Arc::clone(publisher),
             cache: Arc::clone(cache),
-            notifier: Arc::clone(notifier),
             waiters: Waiters::default(),
             has_unseen_programs: AtomicBool::new(false),
         }
     }
 
-    /// Whether some locker of this node holds a lock, or believes so.
+    /// Whether any lock that matches `which` is held on this node, or is lost and not yet released.
     pub fn has_lock(&self, which: impl Fn(&Locker, &Holder) -> bool) -> bool {
-        self.leases.held().has_lock(which)
+        self.context.leases.held().has_lock(which)
     }
 
-    /// The lockers of some holders, whether those still have their locks or not.
+    /// Returns the lockers of the holders that match `which`, whether those still have their locks or not.
     pub fn lockers(&self, which: impl Fn(&Holder) -> bool) -> BTreeSet<Locker> {
-        self.leases.held().lockers(which)
+        self.context.leases.held().lockers(which)
     }
 
-    /// A program outside the daemon's PID namespace has used the mount.
+    /// Notes that a program outside the daemon's PID namespace has used the mount, and warns once.
     pub fn note_unseen_program(&self) {
         if !self.has_unseen_programs.swap(true, Ordering::Relaxed) {
             tracing::warn!(
@@ -145,7 +144,7 @@ impl FileLocks {
         }
     }
 
-    /// What is wrong with the locks on this node, which has this name.
+    /// Returns the problems with locks that `litefs-py status` reports. `node` is this node's name.
     pub fn problems(&self, node: &str) -> Vec<SafetyProblem> {
         let mut problems = Vec::new();
         if self.has_unseen_programs.load(Ordering::Relaxed) {
@@ -154,7 +153,7 @@ impl FileLocks {
             );
             problems.push(SafetyProblem::new(ProblemKind::ProgramsUnseen, node, text));
         }
-        if let Some((_, holder)) = self.leases.held().lost().first() {
+        if let Some((_, holder)) = self.context.leases.held().lost().first() {
             let pid = holder.owner();
             let who = pid.map_or_else(|| "a program".to_owned(), |pid| format!("process {pid}"));
             let text = format!("{who} on {node} has lost its lock of a file, and still runs");
@@ -163,42 +162,52 @@ impl FileLocks {
         problems
     }
 
-    /// Runs a call of a thread. Rule 142: each of its changes of the tree fails if that thread has lost a lock.
+    /// Runs a `call` for a program's thread, so that each of its changes of the tree fails if the thread has lost a
+    /// lock.
     pub async fn unless_lost<T>(&self, thread: u32, call: impl Future<Output = T>) -> T {
-        LockCheck { held: Arc::clone(self.leases.held()), thread }.during(call).await
+        LockCheck { held: Arc::clone(self.context.leases.held()), thread }.during(call).await
     }
 
-    /// The conflicting lock, as far as this node knows. One that a program here has released does not count, although its
-    /// release may not be committed yet.
+    /// Returns a lock that conflicts with this one, as far as this node knows (`F_GETLK`). A lock that a program here
+    /// has released does not count, although its release may not be committed yet.
     pub fn conflict(
         &self,
         locker: Locker,
         range: ByteRange,
         kind: LockKind,
     ) -> Result<Option<FileLock>> {
-        let is_released = |other| self.leases.held().holder(other).is_none();
-        self.tree.read(|tables| tables.locks().held_conflict((locker, range, kind), is_released))
+        let is_released = |other| self.context.leases.held().holder(other).is_none();
+        self.context
+            .tree
+            .read(|tables| tables.locks().held_conflict((locker, range, kind), is_released))
     }
 
-    /// Takes or changes a lock. While another one is in the way, it waits until `give_up` ends with an error number.
+    /// Takes or changes a lock, and then shows its holder the newest versions of its files. While another lock is in
+    /// the way, it waits until `give_up` ends with an error number.
     pub async fn lock(
         &self,
         request: LockRequest,
         give_up: impl Future<Output = i32>,
     ) -> Result<()> {
         let LockRequest { locker, holder, range, kind, thread, .. } = request;
-        let is_new = self.leases.held().holder(locker).is_none();
+        let is_new = self.context.leases.held().holder(locker).is_none();
         if !is_new && !request.waits {
             let lock = (locker, range, kind);
-            shared_memory::check_lock(&self.open_files, &self.notifier, lock, thread).await?;
+            shared_memory::check_lock(
+                &self.context.open_files,
+                &self.context.notifier,
+                lock,
+                thread,
+            )
+            .await?;
         }
         self.take(request, give_up).await?;
         let shown = async {
             if is_new {
                 shared_memory::note_lock(
-                    &self.tree,
-                    &self.open_files,
-                    self.leases.held(),
+                    &self.context.tree,
+                    &self.context.open_files,
+                    self.context.leases.held(),
                     locker,
                     holder,
                 )?;
@@ -212,8 +221,9 @@ impl FileLocks {
         shown
     }
 
-    /// Like [`Self::lock`], for a lock that the kernel has granted earlier. The holder may have read its open files
-    /// since, so they are not refreshed: a write that rests on such a read would pass for one of the newest version.
+    /// Like [`Self::lock`], for an `flock` on a directory, which the kernel has granted earlier without asking the
+    /// daemon. The holder may have read its open files since, so they are not refreshed: a write that is based on such
+    /// a read would pass for a change of the newest version.
     pub async fn lock_directory(
         &self,
         request: LockRequest,
@@ -223,6 +233,7 @@ impl FileLocks {
         self.cache.until_cache_is_current().await
     }
 
+    /// Takes the lock, without refreshing any file.
     async fn take(&self, request: LockRequest, give_up: impl Future<Output = i32>) -> Result<()> {
         let LockRequest { locker, holder, thread, .. } = request;
         // A process whose mount has ended cannot release what it had locked there, and would wait for itself.
@@ -230,16 +241,19 @@ impl FileLocks {
             other.file == locker.file && earlier.is_left_by(&holder)
         };
         self.unlock(is_its_own, thread).await?;
-        let held = self.leases.held().holder(locker);
-        if let Some(held) = held.filter(|_| request.kind == LockKind::Shared) {
+        let held = self.context.leases.held().holder(locker);
+        // The locker may be giving up an exclusive lock, so the next holder must find what it has written.
+        if request.kind == LockKind::Shared
+            && let Some(held) = held
+        {
             self.publish_under(&[(locker, held)], thread).await?;
         }
-        // Whoever has a lock on the file already may be the one that the first in line waits for.
+        // A locker that has a lock already does not queue, because the first in line may be waiting for that very lock.
         let request = LockRequest { waits: request.waits && held.is_none(), ..request };
         if let Err(error) = self.acquire(request, pin!(give_up)).await {
             if request.waits && error.errno() == libc::EINTR {
-                // Nobody needs the answer: a place that stays is skipped after a moment.
-                drop(self.queue.submit(Kind::Small, move |tables| {
+                // The result is not awaited: a place that stays in the queue is skipped after `PRECEDENCE_TIMEOUT`.
+                drop(self.context.queue.submit(ChangeKind::Small, move |tables| {
                     tables.lock_waiters().leave(request.wanted())
                 }));
             }
@@ -248,7 +262,7 @@ impl FileLocks {
         Ok(())
     }
 
-    /// Takes over a lock that a program has held on a database, which is becoming this file.
+    /// Takes over a lock that a program holds on a database, which is being turned into this ordinary file.
     pub async fn adopt(&self, file: FileId, held: file_api::LockRequest) -> Result<()> {
         let request = LockRequest {
             locker: Locker { file, is_flock: false, owner: held.owner.0.cast_signed() },
@@ -262,6 +276,7 @@ impl FileLocks {
         self.acquire(request, pin!(async { libc::EAGAIN })).await
     }
 
+    /// Tries to commit the lock, and waits between the attempts, until it succeeds or `give_up` ends.
     async fn acquire(
         &self,
         request: LockRequest,
@@ -275,34 +290,41 @@ impl FileLocks {
                 unless(give_up.as_mut(), waiter.until_first()).await?;
             }
             let overtakes = free_since.is_some_and(|since| since.elapsed() >= PRECEDENCE_TIMEOUT);
-            let attempt =
-                self.leases.change_locks(move |tables| attempt(tables, &request, overtakes)).await;
+            let attempt = self
+                .context
+                .leases
+                .change_locks(move |tables| attempt(tables, &request, overtakes))
+                .await;
             match attempt.map_err(|error| no_lock(&error))? {
-                Attempt::Granted => return Ok(()),
-                Attempt::MappedElsewhere => {
+                LockOutcome::Granted => return Ok(()),
+                LockOutcome::MappedElsewhere => {
                     let why = "another node has this database open in WAL mode, and it is an ordinary file; use it on one node at a time";
                     return Err(FileError::refused(libc::EAGAIN, why));
                 }
-                Attempt::NotYet => {
+                LockOutcome::NotYet => {
                     let since = *free_since.get_or_insert_with(Instant::now);
                     let left = PRECEDENCE_TIMEOUT.saturating_sub(since.elapsed());
-                    unless(give_up.as_mut(), self.tree.until_changed(self.tree.position(), left))
-                        .await?;
+                    unless(
+                        give_up.as_mut(),
+                        self.context.tree.until_changed(self.context.tree.position(), left),
+                    )
+                    .await?;
                 }
-                Attempt::Conflict => {
+                LockOutcome::Conflict => {
                     free_since = None;
                     // flock(2): a conversion releases the old lock first.
                     self.unlock(|other, _| locker.is_flock && *other == locker, request.thread)
                         .await?;
                     unless(give_up.as_mut(), async {
-                        let mut seen = self.tree.position();
+                        let mut seen = self.context.tree.position();
                         while self
+                            .context
                             .tree
                             .read(|tables| tables.locks().conflict(locker, range, kind))?
                             .is_some()
                         {
-                            self.tree.until_changed(seen, WATCH_TIMEOUT).await;
-                            seen = self.tree.position();
+                            self.context.tree.until_changed(seen, WATCH_TIMEOUT).await;
+                            seen = self.context.tree.position();
                         }
                         Ok::<_, FileError>(())
                     })
@@ -315,10 +337,10 @@ impl FileLocks {
     /// Refreshes the locked file, and the other files that its holder has open.
     async fn show_newest(&self, locker: Locker, holder: Holder) -> Result<()> {
         self.cache.until_cache_is_current().await?;
-        let open_files = self.open_files.all();
+        let open_files = self.context.open_files.all();
         let versions: Vec<_> =
             open_files.iter().map(|open| open.draft.lock().state.entry.version).collect();
-        let newest: Vec<_> = self.tree.read(|tables| {
+        let newest: Vec<_> = self.context.tree.read(|tables| {
             open_files.iter().map(|open| tables.entries().named(open.instance.file)).collect()
         })?;
         for ((open, version), newest) in open_files.iter().zip(versions).zip(newest) {
@@ -339,16 +361,17 @@ impl FileLocks {
         Ok(())
     }
 
-    /// Has the kernel write the mappings of the locked files, and those of their holders.
+    /// Makes the kernel write back the changed mappings of the locked files, and of the files that their holders have
+    /// open.
     async fn collect_mappings(&self, held: &[(Locker, Holder)]) -> Result<()> {
-        for open in self.open_files.all() {
+        for open in self.context.open_files.all() {
             let is_used = |(locker, holder): &(Locker, Holder)| {
                 locker.file == open.instance.file
                     || is_opened_for(&open, holder, |opener| opener.may_map)
             };
             let may_be_mapped = open.draft.lock().state.may_be_mapped();
             if may_be_mapped && held.iter().any(is_used) {
-                self.notifier.drop_cache(&open).await?;
+                self.context.notifier.drop_cache(&open).await?;
             }
         }
         Ok(())
@@ -356,7 +379,7 @@ impl FileLocks {
 
     /// Publishes the locked files, and all that was written under these locks.
     async fn publish_guarded(&self, held: &[(Locker, Holder)], thread: u32) -> Result<()> {
-        let mut guarded = self.open_files.all();
+        let mut guarded = self.context.open_files.all();
         guarded.retain(|open| {
             let state = &open.draft.lock().state;
             held.iter().any(|(locker, _)| {
@@ -369,17 +392,19 @@ impl FileLocks {
             .collect()
     }
 
+    /// Publishes all that was written under these locks, including through mappings.
     async fn publish_under(&self, held: &[(Locker, Holder)], thread: u32) -> Result<()> {
         self.collect_mappings(held).await?;
         self.publish_guarded(held, thread).await
     }
 
-    /// Releases a part of a locker's record locks.
+    /// Releases a range of a locker's `fcntl` locks. If no lock would remain, that is a full [`Self::unlock`].
     pub async fn unlock_range(&self, locker: Locker, range: ByteRange, thread: u32) -> Result<()> {
-        let holder = self.leases.held().holder(locker);
+        let holder = self.context.leases.held().holder(locker);
         let keeps_some = |tables: &Tables<'_>| tables.locks().has_lock_outside(locker, range);
-        let Some(holder) = holder.filter(|_| self.tree.read(keeps_some).unwrap_or(true)) else {
-            return self.unlock(|other, _| *other == locker, thread).await;
+        let holder = match holder {
+            Some(holder) if self.context.tree.read(keeps_some).unwrap_or(true) => holder,
+            _ => return self.unlock(|other, _| *other == locker, thread).await,
         };
         self.publish_under(&[(locker, holder)], thread).await?;
         let release = move |tables: &Tables<'_>| {
@@ -389,33 +414,35 @@ impl FileLocks {
             }
             Ok(LockChange { value: keeps_some, granted: None })
         };
-        if self.leases.change_locks(release).await.map_err(|error| no_lock(&error))? {
+        if self.context.leases.change_locks(release).await.map_err(|error| no_lock(&error))? {
             return Ok(());
         }
         self.unlock(|other, _| *other == locker, thread).await
     }
 
-    /// Releases all locks of some lockers. An error says that something which was written under them is not published
-    /// yet. The locks then stay in the tree until it is, or until the lease ends.
+    /// Releases all locks that match `which`, and publishes what was written under them. An error means that some of
+    /// that is not published yet. The locks then stay in the tree until it is, or until the lease ends.
     pub async fn unlock(
         &self,
         which: impl Fn(&Locker, &Holder) -> bool,
         thread: u32,
     ) -> Result<()> {
-        let held = self.leases.held().holders(&which);
+        let held = self.context.leases.held().holders(&which);
         let collected = if held.is_empty() { Ok(()) } else { self.collect_mappings(&held).await };
-        self.leases.held().release(which);
+        self.context.leases.held().release(which);
         if held.is_empty() {
             return Ok(());
         }
         let published = self.publish_guarded(&held, thread).await;
-        if let Err(error) = self.leases.renew_lease().await {
+        if let Err(error) = self.context.leases.renew_lease().await {
             tracing::warn!(%error, "cannot release a lock now; the release is retried");
         }
         collected.and(published)
     }
 }
 
+/// Whether this is SQLite's lock on a `-shm` file that a program on another node has locked too.
+///
 /// Two machines cannot share the memory of a wal-index. Each would publish its own version of the file, and a shorter
 /// one kills the other's programs with SIGBUS. SQLite retries a refused lock for 10 s (`walTryBeginRead`, wal.c).
 fn is_mapped_elsewhere(tables: &Tables<'_>, request: &LockRequest) -> Result<bool> {
@@ -426,21 +453,23 @@ fn is_mapped_elsewhere(tables: &Tables<'_>, request: &LockRequest) -> Result<boo
         && tables.locks().is_locked_elsewhere(locker.file, range.start)?)
 }
 
+/// Tries to take the lock within a transaction, and otherwise queues this node for it. With `overtakes`, it ignores a
+/// node that has waited longer, but has left the free lock untaken for [`PRECEDENCE_TIMEOUT`].
 fn attempt(
     tables: &Tables<'_>,
     request: &LockRequest,
     overtakes: bool,
-) -> Result<LockChange<Attempt>> {
+) -> Result<LockChange<LockOutcome>> {
     let LockRequest { locker, holder, range, kind, waits, .. } = *request;
     // Shared locks do not wait in line.
     let wanted = request.wanted();
     let joins_line = waits && kind == LockKind::Exclusive;
     let value = if is_mapped_elsewhere(tables, request)? {
-        Attempt::MappedElsewhere
+        LockOutcome::MappedElsewhere
     } else if tables.locks().conflict(locker, range, kind)?.is_some() {
-        Attempt::Conflict
+        LockOutcome::Conflict
     } else if joins_line && !overtakes && tables.lock_waiters().has_earlier(wanted)? {
-        Attempt::NotYet
+        LockOutcome::NotYet
     } else {
         tables.locks().lock(locker, holder.pid, range, kind)?;
         if joins_line {
@@ -450,7 +479,7 @@ fn attempt(
                 tables.lock_waiters().leave(wanted)?;
             }
         }
-        return Ok(LockChange { value: Attempt::Granted, granted: Some((locker, holder)) });
+        return Ok(LockChange { value: LockOutcome::Granted, granted: Some((locker, holder)) });
     };
     if joins_line {
         tables.lock_waiters().join(wanted)?;
@@ -474,6 +503,83 @@ fn is_opened_for(open: &Arc<OpenFile>, holder: &Holder, counts: impl Fn(&Opener)
         return !pids.is_empty();
     }
     pids.dedup();
-    let ancestors = Lineage::of(holder.pid);
-    pids.into_iter().any(|pid| ancestors.contains(pid) || holder.acts_for(&Lineage::of(pid)))
+    let ancestors = Lineage::for_thread(holder.pid);
+    pids.into_iter()
+        .any(|pid| ancestors.contains(pid) || holder.acts_for(&Lineage::for_thread(pid)))
+}
+
+/// The requests that wait for one lock, by their numbers, which the kernel gives in the order of their arrival.
+type Line = BTreeMap<u64, Arc<Notify>>;
+
+/// The lines of the requests on this node that wait for the same lock. Only the first request of a line watches the
+/// tree, so that many waiters do not use up the processor.
+#[derive(Default)]
+pub struct Waiters(Mutex<HashMap<WantedLock, Line>>);
+
+/// One request in a line. It leaves the line when this is dropped.
+pub struct Waiter<'a> {
+    waiters: &'a Waiters,
+    wanted: WantedLock,
+    number: u64,
+    moved_up: Arc<Notify>,
+}
+
+impl Waiters {
+    pub fn join(&self, wanted: WantedLock, number: u64) -> Waiter<'_> {
+        let moved_up =
+            Arc::clone(self.0.lock().entry(wanted).or_default().entry(number).or_default());
+        Waiter { waiters: self, wanted, number, moved_up }
+    }
+}
+
+impl Waiter<'_> {
+    fn is_first(&self) -> bool {
+        let lines = self.waiters.0.lock();
+        lines
+            .get(&self.wanted)
+            .and_then(Line::first_key_value)
+            .is_none_or(|(first, _)| *first == self.number)
+    }
+
+    /// Waits until all that came earlier have got the lock, or have given up.
+    pub async fn until_first(&self) {
+        while !self.is_first() {
+            self.moved_up.notified().await;
+        }
+    }
+}
+
+impl Drop for Waiter<'_> {
+    fn drop(&mut self) {
+        let mut lines = self.waiters.0.lock();
+        let Some(line) = lines.get_mut(&self.wanted) else { return };
+        line.remove(&self.number);
+        if let Some((_, next)) = line.first_key_value() {
+            next.notify_one();
+        } else {
+            lines.remove(&self.wanted);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt;
+
+    use super::*;
+
+    /// Only the first waiter watches the lock, so that many do not use up the processor.
+    #[test]
+    fn waiters_move_up_in_the_order_of_their_requests() {
+        let waiters = Waiters::default();
+        let wanted =
+            WantedLock { file: 2, is_flock: true, first_byte: 0, last_byte: 9, is_exclusive: true };
+        let [third, first, second] = [30, 10, 20].map(|number| waiters.join(wanted, number));
+        let is_served = |waiter: &Waiter<'_>| waiter.until_first().now_or_never().is_some();
+        assert_eq!([&first, &second, &third].map(is_served), [true, false, false]);
+        drop(first);
+        assert_eq!([&second, &third].map(is_served), [true, false]);
+        drop((third, second));
+        assert!(waiters.0.lock().is_empty());
+    }
 }

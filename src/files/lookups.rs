@@ -1,67 +1,188 @@
-//! The reads of the tree that are answered from memory while it stays the same.
+//! Caches the most frequent reads of the tree in memory.
+//!
+//! The *tree* is the replicated SQLite database of all directories and ordinary files. The kernel asks for the same
+//! names and attributes with each walk of a path, and each read of the tree is a SQLite transaction. So the methods of
+//! [`Tree`] below keep their results in a [`LookupCache`], which is emptied whenever the tree's [`Revision`] changes.
 
 use std::collections::BTreeMap;
 
-use super::error::Result;
-use super::recent::{Answers, Version};
-use super::tables::{Entry, FileId, PIECE_BYTES, ROOT, Tables, join};
-use super::tree::Tree;
+use parking_lot::Mutex;
 
-/// The pieces of larger files are not kept.
+use super::error::Result;
+use super::tables::{Entry, FileId, PIECE_BYTES, PieceId, ROOT, Tables, join};
+use super::tree::Tree;
+use litefs_py_base::Position;
+
+/// The version of a larger file is not cached, because it has an id for each piece (64 KiB) of the content.
 const VERSION_BYTES_MAX: u64 = 64 * PIECE_BYTES;
 
 impl Tree {
+    /// Returns the cached result for `key` in the map that `kind` selects, or runs `read` and caches its result.
     fn remember<K: Ord, V: Clone>(
         &self,
-        kind: fn(&mut Answers) -> &mut BTreeMap<K, V>,
+        kind: fn(&mut CachedLookups) -> &mut BTreeMap<K, V>,
         key: K,
         read: impl Fn(&Tables<'_>) -> Result<V>,
     ) -> Result<V> {
-        self.recent.get_or_read(self.revision(), kind, key, || self.read(read))
+        self.lookups.get_or_read(self.revision(), kind, key, || self.read(read))
     }
 
+    /// Returns the entry with this id, even if it was removed a moment ago.
     pub fn entry(&self, id: FileId) -> Result<Option<Entry>> {
-        self.remember(|recent| &mut recent.entries, id, |tables| tables.entries().get(id))
+        self.remember(|lookups| &mut lookups.entries, id, |tables| tables.entries().get(id))
     }
 
+    /// Returns the entry with this id, together with the ids of its pieces.
     pub fn version(&self, id: FileId) -> Result<Option<Version>> {
         let read = |tables: &Tables<'_>, bytes_max| {
             let entry = tables.entries().get(id)?.filter(|entry| entry.size <= bytes_max);
             entry.map(|entry| Ok((entry, tables.entries().pieces(id)?))).transpose()
         };
         let small = |tables: &Tables<'_>| read(tables, VERSION_BYTES_MAX);
-        match self.remember(|recent| &mut recent.versions, id, small)? {
+        match self.remember(|lookups| &mut lookups.versions, id, small)? {
             None => self.read(|tables| read(tables, u64::MAX)),
             found => Ok(found),
         }
     }
 
-    /// An entry that still has a name.
+    /// Returns the entry with this id, if it still has a name.
     pub fn named(&self, id: FileId) -> Result<Option<Entry>> {
         Ok(self.entry(id)?.filter(|entry| !entry.is_removed()))
     }
 
+    /// Returns the entry of a name in a directory.
     pub fn child(&self, parent: FileId, name: &[u8]) -> Result<Option<Entry>> {
         let key = (parent, name.to_vec());
         let revision = self.revision();
-        let known = |file| self.entry(file).ok().flatten().filter(|_| self.revision() == revision);
+        // For a hard link, the file's cached entry saves counting its links again. It must be of the same revision.
+        let known = |file| {
+            let entry = self.entry(file).ok().flatten()?;
+            if self.revision() == revision { Some(entry) } else { None }
+        };
         self.remember(
-            |recent| &mut recent.children,
+            |lookups| &mut lookups.children,
             key,
             |tables| tables.entries().child_of_known(parent, name, known),
         )
     }
 
-    /// Like [`Self::path`], but the files of a directory share one answer.
+    /// Like [`Self::path`], but it caches only the path of the directory, which all its files share.
     pub fn path_of(&self, entry: &Entry) -> Result<Vec<u8>> {
         Ok(join(&self.path(entry.parent)?, &entry.name))
     }
 
-    /// The path of the root directory does not depend on the tree.
+    /// Returns the path of an entry, relative to the mount. That of the root directory is empty.
     pub fn path(&self, id: FileId) -> Result<Vec<u8>> {
         if id == ROOT {
             return Ok(Vec::new());
         }
-        self.remember(|recent| &mut recent.paths, id, |tables| tables.entries().path(id))
+        self.remember(|lookups| &mut lookups.paths, id, |tables| tables.entries().path(id))
+    }
+}
+
+/// Identifies the state of the tree that this node shows. Whatever was read from the tree stays valid as long as the
+/// revision does not change.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Revision {
+    /// The position of the stored tree: its transaction number and checksum.
+    position: Position,
+    /// A counter of the changes of the [records](crate::records), which the node shows on top of the stored tree.
+    generation: u64,
+}
+
+impl Revision {
+    pub(crate) const fn new(position: Position, generation: u64) -> Self {
+        Self { position, generation }
+    }
+
+    #[cfg(test)]
+    pub(crate) const fn empty(generation: u64) -> Self {
+        Self { position: Position::EMPTY, generation }
+    }
+}
+
+/// A map of the cache is emptied when it has this many results.
+const RECENT_MAX: usize = 2048;
+
+/// A file's entry, and its pieces in the same version.
+pub type Version = (Entry, Vec<PieceId>);
+
+/// The cached results, with one map for each kind of read.
+#[derive(Default)]
+pub struct CachedLookups {
+    pub entries: BTreeMap<FileId, Option<Entry>>,
+    pub versions: BTreeMap<FileId, Option<Version>>,
+    pub children: BTreeMap<(FileId, Vec<u8>), Option<Entry>>,
+    pub paths: BTreeMap<FileId, Vec<u8>>,
+}
+
+/// A cache of reads of the tree, which holds the results of one revision at a time.
+#[derive(Default)]
+pub struct LookupCache(Mutex<CacheState>);
+
+#[derive(Default)]
+struct CacheState {
+    /// The answers were read at this revision, or later.
+    as_of: Option<Revision>,
+    answers: CachedLookups,
+}
+
+impl LookupCache {
+    /// Returns the result that is cached for the revision `now`, or else that of `read`, which runs without the lock.
+    pub fn get_or_read<K: Ord, V: Clone>(
+        &self,
+        now: Revision,
+        kind: fn(&mut CachedLookups) -> &mut BTreeMap<K, V>,
+        key: K,
+        read: impl FnOnce() -> Result<V>,
+    ) -> Result<V> {
+        {
+            let CacheState { as_of, answers } = &mut *self.0.lock();
+            if *as_of != Some(now) {
+                *as_of = Some(now);
+                *answers = CachedLookups::default();
+            }
+            if let Some(answer) = kind(answers).get(&key) {
+                return Ok(answer.clone());
+            }
+        }
+        let answer = read()?;
+        let CacheState { as_of, answers } = &mut *self.0.lock();
+        if *as_of == Some(now) {
+            let answers = kind(answers);
+            if answers.len() >= RECENT_MAX {
+                answers.clear();
+            }
+            answers.insert(key, answer.clone());
+        }
+        Ok(answer)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn path(cache: &LookupCache, generation: u64, read: impl FnOnce() -> &'static str) -> Vec<u8> {
+        let now = Revision::empty(generation);
+        cache.get_or_read(now, |answers| &mut answers.paths, 7, || Ok(read().into())).unwrap()
+    }
+
+    #[test]
+    fn an_answer_is_kept_until_the_tree_changes() {
+        let cache = LookupCache::default();
+        assert_eq!(path(&cache, 1, || "old"), b"old");
+        assert_eq!(path(&cache, 1, || "unread"), b"old");
+        assert_eq!(path(&cache, 2, || "new"), b"new");
+    }
+
+    #[test]
+    fn a_slow_read_does_not_replace_the_answer_of_a_newer_tree() {
+        let cache = LookupCache::default();
+        path(&cache, 1, || {
+            path(&cache, 2, || "new");
+            "old"
+        });
+        assert_eq!(path(&cache, 2, || "unread"), b"new");
     }
 }

@@ -1,5 +1,15 @@
-//! Rule 43: puts what programs on this node have written onto a version that came while they wrote, so that the second
-//! close does not undo the first.
+//! The three-way merge of a draft into a version of its file that another node committed meanwhile.
+//!
+//! A *draft* is what programs on this node have written to a file since they opened its *base* version. A version is a
+//! list of *pieces* of 64 KiB, each identified by a [`PieceId`]. [`crate::publish`] calls [`Difference::merge`] in the
+//! transaction that commits the draft. It copies the ranges that the draft has written onto the newest version
+//! ("theirs"), and reports whether that version has changed the same bytes. [`Upload`] provides the draft's content.
+//!
+//! # Rules
+//!
+//! - **Only changed bytes are published.** A writer opens the newest version, and only the bytes that it changed are
+//!   published onto a later one. Without it, two nodes write different parts of an upload, and the second close undoes
+//!   the first.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -10,24 +20,29 @@ use super::error::{FileError, Result};
 use super::open::LOCAL;
 use super::tables::{HOLE, PIECE_BYTES, Piece, PieceId, Tables};
 
-/// The pieces of a new version. Those that are [`LOCAL`] come with the last transaction, which stores them if it needs
-/// them.
+/// The content of a draft, of which all but the last few pieces were sent to the cluster ahead of the commit.
 pub struct Upload {
+    /// The id of each piece, or [`LOCAL`] if the cluster does not have it yet.
     pub pieces: Vec<PieceId>,
+    /// The local pieces by their index. The committing transaction stores those that it needs.
     pub last: BTreeMap<usize, Piece>,
-    /// The version of the set of voters of which a quorum has the new blocks. It is `None` without new blocks.
+    /// The version of the set of voters of which a quorum has the draft's new blocks (the files that hold large
+    /// content). It is `None` without new blocks.
     pub voters_number: Option<i64>,
 }
 
 impl Upload {
+    /// Fails if the voters have changed since the blocks were sent, because a quorum of the new ones may lack them.
     fn check_voters(&self, tables: &Tables<'_>) -> Result<()> {
         self.voters_number.map_or(Ok(()), |number| tables.voters().check(number))
     }
 
+    /// Returns the size of the pieces that the committing transaction has to store.
     pub fn bytes(&self) -> u64 {
         self.last.values().map(|piece| piece.bytes().len() as u64).sum()
     }
 
+    /// Returns the id of one piece, and first stores the piece if it is local.
     fn id(&self, tables: &Tables<'_>, index: usize) -> Result<PieceId> {
         match self.last.get(&index) {
             Some(piece) => tables.pieces().store(piece),
@@ -35,11 +50,13 @@ impl Upload {
         }
     }
 
+    /// Stores all local pieces, and returns the ids of the whole content.
     pub fn store(&self, tables: &Tables<'_>) -> Result<Vec<PieceId>> {
         self.check_voters(tables)?;
         (0..self.pieces.len()).map(|index| self.id(tables, index)).collect()
     }
 
+    /// Returns the bytes of one piece, padded with zeros to the full size.
     fn piece(&self, tables: &Tables<'_>, index: usize) -> Result<Vec<u8>> {
         match self.last.get(&index) {
             Some(piece) => Ok(padded(piece.bytes().to_vec())),
@@ -56,18 +73,20 @@ fn padded(mut piece: Vec<u8>) -> Vec<u8> {
 /// How a draft differs from the version that it began with.
 #[derive(Clone, Default)]
 pub struct Difference {
-    /// The pieces of that version, if they are known.
+    /// The pieces of that version. `None` means that they were forgotten in a restart of the daemon.
     pub base: Option<Vec<PieceId>>,
-    /// The content of some of them, which the tree may have deleted.
+    /// Copies of some of those pieces by their index, for the case that the cluster has deleted them since.
     pub base_copies: BTreeMap<usize, Arc<[u8]>>,
     /// The written ranges, sorted and disjoint.
     pub written: Vec<Range<u64>>,
-    /// The offset from which the draft replaces everything, including the end of the file.
+    /// The smallest size to which the file was truncated, if it was. From there on the draft replaces everything,
+    /// including the end of the file.
     pub cut: Option<u64>,
     pub base_size: u64,
     pub size: u64,
 }
 
+/// The result of a merge: the new version, and whether both sides changed the same bytes.
 pub struct Merged {
     pub pieces: Vec<PieceId>,
     pub size: u64,
@@ -75,7 +94,8 @@ pub struct Merged {
 }
 
 impl Difference {
-    /// `theirs` and `their_size` describe the newest version.
+    /// Puts the draft's changes onto the newest version, which has the pieces `theirs` and the size `their_size`. It
+    /// stores the pieces that mix both sides, and does not change the file itself.
     pub fn merge(
         &self,
         tables: &Tables<'_>,
@@ -96,16 +116,19 @@ impl Difference {
         for (index, ranges) in self.by_piece(size.max(their_size)) {
             let their_id = id_in(theirs, index);
             let base_id = self.base.as_ref().map(|base| id_in(base, index));
+            // A covered piece is one that the draft has overwritten completely.
             let is_covered = ranges.iter().any(|range| range.len() == PIECE_BYTES as usize);
             // A node of version 0.3 or earlier appends to the last piece in place.
             let base_len = self.base_size.saturating_sub(index as u64 * PIECE_BYTES);
             let may_have_grown = base_len < PIECE_BYTES && their_size > self.base_size;
             let is_unchanged = base_id == Some(their_id) && (their_id == HOLE || !may_have_grown);
+            // The draft's own piece will do if they have not changed theirs, or if it is covered. A covered piece is
+            // still compared, until a conflict is found.
             let mut id = None;
             if !is_unchanged && (!is_covered || merged.overlap != Overlap::Different) {
                 let own = upload.piece(tables, index)?;
                 let mut piece = padded(tables.pieces().read(their_id)?);
-                // If the first version is unknown or has expired, all but zeros counts as their change.
+                // If the base is unknown or was deleted, every byte of theirs that is not zero counts as their change.
                 let mut base = match base_id.map(|id| tables.pieces().read(id)) {
                     None | Some(Err(FileError::PieceGone)) => {
                         self.base_copies.get(&index).map_or_default(|copy| copy.to_vec())
@@ -134,7 +157,7 @@ impl Difference {
         Ok(merged)
     }
 
-    /// The changed ranges within each piece, of a file that ends at `end`.
+    /// Returns the changed ranges within each piece, by the piece's index, for a file that ends at `end`.
     fn by_piece(&self, end: u64) -> BTreeMap<usize, Vec<Range<usize>>> {
         let cut = self.cut.map(|cut| cut..end.next_multiple_of(PIECE_BYTES));
         let before_cut =
@@ -158,8 +181,9 @@ impl Difference {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use proptest::prelude::*;
+
+    use super::*;
 
     /// A program cuts the file, perhaps, and then writes one range.
     type Edit = (Option<usize>, usize, usize);
@@ -185,7 +209,8 @@ mod tests {
         (proptest::option::weighted(0.3, place()), place(), place().prop_map(|len| len + 1))
     }
 
-    /// newest-wins, beside a node of version 0.3.
+    /// A node of version 0.3 appends to a piece without changing its id, and those bytes must not be overwritten
+    /// unnoticed.
     #[test]
     fn a_piece_that_has_grown_counts_as_changed() {
         let sql = crate::tables::fixtures::tree();
@@ -208,8 +233,7 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(64))]
 
-        /// Rule 43, newest-wins: the second of two writers must not undo what the first has written elsewhere in the
-        /// file.
+        /// The second of two writers must not undo what the first has written elsewhere in the file.
         #[test]
         fn the_merge_is_what_a_disk_has_after_both_edits(ours in edit(), theirs in edit()) {
             let sql = crate::tables::fixtures::tree();

@@ -1,4 +1,14 @@
-//! The list of the files that are open on this node.
+//! The table of the ordinary files that are open on this node.
+//!
+//! Another node can commit a new version of a file while programs here still read the old one. So the table is keyed by
+//! *instance*, one open version of a file. Each has an [`OpenFile`] with its *draft*: the opened content, plus the
+//! writes that are not yet *published* (committed to a quorum). A draft that must never be published is *fenced*, and
+//! no new handle gets its instance.
+//!
+//! # Rules
+//!
+//! - **Each open version has its own inode.** Each open version of a file has its own inode in the kernel. Without it,
+//!   two readers share one cache, and get a mixture of versions.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -10,45 +20,50 @@ use parking_lot::Mutex;
 use super::error::{FileError, Result};
 use super::instance::Instance;
 use super::open::{Change, Draft, DraftDirectory, OpenFile, Opener, Sharing};
-use super::start::Start;
+use super::state::Start;
 use super::tables::{Entry, FileId, PieceId};
 
-/// The newest version of a file that is being opened.
+/// The newest committed version of a file that is being opened.
 pub(crate) struct InTree {
     pub entry: Entry,
     pub pieces: Vec<PieceId>,
-    /// A removed file has none.
+    /// The file's path, or `None` if it was removed.
     pub path: Option<Vec<u8>>,
 }
 
-/// An instance joins the list with its first handle. It leaves when it has no handle and nothing unpublished, or when it
-/// becomes a database. The list is locked before a draft, so whoever has locked a draft must not use it.
+/// The open instances of this node.
+///
+/// An instance joins the table with its first handle. It leaves when it has no handle and nothing unpublished, or when
+/// it becomes a database. The table is locked before a draft, so whoever has locked a draft must not use the table.
 pub struct OpenFiles {
     all: Mutex<BTreeMap<Instance, Arc<OpenFile>>>,
     directory: Arc<DraftDirectory>,
-    /// The version that the kernel may have cached of each closed instance. Only the same version may use those pages
-    /// again, or readers would get old content (Rule 70).
+    /// The version whose pages the kernel may have cached, for each closed instance. Only the same version may use
+    /// those pages again, or readers would get old content.
     cached_versions: Mutex<BTreeMap<Instance, i64>>,
-    /// The instances that may share something with another node. It is locked before the list.
-    guests: Mutex<BTreeSet<Instance>>,
+    /// The instances whose [`Sharing`] may be other than `Nothing`, so that a write need not check all open files. It
+    /// is locked before `all`.
+    shared_instances: Mutex<BTreeSet<Instance>>,
 }
 
 impl OpenFiles {
-    /// Loads what the previous daemon left in `directory`.
+    /// Loads the drafts that the previous daemon left in `directory`. On a new mount their handles are gone. A draft is
+    /// then fenced, because it may be incomplete, unless it was synced to the disk after a failed attempt to publish
+    /// it.
     pub(crate) fn load(directory: &Path, start: Start) -> io::Result<Self> {
         let (directory, mut drafts) = Draft::load_all(directory, start)?;
         if start == Start::NewMount {
             for draft in &mut drafts {
                 draft.state.handles.clear();
                 draft.state.users.openers.clear();
-                draft.state.users.untold.clear();
+                draft.state.users.unreported_handles.clear();
                 if !draft.state.stage.is_overdue() {
                     draft.state.stage = draft.state.stage.fenced();
                 }
-                draft.note();
+                draft.save_best_effort();
             }
         }
-        let guests = Mutex::new(drafts.iter().map(Draft::instance).collect());
+        let shared_instances = Mutex::new(drafts.iter().map(Draft::instance).collect());
         let all = drafts
             .into_iter()
             .map(|draft| (draft.instance(), Arc::new(OpenFile::inherited(draft))));
@@ -56,7 +71,7 @@ impl OpenFiles {
             all: Mutex::new(all.collect()),
             directory,
             cached_versions: Mutex::default(),
-            guests,
+            shared_instances,
         })
     }
 
@@ -73,24 +88,26 @@ impl OpenFiles {
         self.all.lock().range(instances).map(|(_, open)| Arc::clone(open)).collect()
     }
 
-    /// The files whose [`Sharing`] is not `Nothing`.
-    pub(crate) fn guests(&self) -> Vec<Arc<OpenFile>> {
-        let is_guest =
+    /// Returns the files that share a lock or memory with programs on another node ([`Sharing`]).
+    pub(crate) fn shared_instances(&self) -> Vec<Arc<OpenFile>> {
+        let is_shared =
             |open: &Arc<OpenFile>| open.draft.lock().state.users.sharing != Sharing::Nothing;
-        let mut guests = self.guests.lock();
+        let mut shared_instances = self.shared_instances.lock();
         let open: Vec<_> =
-            guests.iter().filter_map(|it| self.get(*it).ok()).filter(is_guest).collect();
-        *guests = open.iter().map(|open| open.instance).collect();
+            shared_instances.iter().filter_map(|it| self.get(*it).ok()).filter(is_shared).collect();
+        *shared_instances = open.iter().map(|open| open.instance).collect();
         open
     }
 
-    /// The instance's [`Sharing`] has changed.
+    /// Notes that the instance's [`Sharing`] has changed.
     pub(crate) fn note_sharing(&self, instance: Instance) {
-        self.guests.lock().insert(instance);
+        self.shared_instances.lock().insert(instance);
     }
 
-    /// The instance that a program gets if it opens the file now. Rule 32: each version has its own, so that no reader
-    /// gets a mixture.
+    /// Returns the instance that a program gets if it opens the file now, whose newest version is `entry`.
+    ///
+    /// That is an open instance with unpublished writes, or else one with the newest version, or else an unused number.
+    /// `is_taken` excludes further numbers.
     pub fn instance_of(
         &self,
         entry: &Entry,
@@ -116,8 +133,10 @@ impl OpenFiles {
             .ok_or(FileError::Errno(libc::ENFILE))
     }
 
-    /// Adds a handle. `find` runs while the list is locked, so that a new database either gets this handle or is found
-    /// by it.
+    /// Adds a handle to an instance, and opens the instance with the version from `find` if it is not open yet.
+    ///
+    /// `find` runs while the table is locked. So if the file is becoming a database, either [`Self::hand_over`] gets
+    /// this handle, or `find` sees the database.
     pub(crate) fn open(
         &self,
         instance: Instance,
@@ -134,7 +153,7 @@ impl OpenFiles {
                 let is_cached =
                     self.cached_versions.lock().remove(&instance) == Some(entry.version);
                 let open = OpenFile::new(Draft::new(&self.directory, instance, entry, pieces));
-                open.cache.lock().is_of_draft = is_cached;
+                open.cache.lock().matches_draft = is_cached;
                 Arc::new(open)
             });
         }
@@ -145,11 +164,11 @@ impl OpenFiles {
         if let Some(path) = newest_path {
             state.users.path = path;
         }
-        draft.note();
+        draft.save_best_effort();
         Ok(())
     }
 
-    /// The draft of a new, empty file, for [`Self::insert`].
+    /// Returns the draft of a new, empty file, for [`Self::insert`].
     pub(crate) fn new_draft(&self, instance: Instance, entry: Entry) -> Draft {
         Draft::new(&self.directory, instance, entry, Vec::new())
     }
@@ -158,6 +177,7 @@ impl OpenFiles {
         self.all.lock().insert(draft.instance(), Arc::new(OpenFile::new(draft)));
     }
 
+    /// Removes an instance that has no handle and nothing unpublished, unless it is being written or published.
     pub(crate) fn close_if_unused(&self, instance: Instance) {
         let mut all = self.all.lock();
         let Some(open) = all.get(&instance).cloned() else { return };
@@ -172,9 +192,11 @@ impl OpenFiles {
         }
     }
 
-    /// Gives up the instance that is the database from now on: `preferred`, or else the newest one that is open. `take`
-    /// gets it with its handles, and with whether each may write. Rule 54: a fenced instance never becomes a database,
-    /// through which its handles could write again.
+    /// Removes the instance whose inode stands for a database from now on, because its file has become one.
+    ///
+    /// That is `preferred`, or else the newest open instance, as long as it is unchanged and not fenced. Fenced handles
+    /// could otherwise write again through the database. Without such an instance, it is an unused number. `take` gets
+    /// the instance with its handles, each with whether it may write.
     pub fn hand_over(
         &self,
         entry: &Entry,
@@ -208,7 +230,7 @@ impl OpenFiles {
         take(instance, &handles).map(|()| instance)
     }
 
-    /// The kernel has dropped the inode.
+    /// Forgets the cached version of an instance whose inode the kernel has dropped.
     pub fn forget(&self, instance: Instance) {
         self.cached_versions.lock().remove(&instance);
     }
@@ -232,7 +254,7 @@ mod tests {
     }
 
     fn close(files: &OpenFiles, open: &OpenFile) {
-        open.cache.lock().is_of_draft = true;
+        open.cache.lock().matches_draft = true;
         open.draft.lock().state.handles.clear();
         files.close_if_unused(FIRST);
     }

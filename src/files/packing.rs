@@ -1,14 +1,26 @@
-//! The leader moves ranges into blocks that appends, small writes or format 1 have left in the tree.
+//! Moves the content of large files out of the tree and into blocks, in a background job of the leader.
+//!
+//! The *tree* is the replicated SQLite database of all ordinary files. A file consists of *ranges* of 4 MiB, and these
+//! of *pieces* of 64 KiB. A range that is written at once becomes a *block*, an immutable file beside the tree. But
+//! appends and small writes are stored in the tree, as pieces or as *patches* (the differences from another piece), and
+//! trees of format 1 have all content there. A range with too much of that is *loose*, and *packing* makes a block of
+//! it, which keeps the tree small. [`Packer::upgrade`] finishes the upgrade from format 1.
+//!
+//! # Rules
+//!
+//! - **Packing is invisible.** Packing replaces only the pieces that it has read, moves later patches onto them, and
+//!   keeps the file's version. Open files switch to the new pieces. Without it, an append during the packing is lost,
+//!   writers get false conflicts, or pieces expire beneath a reader.
 
 use std::sync::Arc;
 
 use futures::executor::block_on;
 
+use super::context::Context;
 use super::error::{FileError, Result};
 use super::open::SentBlock;
-use super::pool::Pool;
-use super::queue::{CommitQueue, Kind};
-use super::sending::{Sender, WINDOW_RANGES, outcome};
+use super::queue::ChangeKind;
+use super::sending::{WINDOW_RANGES, outcome};
 use super::tables::{
     FileId, HOLE, PIECE_BYTES, PieceId, RANGE_PIECES, Tables, in_block, is_loose, pieces_of_range,
     schema,
@@ -17,20 +29,25 @@ use super::tree::Tree;
 use litefs_py_base::members::FilesUpgrade;
 use litefs_py_blocks::{BLOCK_BYTES, Content};
 
-/// A rebuild keeps the whole tree in memory, several times.
+/// A larger tree is not rebuilt (with VACUUM), because that keeps the whole tree in memory, several times.
 const REBUILD_BYTES_MAX: u64 = 512 << 20;
 
-/// One range of a file, with the pieces that it had and the block that was made of them.
-type Packed = (usize, Vec<PieceId>, SentBlock);
+/// One range of a file, with the block that was made of it.
+struct PackedRange {
+    range: usize,
+    /// The pieces that were read for the block.
+    old: Vec<PieceId>,
+    block: SentBlock,
+}
 
-/// Rule 67: replaces only the pieces that the block was made of, so that no write is lost. Patches that came meanwhile
-/// move onto the block. It keeps the file's version, so that writers see no conflict.
-fn replace_ranges(tables: &Tables<'_>, file: FileId, packed: &[Packed]) -> Result<()> {
+/// Points a file at the blocks that were made of its ranges, without changing its version. A piece that was replaced
+/// since it was read stays as it is, and patches that came meanwhile move onto the block.
+fn replace_ranges(tables: &Tables<'_>, file: FileId, packed: &[PackedRange]) -> Result<()> {
     if tables.entries().named(file)?.is_none() {
         return Ok(());
     }
     let mut pieces = tables.entries().pieces(file)?;
-    for (range, old, block) in packed {
+    for PackedRange { range, old, block } in packed {
         tables.voters().check(block.voters_number)?;
         let indices = pieces_of_range(*range, pieces.len());
         for (index, (piece, old)) in pieces[indices].iter_mut().zip(old).enumerate() {
@@ -48,41 +65,33 @@ fn replace_ranges(tables: &Tables<'_>, file: FileId, packed: &[Packed]) -> Resul
 
 /// Packs loose files, and rebuilds a tree that cannot shrink.
 pub struct Packer {
-    tree: Arc<Tree>,
-    queue: Arc<CommitQueue>,
-    sender: Arc<Sender>,
-    slow_pool: Pool,
+    context: Arc<Context>,
 }
 
 impl Packer {
-    pub(crate) fn new(
-        tree: &Arc<Tree>,
-        queue: &Arc<CommitQueue>,
-        sender: &Arc<Sender>,
-        slow_pool: &Pool,
-    ) -> Self {
-        Self {
-            tree: Arc::clone(tree),
-            queue: Arc::clone(queue),
-            sender: Arc::clone(sender),
-            slow_pool: slow_pool.clone(),
-        }
+    pub(crate) fn new(context: &Arc<Context>) -> Self {
+        Self { context: Arc::clone(context) }
     }
 
-    /// Packs the files that are due. One that fails does not keep the others waiting. Blocks.
+    /// Packs the files that are due, if this node leads. A file that fails does not keep the others waiting. Blocks the
+    /// calling thread.
     pub(super) fn pack(&self) -> Result<()> {
-        if !self.tree.leads() || !self.tree.exists() {
+        if !self.context.tree.leads() || !self.context.tree.exists() {
             return Ok(());
         }
         block_on(self.store_newest_format())?;
-        while self.tree.read(|tables| tables.loose_files().unexamined_up_to())? > 0 {
+        while self.context.tree.read(|tables| tables.loose_files().unexamined_up_to())? > 0 {
             block_on(
-                self.queue.submit(Kind::Small, |tables| tables.loose_files().examine_old_files()),
+                self.context
+                    .queue
+                    .submit(ChangeKind::Small, |tables| tables.loose_files().examine_old_files()),
             )?;
         }
         let mut last = 0;
         let mut failure = None;
-        while let Some(file) = self.tree.read(|tables| tables.loose_files().next_due(last))? {
+        while let Some(file) =
+            self.context.tree.read(|tables| tables.loose_files().next_due(last))?
+        {
             last = file;
             match self.pack_file(file) {
                 Err(error) if error.is_unavailable() || error.errno() == libc::ENOSPC => {
@@ -96,17 +105,23 @@ impl Packer {
         failure.map_or(Ok(()), Err)
     }
 
-    /// Each transaction stores the format that readers see. This makes one if no program has.
+    /// Stores the upgrade of an old tree to the newest format. Any transaction does that, so this commits an empty one.
     async fn store_newest_format(&self) -> Result<()> {
-        if self.tree.stored_format()? == schema::FORMAT { Ok(()) } else { self.queue.fold().await }
+        if self.context.tree.stored_format()? == schema::FORMAT {
+            Ok(())
+        } else {
+            self.context.queue.fold().await
+        }
     }
 
+    /// Packs all loose ranges of a file, a few in each transaction.
     fn pack_file(&self, file: FileId) -> Result<()> {
         let mut next_range = 0;
         loop {
-            let _hold = self.tree.holds.take();
+            // The hold keeps the pieces from being deleted early if a program replaces them while they are read.
+            let _hold = self.context.tree.holds.take();
             // A program may keep changing the file, so each batch begins with its newest pieces.
-            let found = self.tree.read(|tables| {
+            let found = self.context.tree.read(|tables| {
                 tables
                     .entries()
                     .named(file)?
@@ -119,7 +134,7 @@ impl Packer {
                 ranges.filter(|(_, range)| is_loose(range)).take(WINDOW_RANGES).collect();
             let Some((last_range, _)) = batch.last() else { break };
             next_range = last_range + 1;
-            if !self.tree.leads() || self.tree.is_stopped() {
+            if !self.context.tree.leads() || self.context.tree.is_stopped() {
                 return Err(FileError::stopping());
             }
             let start = |(range, old): &(usize, &[PieceId])| {
@@ -134,26 +149,30 @@ impl Packer {
                     bytes.truncate(len as usize);
                     Ok(Content::of_bytes(bytes))
                 };
-                (*range, old.to_vec(), self.sender.start_block(read))
+                (*range, old.to_vec(), self.context.sender.start_block(read))
             };
-            let mut packed: Vec<Packed> = Vec::new();
+            let mut packed = Vec::new();
             for (range, old, task) in batch.iter().map(start).collect::<Vec<_>>() {
-                packed.push((range, old, block_on(outcome(task))?));
+                packed.push(PackedRange { range, old, block: block_on(outcome(task))? });
             }
             let replace = move |tables: &Tables<'_>| replace_ranges(tables, file, &packed);
-            block_on(self.queue.submit(Kind::Small, replace))?;
+            block_on(self.context.queue.submit(ChangeKind::Small, replace))?;
         }
         block_on(
-            self.queue.submit(Kind::Small, move |tables| tables.loose_files().note_packed(file)),
+            self.context
+                .queue
+                .submit(ChangeKind::Small, move |tables| tables.loose_files().note_packed(file)),
         )
     }
 
-    /// Says how far the old files are packed, and rebuilds the tree when all are. The caller is the leader.
+    /// Reports the progress of the upgrade from format 1. When all old files are packed, it rebuilds the tree, so that
+    /// the tree can give free pages back to the disk. Call it on the leader.
     pub async fn upgrade(&self) -> Result<FilesUpgrade> {
-        if !self.tree.exists() {
+        if !self.context.tree.exists() {
             return Ok(FilesUpgrade::Done);
         }
         self.store_newest_format().await?;
+        // `None` means that the tree is ready to be rebuilt.
         let look = |tables: &Tables<'_>| {
             let files = tables.loose_files().count_old()?;
             let used_bytes = tables.pages().used_bytes()?;
@@ -168,14 +187,14 @@ impl Packer {
                 (used_bytes > REBUILD_BYTES_MAX).then_some(FilesUpgrade::Expiring)
             })
         };
-        let tree = Arc::clone(&self.tree);
-        if let Some(progress) = self.slow_pool.try_run(move || tree.read(look)).await? {
+        let tree = Arc::clone(&self.context.tree);
+        if let Some(progress) = self.context.slow_pool.try_run(move || tree.read(look)).await? {
             return Ok(progress);
         }
         let rebuild = |tables: &Tables<'_>| {
             if tables.pages().can_shrink()? { Ok(()) } else { tables.pages().rebuild() }
         };
-        self.queue.submit(Kind::Alone, rebuild).await.map(|()| FilesUpgrade::Done)
+        self.context.queue.submit(ChangeKind::Rebuild, rebuild).await.map(|()| FilesUpgrade::Done)
     }
 }
 
@@ -186,7 +205,7 @@ mod tests {
         Action, Entry, NewContent, NewPiece, Patch, Permissions, Piece, ROOT, patch_id,
     };
 
-    /// Rule 67: a write during the packing must not be lost.
+    /// A write during the packing must not be lost.
     #[test]
     fn a_piece_that_has_changed_during_the_packing_keeps_its_change() {
         cov_mark::check!(packing_moves_an_unchanged_range);
@@ -197,7 +216,8 @@ mod tests {
         let [a, b, c] =
             [1, 2, 3].map(|byte| tables.pieces().store(&Piece::new(vec![byte])).unwrap());
         let (block, _) = tables.blocks().register([7; 32], 2 * PIECE_BYTES).unwrap();
-        let packed = [(0, vec![a, b], SentBlock { id: block.id, voters_number: 0 })];
+        let sent = SentBlock { id: block.id, voters_number: 0 };
+        let packed = [PackedRange { range: 0, old: vec![a, b], block: sent }];
         let [first, second] = [0, 1].map(|at| in_block(block.id, at));
         for (pieces, expected) in [([a, c], [first, c]), ([a, b], [first, second])] {
             tables.contents().set(&mut file, &pieces, block.bytes).unwrap();

@@ -1,4 +1,4 @@
-//! A bounded number of threads for work that blocks. Rule 46: whoever waits for one of them occupies no thread, so
+//! A bounded number of threads for work that blocks. A task that waits for one of them occupies no thread itself, so
 //! waiters cannot use the threads up.
 
 use std::sync::Arc;
@@ -10,6 +10,7 @@ use super::error::{FileError, Result};
 
 const THREADS: usize = 4;
 
+/// A limit on how many blocking threads of the node's runtime one kind of work uses. Its clones share the limit.
 #[derive(Clone)]
 pub struct Pool {
     runtime: Handle,

@@ -9,8 +9,8 @@ const ANCESTORS_MAX: usize = 64;
 pub struct Lineage(Vec<u32>);
 
 impl Lineage {
-    /// `thread`: any thread of the process.
-    pub fn of(thread: u32) -> Self {
+    /// Reads the lineage of the process to which this thread belongs.
+    pub fn for_thread(thread: u32) -> Self {
         let mut lineage = Vec::new();
         let mut next = thread;
         // The first process is everybody's ancestor.
@@ -53,8 +53,8 @@ pub fn can_write(pid: u32, inode: u64) -> bool {
     all.iter().any(|descriptor| descriptor.inode == inode && descriptor.writes)
 }
 
-/// Whether the thread has a shared, writable mapping of a file of this inode number (`proc_pid_maps(5)`). `None`: the daemon
-/// may not see its mappings.
+/// Whether the thread has a shared, writable mapping of a file of this inode number (`proc_pid_maps(5)`). `None`: the
+/// daemon may not see its mappings.
 pub fn has_mapped(thread: u32, inode: u64) -> Option<bool> {
     let maps = std::fs::read(format!("/proc/{thread}/maps")).ok()?;
     Some(String::from_utf8_lossy(&maps).lines().any(|line| {
@@ -75,12 +75,12 @@ mod tests {
     fn a_child_descends_from_its_parent() {
         let mut child =
             std::process::Command::new("cat").stdin(std::process::Stdio::piped()).spawn().unwrap();
-        let lineage = Lineage::of(child.id());
+        let lineage = Lineage::for_thread(child.id());
         let stat = parent_and_start_ticks(child.id());
         child.wait().unwrap();
         assert!(lineage.contains(child.id()) && lineage.contains(std::process::id()));
-        assert!(!Lineage::of(std::process::id()).contains(child.id()));
+        assert!(!Lineage::for_thread(std::process::id()).contains(child.id()));
         assert_eq!(stat.unwrap().0, std::process::id());
-        assert!(Lineage::of(0).is_unknown());
+        assert!(Lineage::for_thread(0).is_unknown());
     }
 }

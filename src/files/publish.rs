@@ -1,26 +1,45 @@
-//! Makes a draft the next version of its file (newest-wins).
+//! *Publishes* a draft: commits what programs on this node have written to a file as the file's next version.
 //!
-//! The content of a large file is sent ahead. One transaction then changes the entry, so other nodes see only whole
-//! versions. An attempt with an unknown outcome can be retried, because the tree recognises the draft by its stamp.
+//! A *draft* holds the writes that only this node has. It is published by `close`, `fsync`, a rename or an unlock, and
+//! by the periodic writeback. Versions live in the *tree*, the replicated SQLite database of all ordinary files, as
+//! lists of *pieces* of 64 KiB. Large content is uploaded first, as *blocks* of 4 MiB. One transaction then changes the
+//! file's entry, so other nodes see only whole versions. An attempt with an unknown outcome can be retried, because the
+//! entry stores the draft's random *stamp*.
+//!
+//! [`Publisher::publish_as`] takes a snapshot of the draft's state (an [`Attempt`]), tries the [`Route`]s from the
+//! cheapest on, and applies the [`Outcome`] to the draft. If another node has changed the file meanwhile,
+//! [`crate::choice`] decides whether the draft is merged or *set aside*, which stores it in `lost+found`. A draft is
+//! also set aside if it is *fenced* (barred from publishing), or if this node lacks the *grant* of the application that
+//! owns the directory (the right to run it). After a failed attempt, a draft is *overdue*.
+//!
+//! # Rules
+//!
+//! - **A draft is never dropped.** A draft stays until it is published or set aside. Without it, a shell ignores the
+//!   error of `close`, and the data is lost.
+//! - **The commit checks the draft's locks.** A draft names the file locks that it was written under (its *guards*),
+//!   and the transaction that publishes it checks that the tree still has them. Without it, a node is paused between
+//!   checking the clock and committing, or the holder writes to another file than the one that it has locked.
 
 use std::ops::ControlFlow::{self, Break, Continue};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use super::choice::{Choice, Facts, Loser, Newest, Occasion, Work, choose, choose_in_conflict};
+use super::choice::{
+    Choice, Loser, Newest, PublishFacts, Trigger, WritePattern, choose, choose_in_conflict,
+};
+use super::context::Context;
 use super::error::{FileError, Result};
 use super::instance::Instance;
-use super::kernel::Notifier;
-use super::leases::Leases;
 use super::merge::{Difference, Upload};
-use super::open::{Change, Draft, DraftState, Failure, OpenFile, Origin, Sent, Stage, WriterGuard};
-use super::open_files::OpenFiles;
+use super::open::{
+    Change, Draft, DraftState, Failure, OpenFile, Origin, SentParts, SplitAppend, Stage,
+    WriterGuard,
+};
 use super::process::is_killed;
-use super::queue::{CommitQueue, Kind};
-use super::recording::SmallChange;
-use super::records::{Promise, Recorder, Scope};
+use super::queue::ChangeKind;
+use super::records::{ChangeScope, Durability};
 use super::salvage::{copy_tree_pieces, follow_packing, salvage};
-use super::sending::Sender;
+use super::small_change::SmallChange;
 use super::tables::{
     Action, Entry, FileId, HOLE, Locker, NewContent, PIECE_BYTES, PieceId, Tables, now_ns,
     stamp_of_whole_file,
@@ -30,55 +49,58 @@ use super::tree::Tree;
 /// Appends of up to this size are published in one transaction, so no other node's append comes between them.
 const APPEND_BYTES_MAX: u64 = 2 << 20;
 
-/// Rule 44: a draft is late if its writeback begins this long after its first change. Whatever else publishes it, it is
-/// late if its transaction runs this long after its last change. Then its node was paused, or had no daemon, and the
-/// draft must not replace what others have written since.
+/// A draft is *late* if its writeback begins this long after its first change. Its node was then paused, or had no
+/// daemon, and the draft must not replace what others have written since.
 const LATE_WRITEBACK_NS: i64 = 5_000_000_000;
+/// Whatever publishes a draft, it is also late if its transaction runs this long after its last change.
 const LATE_TRANSACTION_NS: i64 = 30_000_000_000;
 
-/// How long the second part of an append is waited for, and how often it is looked for.
+/// How long publishing waits for the second request of an append that the kernel has split, and how often it checks.
 const SPLIT_APPEND_TIMEOUT: Duration = Duration::from_secs(1);
 const SPLIT_APPEND_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Why a draft is published.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Cause {
-    /// This thread closes, renames or unlocks. With write-behind it does not wait for a quorum.
+    /// The thread with this id closes, renames or unlocks. If its application has write-behind, the call may return
+    /// before a quorum has the change.
     Call(u32),
-    /// This thread syncs.
+    /// The thread with this id syncs, and always waits for a quorum.
     Sync(u32),
     /// No program has asked for it.
     Writeback,
 }
 
+/// One committed version of a file.
 struct Version {
     entry: Entry,
     pieces: Vec<PieceId>,
 }
 
+/// What has become of a draft that reached the cluster.
 enum Outcome {
     /// The draft is the newest version.
     Published(Version),
-    /// The newest version also has bytes of other drafts. `theirs` are the pieces onto which a change in place was put, and
-    /// `replaced` is the path to which a conflicting version was set aside.
+    /// The newest version also has bytes of other writers.
     Merged {
         version: Version,
+        /// The pieces of the other writer's version, if a change in place was merged into it.
         theirs: Option<Vec<PieceId>>,
+        /// The path in `lost+found` of the other writer's version, if that lost a conflict.
         replaced: Option<String>,
     },
-    /// `newest` is the version with which the draft's programs continue.
-    SetAside {
-        path: String,
-        newest: Option<Version>,
-    },
+    /// The draft is at `path` in `lost+found`. Its programs continue with `newest`, or get EIO if that is `None`.
+    SetAside { path: String, newest: Option<Version> },
+    /// Nothing had to be stored, usually because the file was removed.
     Nameless,
 }
 
 /// The ways in which a draft can reach a quorum, from the cheapest to the most general one.
 enum Route {
-    /// A small change in the directory of a running application becomes a record.
+    /// A small change in the directory of an application that runs here becomes a [record](crate::records), which needs
+    /// no transaction of the tree.
     Record(SmallChange),
-    /// A small change that has patches becomes one transaction of the tree.
+    /// A small change that has patches (pieces stored as differences) becomes one transaction of the tree.
     Patches(SmallChange),
     /// What was appended is added to the newest version, whoever has made that.
     Append,
@@ -87,28 +109,29 @@ enum Route {
 }
 
 impl Route {
-    /// The route for a draft that is no small change of the newest version.
-    fn for_large(work: Work) -> Self {
-        if work == Work::Appended { Self::Append } else { Self::Replacement }
+    /// Returns the route for a draft that is no small change of the newest version.
+    fn for_large(pattern: WritePattern) -> Self {
+        if pattern == WritePattern::Appended { Self::Append } else { Self::Replacement }
     }
 }
 
 /// What a route has led to: the outcome, or the route to try next.
 type Step = ControlFlow<Outcome, Route>;
 
-/// What one attempt knows of the draft. Nobody changes the draft meanwhile.
+/// What one attempt to publish knows of the draft. The writer's lock keeps the draft unchanged meanwhile.
 struct Attempt {
     open: Arc<OpenFile>,
     state: DraftState,
     cause: Cause,
+    /// The draft has waited for too long, or an earlier attempt has failed.
     is_late: bool,
-    /// No other instance of the file has a writer, whose transaction a record might overtake.
+    /// No other open version of the file has a writer or unpublished writes, whose transaction a record might overtake.
     is_alone: bool,
 }
 
 impl Attempt {
-    /// `entry` is the file's newest version.
-    fn facts(&self, entry: &Entry, now_ns: i64) -> Facts {
+    /// Compares the draft with `entry`, the file's newest version, for the conflict policy.
+    fn facts(&self, entry: &Entry, now_ns: i64) -> PublishFacts {
         let DraftState { entry: own, edits, .. } = &self.state;
         let newest = if entry.version == own.version {
             Newest::Same
@@ -121,79 +144,65 @@ impl Attempt {
         } else {
             Newest::Later
         };
-        let occasion = match self.cause {
-            _ if self.is_late || now_ns - edits.last_ns > LATE_TRANSACTION_NS => Occasion::Late,
-            Cause::Writeback => Occasion::Writeback,
-            Cause::Call(_) | Cause::Sync(_) => Occasion::Call,
+        let trigger = match self.cause {
+            _ if self.is_late || now_ns - edits.last_ns > LATE_TRANSACTION_NS => Trigger::Late,
+            Cause::Writeback => Trigger::Writeback,
+            Cause::Call(_) | Cause::Sync(_) => Trigger::Call,
         };
-        Facts { work: self.state.work(), newest, is_newest_whole: entry.is_whole_file(), occasion }
-    }
-
-    /// The stamp of the version that the draft makes of `newest`.
-    fn stamp_after(&self, newest: &Entry) -> i64 {
-        let DraftState { entry: own, edits, .. } = &self.state;
-        // The later part of a long file leaves in place what others have written into its beginning.
-        let keeps_nothing = edits.cut == Some(0) || newest.size == 0 || newest.is_whole_file();
-        let is_whole = self.state.work().is_whole_file() && keeps_nothing;
-        if is_whole { stamp_of_whole_file(own.stamp) } else { own.stamp }
-    }
-
-    fn kind_of_small(&self, change: &SmallChange) -> Kind {
-        if self.state.entry.size == 0 {
-            Kind::NewName
-        } else {
-            Kind::Content(change.bytes() as u64)
+        PublishFacts {
+            pattern: self.state.write_pattern(),
+            newest,
+            is_newest_whole: entry.is_whole_file(),
+            trigger,
         }
     }
 
+    /// Returns the stamp of the version that the draft makes of `newest`. It also marks a version that replaces the
+    /// whole file, which another whole file may later replace without a conflict.
+    fn stamp_after(&self, newest: &Entry) -> i64 {
+        let DraftState { entry: own, edits, .. } = &self.state;
+        // A long file is published in several parts. A later part keeps what others have written into the beginning.
+        let keeps_nothing = edits.cut == Some(0) || newest.size == 0 || newest.is_whole_file();
+        let is_whole = self.state.write_pattern().is_whole_file() && keeps_nothing;
+        if is_whole { stamp_of_whole_file(own.stamp) } else { own.stamp }
+    }
+
+    /// Returns the kind of change by which the free space for a small change is checked.
+    fn kind_of_small(&self, change: &SmallChange) -> ChangeKind {
+        if self.state.entry.size == 0 {
+            ChangeKind::NewName
+        } else {
+            ChangeKind::Content(change.bytes() as u64)
+        }
+    }
+
+    /// Copies the draft's modification time, and any permissions that wait in it, to the new version's entry.
     fn give_attributes(&self, entry: &mut Entry) {
         entry.mtime_ns = self.state.entry.mtime_ns;
         entry.permissions = self.state.new_permissions.unwrap_or(entry.permissions);
     }
 }
 
-/// Whether a program has removed the file. Rule 133: one whose record was lost has never been in the tree, and its draft
-/// must not be dropped as if it were removed.
+/// Whether a program has removed the file. A missing entry does not prove that if the file's name was never committed,
+/// and the draft of such a file must not be dropped.
 fn was_removed(tree: &Tree, tables: &Tables<'_>, file: FileId, origin: Origin) -> Result<bool> {
     let may_be_lost = origin == Origin::NewName || tree.own_records.has_lost_file(file);
     Ok(tables.entries().get(file)?.map_or(!may_be_lost, |entry| entry.is_removed()))
 }
 
-/// Commits drafts, and gives them the versions that other nodes have committed. It has the writer's lock of a file
-/// meanwhile, so a draft does not change while it is on its way.
+/// Commits drafts, and updates them to the versions that other nodes have committed. It holds the file's writer's lock
+/// (`OpenFile::writer`) meanwhile, so a draft does not change while it is on its way.
 pub struct Publisher {
-    tree: Arc<Tree>,
-    queue: Arc<CommitQueue>,
-    recorder: Arc<Recorder>,
-    open_files: Arc<OpenFiles>,
-    sender: Arc<Sender>,
-    leases: Arc<Leases>,
-    notifier: Arc<Notifier>,
+    context: Arc<Context>,
 }
 
 impl Publisher {
-    pub(crate) fn new(
-        tree: &Arc<Tree>,
-        queue: &Arc<CommitQueue>,
-        recorder: &Arc<Recorder>,
-        open_files: &Arc<OpenFiles>,
-        sender: &Arc<Sender>,
-        leases: &Arc<Leases>,
-        notifier: &Arc<Notifier>,
-    ) -> Self {
-        Self {
-            tree: Arc::clone(tree),
-            queue: Arc::clone(queue),
-            recorder: Arc::clone(recorder),
-            open_files: Arc::clone(open_files),
-            sender: Arc::clone(sender),
-            leases: Arc::clone(leases),
-            notifier: Arc::clone(notifier),
-        }
+    pub(crate) fn new(context: &Arc<Context>) -> Self {
+        Self { context: Arc::clone(context) }
     }
 
-    /// Returns when a quorum has what was written. Rule 34: after an error the draft stays, and is tried again, because
-    /// programs ignore the errors of `close`.
+    /// Publishes the draft of an open file, if it has changes. After an error the draft stays, and the writeback tries
+    /// again, because programs ignore the errors of `close`.
     pub(crate) async fn publish(
         self: &Arc<Self>,
         open: &Arc<OpenFile>,
@@ -206,18 +215,19 @@ impl Publisher {
         self.publish_as(&writer, open, cause).await
     }
 
-    /// Shows the newest version through this instance, with what programs on this node have written on top of it.
+    /// Updates an open file to the newest version, for a program that has just got a lock. Any local writes are
+    /// published first, so the program sees them on top of that version.
     pub async fn refresh(self: &Arc<Self>, instance: Instance) -> Result<()> {
-        let open = self.leases.usable(instance)?;
+        let open = self.context.leases.usable(instance)?;
         let newer = |draft: &Draft| {
-            self.tree.read(|tables| {
+            self.context.tree.read(|tables| {
                 let entry = tables.entries().named(instance.file)?;
                 let entry = entry.filter(|entry| entry.version > draft.state.entry.version);
                 entry.map(|entry| Ok((entry, tables.entries().pieces(instance.file)?))).transpose()
             })
         };
         let version = open.draft.lock().state.entry.version;
-        if self.tree.named(instance.file)?.is_some_and(|entry| entry.version > version) {
+        if self.context.tree.named(instance.file)?.is_some_and(|entry| entry.version > version) {
             self.publish(&open, Cause::Writeback).await?;
             let _writer = open.writer.lock().await;
             let mut draft = open.draft.lock();
@@ -226,31 +236,32 @@ impl Publisher {
                 && let Some((entry, pieces)) = newer(&draft)?
             {
                 let earlier = draft.rebase(entry, pieces);
-                self.notifier.changed_beneath_kernel(&open, &draft, Some(earlier));
+                self.context.notifier.changed_beneath_kernel(&open, &draft, Some(earlier));
             }
         }
-        open.draft.lock().unseen.clear();
+        open.draft.lock().unread_changes.clear();
         let is_cached = open.cache.lock().is_behind();
-        if is_cached { self.notifier.drop_cache(&open).await } else { Ok(()) }
+        if is_cached { self.context.notifier.drop_cache(&open).await } else { Ok(()) }
     }
 
-    /// Takes the writer's lock at a moment when the draft ends with a whole `write`.
+    /// Takes the writer's lock at a moment when no append is half written, unless that append is the caller's own or
+    /// has timed out.
     async fn between_writes<'a>(&self, open: &'a OpenFile, cause: Cause) -> WriterGuard<'a> {
         loop {
             let writer = open.writer.lock().await;
             let split = open.draft.lock().split_append;
-            if split.is_none_or(|(thread, at)| {
+            if split.is_none_or(|SplitAppend { thread, at }| {
                 [Cause::Call(thread), Cause::Sync(thread)].contains(&cause)
                     || at.elapsed() > SPLIT_APPEND_TIMEOUT
             }) {
                 return writer;
             }
             drop(writer);
-            self.tree.sleep(SPLIT_APPEND_POLL_INTERVAL).await;
+            self.context.tree.sleep(SPLIT_APPEND_POLL_INTERVAL).await;
         }
     }
 
-    /// Like [`Self::publish`], for whoever has the writer's lock.
+    /// Like [`Self::publish`], for a caller that holds the writer's lock already.
     pub(crate) async fn publish_as(
         self: &Arc<Self>,
         writer: &WriterGuard<'_>,
@@ -267,14 +278,15 @@ impl Publisher {
             && state.users.openers.values().any(|opener| is_killed(opener.pid));
         let is_late =
             state.stage.is_overdue() || is_abandoned || (is_old && cause == Cause::Writeback);
-        let is_alone = self.open_files.of_file(state.entry.id).iter().all(|other| {
+        let is_alone = self.context.open_files.of_file(state.entry.id).iter().all(|other| {
             other.instance == open.instance || {
                 let other = &other.draft.lock().state;
                 !other.has_writer() && !other.is_unpublished()
             }
         });
-        // The new version may be replaced before the draft has its pieces.
-        let _hold = self.tree.holds.take();
+        // Another node may replace the new version before the draft refers to its pieces. The hold keeps them
+        // meanwhile.
+        let _hold = self.context.tree.holds.take();
         let outcome = self
             .send(
                 writer,
@@ -282,12 +294,12 @@ impl Publisher {
             )
             .await;
         if outcome.as_ref().is_err_and(|error| error.errno() == libc::ENOSPC) {
-            // A name needs less room, and with it the file can be removed on any node.
-            let _ = self.queue.fold().await;
+            // Commit at least the name of a new file. It needs less room, and then the file can be removed on any node.
+            let _ = self.context.queue.fold().await;
         }
         let mut draft = open.draft.lock();
-        // The new version has another change time. A request for that waits for the draft.
-        self.notifier.drop_attributes(open.instance);
+        // The new version has another change time. A request for that waits for the draft's lock, which is held here.
+        self.context.notifier.drop_attributes(open.instance);
         match outcome {
             Ok(Outcome::Published(Version { entry, pieces })) => {
                 draft.advance(entry, pieces);
@@ -302,9 +314,9 @@ impl Publisher {
                 }
                 let earlier = draft.rebase(entry, pieces);
                 if let Some((base, theirs)) = earlier.base.as_ref().zip(theirs) {
-                    draft.unseen.add(base, &theirs);
+                    draft.unread_changes.add(base, &theirs);
                 }
-                self.notifier.changed_beneath_kernel(open, &draft, Some(earlier));
+                self.context.notifier.changed_beneath_kernel(open, &draft, Some(earlier));
                 Ok(())
             }
             Ok(Outcome::Nameless) => {
@@ -319,10 +331,10 @@ impl Publisher {
                 draft.state.note_lost_writes();
                 if let Some(Version { entry, pieces }) = newest {
                     let earlier = draft.rebase(entry, pieces);
-                    self.notifier.changed_beneath_kernel(open, &draft, Some(earlier));
+                    self.context.notifier.changed_beneath_kernel(open, &draft, Some(earlier));
                 } else {
                     draft.state.stage = Stage::Dead;
-                    draft.note();
+                    draft.save_best_effort();
                 }
                 Err(FileError::Errno(libc::EIO))
             }
@@ -333,23 +345,25 @@ impl Publisher {
         }
     }
 
-    /// Rule 34: keeps the draft of an attempt that has failed with this error.
+    /// Keeps the draft of an attempt that has failed with this error, and makes it survive a power loss.
     fn keep(&self, draft: &mut Draft, error: &FileError) -> Result<()> {
-        // A released lock waits for its drafts while there is no quorum, but not for room on a disk.
-        let is_released = |guard: &Locker| self.leases.held().holder(*guard).is_none();
+        // A released lock stays in the tree for its drafts while there is no quorum. After any other error, such as a
+        // full disk, the draft is fenced so that the lock can go.
+        let is_released = |guard: &Locker| self.context.leases.held().holder(*guard).is_none();
         if !error.is_temporary() && draft.state.edits.guards.iter().any(is_released) {
             draft.state.stage = draft.state.stage.fenced();
         }
         let is_first = !draft.state.stage.is_overdue();
         // A draft that is on its way to `lost+found` already must not be dropped for lack of room.
-        let is_named = || matches!(self.tree.named(draft.instance().file), Ok(Some(_)));
+        let is_named = || matches!(self.context.tree.named(draft.instance().file), Ok(Some(_)));
         let lacks_room = error.errno() == libc::ENOSPC && (is_first || is_named());
         if is_first && !lacks_room {
-            copy_tree_pieces(&self.tree, draft);
+            copy_tree_pieces(&self.context.tree, draft);
         }
         Ok(draft.make_durable(if lacks_room { Failure::NoRoom } else { Failure::Other })?)
     }
 
+    /// Gets the draft to the cluster by the cheapest route that works.
     async fn send(
         self: &Arc<Self>,
         writer: &WriterGuard<'_>,
@@ -359,22 +373,22 @@ impl Publisher {
         let state = &attempt.state;
         let file = state.entry.id;
         let origin = state.origin;
-        let tree = Arc::clone(&self.tree);
+        let tree = Arc::clone(&self.context.tree);
         let is_gone = move |tables: &Tables<'_>| was_removed(&tree, tables, file, origin);
         if !state.stage.outlives_its_file()
-            && self.tree.named(file)?.is_none()
-            && self.queue.submit(Kind::Small, is_gone).await?
+            && self.context.tree.named(file)?.is_none()
+            && self.context.queue.submit(ChangeKind::Small, is_gone).await?
         {
             return Ok(Outcome::Nameless);
         }
-        let work = state.work();
-        let small = match work {
-            Work::SharedMemory => None,
-            _ => SmallChange::of(&self.tree, &mut open.draft.lock()).ok().flatten(),
+        let pattern = state.write_pattern();
+        let small = match pattern {
+            WritePattern::SharedMemory => None,
+            _ => SmallChange::from_draft(&self.context.tree, &mut open.draft.lock()).ok().flatten(),
         };
         let mut route = match small {
             Some(change) => Route::Record(change),
-            None => Route::for_large(work),
+            None => Route::for_large(pattern),
         };
         loop {
             let step = match route {
@@ -397,8 +411,8 @@ impl Publisher {
         attempt: &Arc<Attempt>,
     ) -> Result<Outcome> {
         let Attempt { open, state, .. } = &**attempt;
-        // A piece that the tree already had may expire meanwhile, and the second attempt sends it. If this node lacks
-        // it too, it is lost.
+        // An unchanged piece may expire (be deleted as unused) meanwhile. The next attempt then sends this node's copy
+        // of it. If this node lacks it too, it is lost.
         let mut attempts = 0;
         let mut deadline = None;
         let mut lost = Vec::new();
@@ -407,15 +421,15 @@ impl Publisher {
                 Err(FileError::PieceGone) => attempts += 1,
                 // The timeout begins with the first retry, because sending a large file may take longer than that.
                 Err(FileError::VotersChanged) if deadline.is_none_or(|at| Instant::now() < at) => {
-                    deadline = deadline.or_else(|| Some(self.tree.deadline()));
+                    deadline = deadline.or_else(|| Some(self.context.tree.deadline()));
                 }
                 outcome => return outcome,
             }
-            open.draft.lock().sent = Sent::default();
-            follow_packing(&self.tree, writer, open)?;
-            let tree = Arc::clone(&self.tree);
+            open.draft.lock().sent = SentParts::default();
+            follow_packing(&self.context.tree, writer, open)?;
+            let tree = Arc::clone(&self.context.tree);
             let open = Arc::clone(open);
-            lost = self.tree.block_pool.run(move || salvage(&tree, &open)).await??;
+            lost = self.context.tree.block_pool.run(move || salvage(&tree, &open)).await??;
         }
         if !lost.is_empty() {
             open.draft.lock().give_up_pieces(&lost)?;
@@ -428,43 +442,43 @@ impl Publisher {
         self.replace(attempt).await
     }
 
-    /// The entry that may take the draft as its next version.
+    /// Returns the file's entry if the draft may become its next version. `None` means that the draft has lost a lock
+    /// or is fenced, that the file is removed or hidden by a database, or that this node lacks the grant.
     fn target(&self, tables: &Tables<'_>, attempt: &Attempt) -> Result<Option<Entry>> {
-        // Rule 45: this very transaction finds the locks that the draft was written under, so a paused node cannot
-        // publish under a lock that it has lost.
+        // The check runs in the publishing transaction, so a paused node cannot publish under a lock that it has lost.
         for guard in &attempt.state.edits.guards {
             if !tables.locks().has_lock(*guard)? {
                 return Ok(None);
             }
         }
         let is_fenced = attempt.open.draft.lock().state.stage.is_fenced();
-        let Some(entry) = tables.entries().named(attempt.state.entry.id)?.filter(|_| !is_fenced)
-        else {
+        let Some(entry) = tables.entries().named(attempt.state.entry.id)? else { return Ok(None) };
+        if is_fenced {
             return Ok(None);
-        };
+        }
         let path = tables.entries().path(entry.id)?;
-        let is_hidden = self.tree.is_hidden(tables, &entry, &path)?;
+        let is_hidden = self.context.tree.is_hidden(tables, &entry, &path)?;
         let paths =
             if entry.hard_links == 0 { vec![path] } else { tables.entries().paths(&entry)? };
-        let is_granted = paths.iter().all(|path| self.tree.check_grant(path).is_ok());
+        let is_granted = paths.iter().all(|path| self.context.tree.check_grant(path).is_ok());
         Ok((!is_hidden && is_granted).then_some(entry))
     }
 
     /// Takes [`Route::Record`].
     async fn send_record(&self, attempt: &Attempt, change: SmallChange) -> Result<Step> {
         let own = &attempt.state.entry;
-        let Some(writer) = self.recorder.writer_of(own.id) else {
+        let Some(writer) = self.context.recorder.writer_of(own.id) else {
             return Ok(Continue(Route::Patches(change)));
         };
         if attempt.is_late || !attempt.is_alone {
             return Ok(Continue(Route::Patches(change)));
         }
         let is_call = matches!(attempt.cause, Cause::Call(_));
-        let promise = if is_call { Promise::Behind } else { Promise::Awaited };
+        let durability = if is_call { Durability::Behind } else { Durability::Awaited };
         let kind = attempt.kind_of_small(&change);
-        let scope = Scope { entries: &[own.id], kind, promise, above: own.version };
+        let scope = ChangeScope { entries: &[own.id], kind, durability, above: own.version };
         let publish = |tables: &Tables<'_>| self.apply_small(tables, attempt, &change);
-        let recorded = self.recorder.record(&writer, &scope, &publish).await?;
+        let recorded = self.context.recorder.record(&writer, &scope, &publish).await?;
         Ok(recorded.unwrap_or(Continue(Route::Patches(change))))
     }
 
@@ -476,15 +490,19 @@ impl Publisher {
     ) -> Result<Step> {
         let own = &attempt.state.entry;
         let is_newest = |entry: Entry| entry.version == own.version;
-        if !change.has_patches() || !self.tree.named(own.id)?.is_some_and(is_newest) {
-            return Ok(Continue(Route::for_large(attempt.state.work())));
+        if !change.has_patches() || !self.context.tree.named(own.id)?.is_some_and(is_newest) {
+            return Ok(Continue(Route::for_large(attempt.state.write_pattern())));
         }
         let kind = attempt.kind_of_small(&change);
-        let (me, attempt) = (Arc::clone(self), Arc::clone(attempt));
-        self.queue.submit(kind, move |tables| me.apply_small(tables, &attempt, &change)).await
+        let (this, attempt) = (Arc::clone(self), Arc::clone(attempt));
+        self.context
+            .queue
+            .submit(kind, move |tables| this.apply_small(tables, &attempt, &change))
+            .await
     }
 
-    /// Makes the change, unless the file has another version than the draft began with, or must not take the draft.
+    /// Applies a small change as the file's next version. It gives up for a more general route if the file has another
+    /// version than the draft began with, or must not take the draft.
     fn apply_small(
         &self,
         tables: &Tables<'_>,
@@ -495,7 +513,7 @@ impl Publisher {
         let own = &state.entry;
         let Some(old) = self.target(tables, attempt)?.filter(|old| old.version == own.version)
         else {
-            return Ok(Continue(Route::for_large(state.work())));
+            return Ok(Continue(Route::for_large(state.write_pattern())));
         };
         let mut entry = Entry { size: own.size, stamp: attempt.stamp_after(&old), ..old };
         attempt.give_attributes(&mut entry);
@@ -515,17 +533,18 @@ impl Publisher {
         Ok(Break(Outcome::Published(Version { entry, pieces })))
     }
 
-    /// Takes [`Route::Append`].
+    /// Takes [`Route::Append`], in transactions of up to [`APPEND_BYTES_MAX`]. The tree stores how much of this draft
+    /// it has appended, so a repeated attempt appends nothing twice.
     async fn append(self: &Arc<Self>, attempt: &Arc<Attempt>) -> Result<Step> {
         let size = attempt.state.entry.size;
         let kind =
-            Kind::Content(size.saturating_sub(attempt.state.base_size).min(APPEND_BYTES_MAX));
+            ChangeKind::Content(size.saturating_sub(attempt.state.base_size).min(APPEND_BYTES_MAX));
         loop {
             let attempt = Arc::clone(attempt);
-            let me = Arc::clone(self);
-            let step = self.queue.change(kind, move |tables| {
+            let this = Arc::clone(self);
+            let step = self.context.queue.change(kind, move |tables| {
                 let own = &attempt.state.entry;
-                let Some(mut entry) = me.target(tables, &attempt)? else { return Ok(None) };
+                let Some(mut entry) = this.target(tables, &attempt)? else { return Ok(None) };
                 let mut end = tables
                     .contents()
                     .appended(own.id, own.stamp)?
@@ -535,7 +554,11 @@ impl Publisher {
                     if attempt.facts(&entry, tables.now_ns()).is_too_late() {
                         return Ok(None);
                     }
-                    let bytes = attempt.open.draft.lock().read(&me.tree, end, APPEND_BYTES_MAX)?;
+                    let bytes = attempt.open.draft.lock().read(
+                        &this.context.tree,
+                        end,
+                        APPEND_BYTES_MAX,
+                    )?;
                     end += bytes.len() as u64;
                     attempt.give_attributes(&mut entry);
                     tables.contents().append(&mut entry, &bytes, (own.stamp, end))?;
@@ -557,9 +580,10 @@ impl Publisher {
         }
     }
 
+    /// Makes one attempt at [`Route::Replacement`]: uploads the content, and commits [`Self::make_version`].
     async fn replace(self: &Arc<Self>, attempt: &Arc<Attempt>) -> Result<Outcome> {
         let state = &attempt.state;
-        let upload = self.sender.send_ahead(&attempt.open).await?;
+        let upload = self.context.sender.send_ahead(&attempt.open).await?;
         let difference = {
             let mut draft = attempt.open.draft.lock();
             Difference {
@@ -572,14 +596,17 @@ impl Publisher {
             }
         };
         let is_only_a_name = state.origin == Origin::NewName && state.entry.size == 0;
-        let kind = if is_only_a_name { Kind::NewName } else { Kind::Content(upload.bytes()) };
+        let kind =
+            if is_only_a_name { ChangeKind::NewName } else { ChangeKind::Content(upload.bytes()) };
         let attempt = Arc::clone(attempt);
-        let me = Arc::clone(self);
-        self.queue
-            .change(kind, move |tables| me.make_version(tables, &attempt, &upload, &difference))
+        let this = Arc::clone(self);
+        self.context
+            .queue
+            .change(kind, move |tables| this.make_version(tables, &attempt, &upload, &difference))
             .await
     }
 
+    /// Publishes, merges or sets aside an uploaded draft, within a transaction on the newest tree.
     fn make_version(
         &self,
         tables: &Tables<'_>,
@@ -600,8 +627,8 @@ impl Publisher {
         match choose(facts) {
             Choice::Publish => {
                 let mut pieces = upload.store(tables)?;
-                // Rule 67: what the program has not changed stays in the blocks into which it was packed meanwhile,
-                // because its old pieces expire.
+                // The leader may have moved unchanged pieces into blocks meanwhile (packing). The new version uses
+                // those blocks, because the old pieces expire.
                 let base = difference.base.iter().flatten();
                 for ((piece, base), packed) in pieces.iter_mut().zip(base).zip(&newest.pieces) {
                     if piece == base && *piece != HOLE {
@@ -612,7 +639,7 @@ impl Publisher {
             }
             Choice::Merge => {
                 let Version { entry, pieces } = newest;
-                // A draft that has created its file has never cut it, and replaces the other one all the same.
+                // A draft that has created its file never truncated it, but replaces another whole file all the same.
                 let replaces_all = facts.are_both_whole() && difference.base_size == 0;
                 let whole = replaces_all.then(|| Difference { cut: Some(0), ..difference.clone() });
                 let difference = whole.as_ref().unwrap_or(difference);
@@ -626,11 +653,12 @@ impl Publisher {
                             &entry,
                             &pieces,
                             &path,
-                            self.tree.defaults,
+                            self.context.tree.defaults,
                         )?)
                     }
                 };
-                let is_foreign = facts.work == Work::InPlace && facts.newest != Newest::Own;
+                let is_foreign =
+                    facts.pattern == WritePattern::InPlace && facts.newest != Newest::Own;
                 let version = next_version(entry, merged.pieces, merged.size)?;
                 Ok(Outcome::Merged { version, theirs: is_foreign.then_some(pieces), replaced })
             }
@@ -640,7 +668,7 @@ impl Publisher {
         }
     }
 
-    /// Stores the draft in `lost+found` (nothing-discarded).
+    /// Stores the draft in `lost+found`, unless it has nothing worth keeping. `newest` is passed on in the outcome.
     fn set_aside(
         &self,
         tables: &Tables<'_>,
@@ -661,7 +689,7 @@ impl Publisher {
                     tables.entries().path(own.id)?,
                 )
             }
-            None if was_removed(&self.tree, tables, own.id, state.origin)? => {
+            None if was_removed(&self.context.tree, tables, own.id, state.origin)? => {
                 (!state.stage.outlives_its_file(), state.users.path.clone())
             }
             None => (state.handles.is_empty() && own.size == 0, state.users.path.clone()),
@@ -669,7 +697,7 @@ impl Publisher {
         if is_needless {
             return Ok(Outcome::Nameless);
         }
-        let path = tables.contents().set_aside(own, &pieces, &path, self.tree.defaults)?;
+        let path = tables.contents().set_aside(own, &pieces, &path, self.context.tree.defaults)?;
         Ok(Outcome::SetAside { path, newest })
     }
 }

@@ -1,7 +1,19 @@
-//! The changes of the tree that wait for their commit.
+//! Group commit for the *tree*, the replicated SQLite database of all directories, ordinary files and file locks.
 //!
-//! Rule 46: one thread commits all that are waiting in one transaction, each under a savepoint. A request that waits for
-//! its change occupies no thread, so waiters cannot use the threads up.
+//! The whole cluster commits only one transaction of the tree at a time. So the other modules submit each change to the
+//! [`CommitQueue`] as a closure over the tree's [`Tables`], and await its result. One thread runs all waiting closures
+//! in one transaction, each under a savepoint, so that one failure does not undo the others. A closure runs again if
+//! another node has committed first.
+//!
+//! A transaction can time out before its *verdict*, the Raft log's decision to commit or refuse it. The daemon's own
+//! work then gets an error, and tries again later. A program's call waits for the verdict
+//! ([`CommitQueue::change_for_caller`]).
+//!
+//! # Rules
+//!
+//! - **Waiting occupies no thread.** No request occupies a thread while it waits for a lock or a commit, and only the
+//!   first waiter for a lock watches it ([`crate::locking`]). Without it, waiters use up the threads and the processor,
+//!   and the release that they wait for never runs.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -15,68 +27,76 @@ use parking_lot::{Condvar, Mutex};
 use tokio::sync::oneshot;
 
 use super::error::{FileError, Result};
-use super::lock_check::LockCheck;
+use super::lost_locks::LockCheck;
 use super::space::CONTENT_RESERVE_BYTES;
 use super::tables::{PIECE_BYTES, Tables};
 use super::tree::Tree;
-use super::verdict_wait::VerdictWait;
+use super::waiting::VerdictWait;
 use litefs_py_base::Txid;
 use litefs_py_commit::Undecided;
 
-/// A transaction with this much content still fits into an entry of the log, and delays no COMMIT for long.
+/// A transaction with this much content still fits into an entry of the Raft log, and delays no COMMIT for long.
 pub const BATCH_BYTES: u64 = 12 * PIECE_BYTES;
+/// The largest number of changes in one transaction.
 const BATCH_CHANGES: usize = 64;
 
-/// How often a program's change is proposed, if it is abandoned each time.
+/// How often a program's change is proposed, if the verdict refuses it each time.
 const ATTEMPTS_MAX: u32 = 2;
 
-/// A name needs little, and a new database needs a name.
+/// The free space that a new name needs. It is small, because a new database needs a name even on a nearly full disk.
 const FREE_BYTES_FOR_NAMES: u64 = 1 << 20;
 
+/// The kind of a change, which decides its place in the queue and the free disk space that it needs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Kind {
+pub enum ChangeKind {
     /// It needs no room on the disk worth mentioning.
     Small,
+    /// It adds a name, and no content.
     NewName,
     /// It stores about this many bytes.
     Content(u64),
-    /// Rule 47: it renews the lease, so it goes ahead of all others. Otherwise a busy node would lose its locks.
+    /// It changes file locks and renews their lease, so it goes ahead of all others. Otherwise a busy node would lose
+    /// its locks.
     Locks,
     /// It rebuilds the tree. It has a transaction to itself, and no savepoint.
-    Alone,
+    Rebuild,
 }
 
-impl Kind {
+impl ChangeKind {
+    /// Returns how much of the disk must stay free if such a change makes the tree grow.
     pub fn reserve_bytes(self) -> u64 {
         match self {
-            Self::Small | Self::Locks | Self::Alone => 0,
+            Self::Small | Self::Locks | Self::Rebuild => 0,
             Self::NewName => FREE_BYTES_FOR_NAMES,
             Self::Content(_) => CONTENT_RESERVE_BYTES,
         }
     }
 }
 
-trait Work: Send {
-    /// Returns whether it succeeded. It may be run again on a newer tree.
+/// A queued closure with the channel to its caller, without the type of its result.
+trait QueuedWork: Send {
+    /// Runs the closure, keeps its result, and returns whether it succeeded. It may be run again on a newer tree.
     fn run(&mut self, tables: &Tables<'_>) -> bool;
 
-    /// `failure`: why the transaction was not committed.
+    /// Sends the result to the caller. `failure` says why the transaction was not committed, if it was not.
     fn answer(self: Box<Self>, failure: Option<&FileError>);
 }
 
+/// What the caller of a change is told.
 enum Answer<T> {
     Final(Result<T>),
-    /// The work has given this value in a transaction with this number, which may still be committed.
-    Open(T, Undecided, Txid),
+    /// The closure has returned this value in the transaction with this number, which has no verdict yet.
+    Undecided(T, Undecided, Txid),
 }
 
-struct Pending<T, F> {
+struct PendingWork<T, F> {
     work: F,
+    /// The result of the last run, or `None` before the first.
     outcome: Option<Result<T>>,
     answer: oneshot::Sender<Answer<T>>,
 }
 
-impl<T: Send, F: Fn(&Tables<'_>) -> Result<T> + Send> Work for Pending<T, F> {
+impl<T: Send, F: Fn(&Tables<'_>) -> Result<T> + Send> QueuedWork for PendingWork<T, F> {
     fn run(&mut self, tables: &Tables<'_>) -> bool {
         self.outcome.insert((self.work)(tables)).is_ok()
     }
@@ -84,48 +104,55 @@ impl<T: Send, F: Fn(&Tables<'_>) -> Result<T> + Send> Work for Pending<T, F> {
     fn answer(self: Box<Self>, failure: Option<&FileError>) {
         let answer = match (failure, self.outcome) {
             (Some(FileError::Undecided(undecided, txid)), Some(Ok(value))) => {
-                Answer::Open(value, undecided.clone(), *txid)
+                Answer::Undecided(value, undecided.clone(), *txid)
             }
             (Some(failure), _) => Answer::Final(Err(failure.duplicate())),
             (None, Some(outcome)) => Answer::Final(outcome),
             (None, None) => return,
         };
-        // The caller may not wait for it.
+        // The caller may have dropped its receiver.
         let _ = self.answer.send(answer);
     }
 }
 
-struct Change {
-    kind: Kind,
+/// One item of the queue.
+struct QueuedChange {
+    kind: ChangeKind,
+    /// After this time, the change fails together with any batch that the cluster has not committed.
     deadline: Instant,
-    work: Box<dyn Work>,
+    work: Box<dyn QueuedWork>,
 }
 
-fn insert(waiting: &mut VecDeque<Change>, change: Change) {
-    if change.kind == Kind::Locks { waiting.push_front(change) } else { waiting.push_back(change) }
+fn insert(waiting: &mut VecDeque<QueuedChange>, change: QueuedChange) {
+    if change.kind == ChangeKind::Locks {
+        waiting.push_front(change);
+    } else {
+        waiting.push_back(change);
+    }
 }
 
 /// Takes the first changes that fit into one transaction, and at least one.
-fn take_batch(waiting: &mut VecDeque<Change>) -> Vec<Change> {
+fn take_batch(waiting: &mut VecDeque<QueuedChange>) -> Vec<QueuedChange> {
     let mut bytes = 0;
-    let fits = |change: &&Change| {
-        if let Kind::Content(more) = change.kind {
+    let is_within_limit = |change: &&QueuedChange| {
+        if let ChangeKind::Content(more) = change.kind {
             bytes += more;
         }
-        bytes <= BATCH_BYTES && change.kind != Kind::Alone
+        bytes <= BATCH_BYTES && change.kind != ChangeKind::Rebuild
     };
-    let count = waiting.iter().take(BATCH_CHANGES).take_while(fits).count();
+    let count = waiting.iter().take(BATCH_CHANGES).take_while(is_within_limit).count();
     waiting.drain(..count.max(1).min(waiting.len())).collect()
 }
 
+/// The state that the queue shares with its thread.
 struct Shared {
-    /// `None`: the queue is closed.
-    waiting: Mutex<Option<VecDeque<Change>>>,
+    /// The changes in their order, or `None` once the queue is closed.
+    waiting: Mutex<Option<VecDeque<QueuedChange>>>,
     arrived: Condvar,
     tree: Arc<Tree>,
 }
 
-/// Its thread ends when it is dropped.
+/// The queue of the changes that wait for their commit. Its thread ends when it is dropped.
 pub struct CommitQueue(Arc<Shared>);
 
 impl CommitQueue {
@@ -147,31 +174,40 @@ impl CommitQueue {
 
     /// Queues `work` at once, to be run on the newest tree. The future ends when a quorum has what it changed.
     /// After an error, the change may still be committed.
-    pub fn submit<T, F>(&self, kind: Kind, work: F) -> impl Future<Output = Result<T>> + use<T, F>
+    pub fn submit<T, F>(
+        &self,
+        kind: ChangeKind,
+        work: F,
+    ) -> impl Future<Output = Result<T>> + use<T, F>
     where
         T: Send + 'static,
         F: Fn(&Tables<'_>) -> Result<T> + Send + 'static,
     {
         self.enqueue(kind, work).map(|answer| match answer {
             Answer::Final(result) => result,
-            Answer::Open(_, undecided, _) => Err(FileError::Cluster(undecided.into())),
+            Answer::Undecided(_, undecided, _) => Err(FileError::Cluster(undecided.into())),
         })
     }
 
-    fn enqueue<T, F>(&self, kind: Kind, work: F) -> impl Future<Output = Answer<T>> + use<T, F>
+    /// Puts `work` into the queue. If it runs for a program, it fails once that program has lost a file lock.
+    fn enqueue<T, F>(
+        &self,
+        kind: ChangeKind,
+        work: F,
+    ) -> impl Future<Output = Answer<T>> + use<T, F>
     where
         T: Send + 'static,
         F: Fn(&Tables<'_>) -> Result<T> + Send + 'static,
     {
         let (answer, answered) = oneshot::channel();
-        let check = LockCheck::of_call();
+        let check = LockCheck::for_current_call();
         let work = move |tables: &Tables<'_>| {
             check.iter().try_for_each(|check| check.in_transaction(tables))?;
             work(tables)
         };
-        let work = Box::new(Pending { work, outcome: None, answer });
-        let change = Change { kind, deadline: self.0.tree.deadline(), work };
-        if let Err(error) = LockCheck::of_call_now() {
+        let work = Box::new(PendingWork { work, outcome: None, answer });
+        let change = QueuedChange { kind, deadline: self.0.tree.deadline(), work };
+        if let Err(error) = LockCheck::check_current_call() {
             change.work.answer(Some(&error));
         } else if let Some(waiting) = &mut *self.0.waiting.lock() {
             insert(waiting, change);
@@ -180,10 +216,11 @@ impl CommitQueue {
         async { answered.await.unwrap_or_else(|_| Answer::Final(Err(FileError::stopping()))) }
     }
 
-    /// Like [`Self::submit`], but `work` also runs again if it needs a block that has to be fetched.
+    /// Like [`Self::submit`], but if `work` fails because this node lacks a block of a large file, this fetches the
+    /// block and runs `work` again.
     pub async fn change<T: Send + 'static>(
         &self,
-        kind: Kind,
+        kind: ChangeKind,
         work: impl Fn(&Tables<'_>) -> Result<T> + Send + 'static,
     ) -> Result<T> {
         let work = Arc::new(Mutex::new(work));
@@ -197,11 +234,13 @@ impl CommitQueue {
         }
     }
 
-    /// Like [`Self::change`], for the change that a program has asked for. Rule 144: it waits for the verdict, so after an
-    /// error nothing is changed. Rule 145: without a quorum it proposes nothing.
+    /// Like [`Self::change`], for the change that a program has asked for.
+    ///
+    /// It waits for the verdict, because the program takes an error to mean that nothing has changed. It proposes only
+    /// after a quorum has just answered, because the kernel may keep a directory locked during that wait.
     pub async fn change_for_caller<T: Send + 'static>(
         &self,
-        kind: Kind,
+        kind: ChangeKind,
         work: impl Fn(&Tables<'_>) -> Result<T> + Send + 'static,
     ) -> Result<T> {
         let tree = &*self.0.tree;
@@ -216,7 +255,7 @@ impl CommitQueue {
             match self.enqueue(kind, move |tables| work.lock()(tables)).await {
                 Answer::Final(Ok(value)) => return Ok(value),
                 Answer::Final(Err(error)) => tree.fetch_missing(error, &mut fetched).await?,
-                Answer::Open(value, undecided, txid) => {
+                Answer::Undecided(value, undecided, txid) => {
                     if wait.is_committed(undecided, txid).await? {
                         return Ok(value);
                     }
@@ -229,9 +268,10 @@ impl CommitQueue {
         }
     }
 
-    /// Returns when the tree has all records that this node shows. Every transaction folds them, so an empty one will do.
+    /// *Folds* the [records](crate::records) that this node shows on top of the tree into the stored tree. Every
+    /// transaction does that, so this commits an empty one.
     pub async fn fold(&self) -> Result<()> {
-        self.submit(Kind::Small, |_| Ok(())).await
+        self.submit(ChangeKind::Small, |_| Ok(())).await
     }
 }
 
@@ -244,7 +284,8 @@ impl Drop for CommitQueue {
 }
 
 impl Shared {
-    fn next_batch(&self) -> Option<Vec<Change>> {
+    /// Waits for changes, and returns those of the next transaction. `None` means that the queue is closed.
+    fn next_batch(&self) -> Option<Vec<QueuedChange>> {
         let mut waiting = self.waiting.lock();
         while waiting.as_ref()?.is_empty() {
             self.arrived.wait(&mut waiting);
@@ -252,13 +293,14 @@ impl Shared {
         waiting.as_mut().map(take_batch)
     }
 
-    fn commit(&self, batch: Vec<Change>) {
+    /// Commits a batch in one transaction, and answers each of its changes.
+    fn commit(&self, batch: Vec<QueuedChange>) {
         let reserve_bytes = batch.iter().map(|change| change.kind.reserve_bytes()).max();
         let batch = RefCell::new(batch);
         let run_all = |tables: &Tables<'_>| {
             let mut has_succeeded = false;
             for change in &mut *batch.borrow_mut() {
-                has_succeeded |= if change.kind == Kind::Alone {
+                has_succeeded |= if change.kind == ChangeKind::Rebuild {
                     change.work.run(tables)
                 } else {
                     tables.transaction().under_savepoint(|| change.work.run(tables))?
@@ -269,7 +311,7 @@ impl Shared {
         let committed = self.tree.commit(reserve_bytes.unwrap_or(0), &run_all);
         let mut batch = batch.into_inner();
         let failure = match committed {
-            // Each change has its own error.
+            // ECANCELED means that all closures have failed, each with its own error.
             Ok(()) | Err(FileError::Errno(libc::ECANCELED)) => None,
             // There may be room for some of them, and a removal needs none.
             Err(error) if error.errno() == libc::ENOSPC && batch.len() > 1 => {
@@ -277,7 +319,8 @@ impl Shared {
             }
             Err(error) => Some(error),
         };
-        // bounded-answer: changes whose deadline has passed fail with this batch, without an attempt of their own.
+        // Queued changes whose deadline has passed fail with this batch, without an attempt of their own. So the wait
+        // for an answer stays bounded during an outage, however long the queue is.
         if let (Some(FileError::Cluster(_) | FileError::Undecided(..)), Some(waiting)) =
             (&failure, &mut *self.waiting.lock())
         {
@@ -296,21 +339,21 @@ impl Shared {
 mod tests {
     use super::*;
 
-    /// Rule 47: a busy node must not lose the locks that its programs hold.
+    /// A busy node must not lose the locks that its programs hold.
     #[test]
     fn a_change_of_locks_does_not_wait_for_content() {
         let mut waiting = VecDeque::new();
-        let full = Kind::Content(BATCH_BYTES);
-        for kind in [full, full, Kind::NewName, Kind::Locks] {
-            let work = Box::new(Pending {
+        let full = ChangeKind::Content(BATCH_BYTES);
+        for kind in [full, full, ChangeKind::NewName, ChangeKind::Locks] {
+            let work = Box::new(PendingWork {
                 work: |_: &Tables<'_>| Ok(()),
                 outcome: None,
                 answer: oneshot::channel().0,
             });
-            insert(&mut waiting, Change { kind, deadline: Instant::now(), work });
+            insert(&mut waiting, QueuedChange { kind, deadline: Instant::now(), work });
         }
         let mut next =
             || take_batch(&mut waiting).iter().map(|change| change.kind).collect::<Vec<_>>();
-        assert_eq!([next(), next()], [[Kind::Locks, full], [full, Kind::NewName]]);
+        assert_eq!([next(), next()], [[ChangeKind::Locks, full], [full, ChangeKind::NewName]]);
     }
 }

@@ -1,7 +1,8 @@
-//! Keeps a draft whole when the version that it began with expires, as it does while its node is cut off.
+//! Keeps a draft (a file's unpublished writes) whole when the cluster deletes the version that it began with, as
+//! happens while its node is cut off.
 //!
-//! The node keeps the files of that version's blocks, and copies from them once their rows are gone. Pieces that are in
-//! the tree vanish with their rows, so they are copied beforehand.
+//! The node keeps the files of that version's blocks, and copies from them once their rows in the tree are gone. Pieces
+//! that are stored in the tree itself vanish with their rows, so they are copied beforehand.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -27,8 +28,8 @@ pub fn blocks_of_drafts(open_files: &OpenFiles) -> BTreeSet<BlockId> {
     blocks
 }
 
-/// Rule 67: lets a draft use the blocks into which its version was packed, because the old pieces expire. Returns false
-/// if that version is not the newest one any more.
+/// Switches a draft to the blocks into which the leader has packed its version, because the old pieces expire. Returns
+/// false if that version is not the newest one any more.
 pub fn follow_packing(tree: &Tree, _writer: &WriterGuard<'_>, open: &OpenFile) -> Result<bool> {
     let _hold = tree.holds.take();
     let file = open.instance.file;
@@ -57,7 +58,7 @@ pub fn copy_tree_pieces(tree: &Tree, draft: &mut Draft) {
 }
 
 /// Copies what a draft needs of expired blocks into its spool. Returns the indices of the expired pieces that this
-/// node does not have. The caller has the writer's lock. Blocks.
+/// node does not have. The caller holds the writer's lock. Blocks the calling thread.
 pub fn salvage(tree: &Tree, open: &OpenFile) -> Result<Vec<usize>> {
     let pieces = open.draft.lock().pieces.clone();
     let expired = tree.read(|tables| {

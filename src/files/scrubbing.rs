@@ -1,4 +1,4 @@
-//! Reads all blocks for damage.
+//! The background job that slowly reads all blocks (the files with large content) on this node's disk, to find damage.
 
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -14,6 +14,7 @@ const SCRUB_TIME_MAX: Duration = Duration::from_hours(30 * 24);
 /// The file in the directory of the drafts that has the id of the next block to be scrubbed.
 const SCRUB_CURSOR: &str = "scrub-cursor";
 
+/// The state of the scrub's rate limit.
 #[derive(Default)]
 pub struct Scrubber {
     /// How many bytes it may read now, and when that was computed.
@@ -23,7 +24,7 @@ pub struct Scrubber {
 
 impl Scrubber {
     /// Reads the next blocks, so that all are read once in `interval`, or in up to 30 days if they are many. The
-    /// fetcher repairs what this finds. Blocks.
+    /// fetcher repairs what this finds. Blocks the calling thread.
     #[expect(clippy::cast_precision_loss, reason = "it is only a rate")]
     pub fn scrub(&mut self, tree: &Tree, total_bytes: u64, interval: Duration) -> Result<()> {
         let Self { allowed_bytes, since } = self;

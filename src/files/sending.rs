@@ -1,7 +1,14 @@
-//! Gives the cluster the content of a new version, ahead of the transaction that publishes it.
+//! Uploads the content of a file's next version, ahead of the transaction that *publishes* (commits) that version.
 //!
-//! A range with enough changes goes to the nodes as a block. Other pieces go into the tree, in transactions of their
-//! own.
+//! The source is a *draft*, which holds the writes to an open file that only this node has, or a stream. A file
+//! consists of *ranges* of 4 MiB, and these of *pieces* of 64 KiB. A range with enough changes goes to a quorum of the
+//! nodes as a *block*, an immutable file outside the Raft log. Other changed pieces go into the *tree*, the replicated
+//! SQLite database of all ordinary files, in transactions of their own. The last few pieces are returned in an
+//! [`Upload`], for the publishing transaction to store.
+//!
+//! Full ranges are sent while the program still writes ([`Sender::send_filled`]), and the rest when the draft is
+//! published ([`Sender::send_ahead`]). Uploaded content that no version uses expires after a while, unless it is
+//! renewed.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io::Read;
@@ -14,17 +21,17 @@ use tokio::task::JoinHandle;
 
 use super::error::{FileError, Result};
 use super::merge::Upload;
-use super::open::{Draft, LOCAL, OpenFile, Sending, Sent, SentBlock};
-use super::queue::{BATCH_BYTES, CommitQueue, Kind};
+use super::open::{BlockInFlight, Draft, LOCAL, OpenFile, SentBlock, SentParts};
+use super::queue::{BATCH_BYTES, ChangeKind, CommitQueue};
 use super::tables::{
     PIECE_BYTES, Piece, PieceId, RANGE_PIECES, Tables, is_worth_a_block, pieces_of_range,
 };
 use super::tree::Tree;
 use litefs_py_blocks::{BLOCK_BYTES, BlockId, CHUNK_BYTES, Content};
 
-/// When a range is sent.
+/// When a range is sent, relative to the program's writes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Moment {
+enum SendPhase {
     WhileWriting,
     BeforePublishing,
 }
@@ -35,7 +42,7 @@ pub const WINDOW_RANGES: usize = 4;
 /// How many blocks are sent at the same time. Each one is in memory meanwhile.
 const SENDING_MAX: usize = 8;
 
-/// How many pieces of a range the cluster lacks, and how many the range has.
+/// Returns how many pieces of a range the cluster lacks, and how many the range has.
 fn unsent_pieces(draft: &Draft, range: usize) -> (usize, usize) {
     let indices = pieces_of_range(range, draft.pieces.len());
     let is_unsent =
@@ -43,6 +50,7 @@ fn unsent_pieces(draft: &Draft, range: usize) -> (usize, usize) {
     (indices.clone().filter(is_unsent).count(), indices.len())
 }
 
+/// Waits for the result of [`Sender::start_block`].
 pub async fn outcome(task: JoinHandle<Result<SentBlock>>) -> Result<SentBlock> {
     task.await.map_err(|_| FileError::stopping())?
 }
@@ -51,6 +59,7 @@ pub async fn outcome(task: JoinHandle<Result<SentBlock>>) -> Result<SentBlock> {
 pub struct Sender {
     tree: Arc<Tree>,
     queue: Arc<CommitQueue>,
+    /// One permit for each block that may be in memory.
     slots: Semaphore,
 }
 
@@ -69,24 +78,26 @@ impl Sender {
         self: &Arc<Self>,
         read: impl Fn(&Tree) -> Result<Content> + Send + Sync + 'static,
     ) -> JoinHandle<Result<SentBlock>> {
-        let me = Arc::clone(self);
+        let this = Arc::clone(self);
         let read = Arc::new(read);
         self.tree.databases.cluster().runtime().spawn(async move {
             let mut fetched = Vec::new();
-            let _slot = me.slots.acquire().await;
+            let _slot = this.slots.acquire().await;
             loop {
-                let tree = Arc::clone(&me.tree);
+                let tree = Arc::clone(&this.tree);
                 let read = Arc::clone(&read);
-                match me.tree.block_pool.run(move || read(&tree)).await? {
-                    Ok(content) => return me.send_block(content).await,
-                    Err(error) => me.tree.fetch_missing(error, &mut fetched).await?,
+                match this.tree.block_pool.run(move || read(&tree)).await? {
+                    Ok(content) => return this.send_block(content).await,
+                    Err(error) => this.tree.fetch_missing(error, &mut fetched).await?,
                 }
             }
         })
     }
 
-    /// Rule 64: the row comes first, so that no sweep takes the block. Rule 63: then a quorum syncs the block, even if
-    /// the row was there already, because its first writer may have died before it sent anything.
+    /// Registers a block in the tree, and sends it to a quorum.
+    ///
+    /// The row comes first, because nodes delete block files that have none. The block is sent even if the row was
+    /// there already, because its first writer may have died before it sent anything.
     async fn send_block(&self, content: Content) -> Result<SentBlock> {
         let sha256 = content.sha256;
         let bytes = content.bytes();
@@ -98,10 +109,12 @@ impl Sender {
             }
             Ok(((block, is_new), tables.voters().get()?))
         };
-        let ((block, is_new), next) = self.queue.submit(Kind::Content(0), register).await?;
+        let ((block, is_new), next) = self.queue.submit(ChangeKind::Content(0), register).await?;
         let databases = Arc::clone(&self.tree.databases);
         let others = databases.cluster().others();
-        // This is decided once. After a later change, `next` would name former voters, which may never answer.
+        // `next` has the voters that the tree names. If they differ from the present ones, a change is being prepared,
+        // and both sets need a quorum. This is decided once, because after a later change, `next` would name former
+        // voters, which may never answer.
         let is_changing =
             !next.nodes.is_empty() && next.nodes != databases.cluster().quorum_set().voters();
         let for_voters = Arc::clone(&databases);
@@ -128,10 +141,11 @@ impl Sender {
         }
         let renew =
             move |tables: &Tables<'_>| blocks.iter().try_for_each(|id| tables.blocks().renew(*id));
-        self.queue.submit(Kind::Small, renew).await
+        self.queue.submit(ChangeKind::Small, renew).await
     }
 
-    fn start_range(self: &Arc<Self>, open: &Arc<OpenFile>, range: usize, moment: Moment) {
+    /// Begins to send one range of a draft as a block.
+    fn start_range(self: &Arc<Self>, open: &Arc<OpenFile>, range: usize, phase: SendPhase) {
         let mut draft = open.draft.lock();
         let start = range as u64 * BLOCK_BYTES;
         let end = draft.state.entry.size.min(start + BLOCK_BYTES);
@@ -148,16 +162,16 @@ impl Sender {
             chunks.collect::<Result<_>>().map(Content::new)
         });
         draft.sent.unsent_bytes = draft.sent.unsent_bytes.saturating_sub(end - start);
-        draft.sent.sending.push_back(Sending {
+        draft.sent.sending.push_back(BlockInFlight {
             range,
             outdated: 0,
-            is_early: moment == Moment::WhileWriting,
+            is_early: phase == SendPhase::WhileWriting,
             task,
         });
     }
 
-    /// Waits until at most this many ranges are on their way. One that began early and has failed is simply unsent
-    /// again.
+    /// Waits until at most `left` ranges are on their way. A range that was begun while the program wrote, and has
+    /// failed, is no error: it counts as unsent again.
     async fn finish_ranges(&self, open: &OpenFile, left: usize) -> Result<()> {
         loop {
             let oldest = {
@@ -176,7 +190,8 @@ impl Sender {
         }
     }
 
-    /// Begins to send those of these ranges that a program has written completely. The caller has the writer's lock.
+    /// Begins to send those of these ranges that a program has written completely. The caller holds the file's writer's
+    /// lock, which keeps other writes out.
     pub async fn send_filled(
         self: &Arc<Self>,
         open: &Arc<OpenFile>,
@@ -189,12 +204,13 @@ impl Sender {
             };
             if is_ready {
                 self.finish_ranges(open, WINDOW_RANGES - 1).await?;
-                self.start_range(open, range, Moment::WhileWriting);
+                self.start_range(open, range, SendPhase::WhileWriting);
             }
         }
         Ok(())
     }
 
+    /// Sends all ranges that are worth a block, and waits for them.
     async fn send_ranges(self: &Arc<Self>, open: &Arc<OpenFile>) -> Result<()> {
         let count = open.draft.lock().pieces.len().div_ceil(RANGE_PIECES);
         // The second round sends the ranges whose early attempt has failed, or is outdated.
@@ -207,7 +223,7 @@ impl Sender {
                 };
                 if is_due {
                     self.finish_ranges(open, WINDOW_RANGES).await?;
-                    self.start_range(open, range, Moment::BeforePublishing);
+                    self.start_range(open, range, SendPhase::BeforePublishing);
                 }
             }
             self.finish_ranges(open, 0).await?;
@@ -215,6 +231,7 @@ impl Sender {
         Ok(())
     }
 
+    /// Completes the pieces of which the draft has only the written bytes, and fetches blocks for that as needed.
     async fn copy_overwritten(&self, open: &Arc<OpenFile>) -> Result<()> {
         let mut fetched = Vec::new();
         while !open.draft.lock().overwrites.indices().is_empty() {
@@ -227,7 +244,7 @@ impl Sender {
         Ok(())
     }
 
-    /// Sends what the cluster lacks of a draft, except for the last few pieces. The caller has the writer's lock.
+    /// Sends what the cluster lacks of a draft, except for the last few pieces. The caller holds the writer's lock.
     pub async fn send_ahead(self: &Arc<Self>, open: &Arc<OpenFile>) -> Result<Upload> {
         self.copy_overwritten(open).await?;
         let sent = self.send_ranges(open).await;
@@ -244,7 +261,7 @@ impl Sender {
         self.send_pieces(upload, read, note).await
     }
 
-    /// Sends this many bytes of a stream, except for the last few pieces. Blocks.
+    /// Sends `size` bytes of a stream, except for the last few pieces. Blocks the calling thread.
     pub fn send_stream(self: &Arc<Self>, mut stream: impl Read, size: u64) -> Result<Upload> {
         let pieces = vec![LOCAL; size.div_ceil(PIECE_BYTES) as usize];
         let mut read = move |len| {
@@ -252,7 +269,7 @@ impl Sender {
             stream.by_ref().take(len).read_to_end(&mut bytes)?;
             Ok::<_, FileError>(bytes)
         };
-        let mut sent = Sent::default();
+        let mut sent = SentParts::default();
         let mut window = VecDeque::new();
         let mut renewed = Instant::now();
         let is_block = |range: &usize| {
@@ -266,7 +283,7 @@ impl Sender {
             {
                 let content = Content::of_bytes(read(BLOCK_BYTES)?);
                 let task = self.start_block(move |_| Ok(content.clone()));
-                window.push_back(Sending { range, outdated: 0, is_early: false, task });
+                window.push_back(BlockInFlight { range, outdated: 0, is_early: false, task });
             }
             let Some(mut sending) = window.pop_front() else { break };
             let block = block_on(&mut sending.task).map_err(|_| FileError::stopping())??;
@@ -279,8 +296,8 @@ impl Sender {
         block_on(self.send_pieces(upload_of(pieces, &sent), |_| read(PIECE_BYTES), |_, _| ()))
     }
 
-    /// Stores the pieces that are [`LOCAL`], except for the last few. `read` gives each one by its offset, in order,
-    /// and `sent` learns its id.
+    /// Stores the pieces that are [`LOCAL`] (not sent yet) in the tree, except for the last few. `read` returns each
+    /// one by its offset, and is called in order. `sent` is told the index and the id of each stored piece.
     async fn send_pieces(
         &self,
         mut upload: Upload,
@@ -299,7 +316,9 @@ impl Sender {
                         .map(|(index, piece)| Ok((*index, tables.pieces().store(piece)?)))
                         .collect()
                 };
-                for (index, id) in self.queue.submit(Kind::Content(BATCH_BYTES), store).await? {
+                for (index, id) in
+                    self.queue.submit(ChangeKind::Content(BATCH_BYTES), store).await?
+                {
                     upload.pieces[index] = id;
                     sent(index, id);
                 }
@@ -310,7 +329,8 @@ impl Sender {
     }
 }
 
-fn upload_of(mut pieces: Vec<PieceId>, sent: &Sent) -> Upload {
+/// Returns the upload of these pieces, with the ids of those that were sent in place of [`LOCAL`].
+fn upload_of(mut pieces: Vec<PieceId>, sent: &SentParts) -> Upload {
     for (index, id) in &sent.pieces {
         pieces[*index] = *id;
     }

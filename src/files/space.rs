@@ -1,10 +1,18 @@
-//! How much of the disks files may take.
+//! Checks of free disk space, which keep ordinary files from filling the disk of any node.
+//!
+//! # Rules
+//!
+//! - **Content must fit on every working node.** File content is committed only while the tree (the replicated database
+//!   of all ordinary files) fits on every working node, and on a quorum. A witness counts toward that quorum. Removals
+//!   are always committed. Without it, an upload through the node with the largest disk fills the two others, and the
+//!   cluster cannot even delete it.
 
 use std::path::Path;
 
 use super::error::{FileError, Result};
 use litefs_py_blocks::{RESERVE_BYTES, reserve_on};
 
+/// Fails with ENOSPC unless the disk of `directory` has this many free bytes.
 pub fn check_room(directory: &Path, bytes: u64) -> Result<()> {
     let disk = rustix::fs::statvfs(directory).map_err(std::io::Error::from)?;
     if disk.f_bavail.saturating_mul(disk.f_frsize) < bytes {
@@ -15,9 +23,10 @@ pub fn check_room(directory: &Path, bytes: u64) -> Result<()> {
     Ok(())
 }
 
-/// Rule 52: content leaves this much of a disk to the log and the databases.
+/// File content leaves this much of a disk to the Raft log and the databases.
 pub const CONTENT_RESERVE_BYTES: u64 = 512 << 20;
 
+/// Returns how much of a disk of this size file content must leave free. A small disk keeps less.
 pub fn content_reserve_bytes(disk_bytes: u64) -> u64 {
     reserve_on(disk_bytes, CONTENT_RESERVE_BYTES)
 }
@@ -28,7 +37,8 @@ pub fn check_reserve(directory: &Path, bytes: u64) -> Result<()> {
     check_room(directory, reserve_on(disk.f_blocks.saturating_mul(disk.f_frsize), bytes))
 }
 
-/// How much more the fullest disk takes of content. Blocks leave a larger reserve than the tree, and packing needs them.
+/// Returns how many more bytes of content the fullest disk can take. That goes by the reserve for blocks, which is
+/// larger than the tree's, because content in the tree is later moved into blocks.
 pub fn room_for_content(
     directory: &Path,
     limit: Option<SizeLimit>,
@@ -49,7 +59,7 @@ pub struct SizeLimit {
 }
 
 impl SizeLimit {
-    /// Rule 52: an upload through this node must not fill a smaller disk of another one.
+    /// Fails with ENOSPC if a tree of this size would fill the smaller disk of another node.
     pub(crate) fn check(&self, tree_bytes: u64) -> Result<()> {
         let Self { bytes, node } = self;
         if tree_bytes > *bytes {

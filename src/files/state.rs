@@ -1,24 +1,36 @@
-//! Puts the parts of the files together.
+//! [`Files`], the entry point of this crate, which builds and owns the parts that serve directories and ordinary files.
+//!
+//! The parts share the *tree*, the replicated SQLite database of all directories, files and file locks. Two kinds of
+//! changes exist on one node before the tree has them, and are loaded here after a restart:
+//!
+//! - A *draft* holds the writes to an open file, until it is *published* (committed as the file's next version).
+//! - A *record* describes a change in the directory of an application that this node runs. The node shows it on top of
+//!   the tree, until a transaction *folds* it into the stored tree.
 
+use std::fmt;
+use std::fs;
+use std::io;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
-use std::{fmt, fs, io};
 
 use super::attributes::Attributes;
 use super::caching::KernelCache;
 use super::content::FileContent;
+use super::context::Context;
 use super::creating::Creator;
 use super::database_entries::DatabaseEntries;
 use super::epochs::Epochs;
 use super::error::Result;
+use super::expiry::Retention;
 use super::fetching::Fetcher;
-use super::holdings::Lease;
+use super::held_locks::Lease;
 use super::kernel::Notifier;
 use super::leases::Leases;
 use super::links::Links;
 use super::locking::FileLocks;
+use super::lookups::Revision;
 use super::names::Names;
 use super::old_formats;
 use super::open_files::OpenFiles;
@@ -27,17 +39,14 @@ use super::pool::Pool;
 use super::publish::Publisher;
 use super::queue::CommitQueue;
 use super::records::{Committer, OwnRecords, Recorder};
-use super::retention::Retention;
-use super::revision::Revision;
 use super::sending::Sender;
 use super::space::SizeLimit;
-use super::start::Start;
 use super::syncing::Syncer;
 use super::tables::{EXPIRY, Entry, FileId, Permissions, Subject};
 use super::to_database::ToDatabase;
 use super::to_file::ToFile;
 use super::tree::Tree;
-use super::verdict_wait::VerdictWait;
+use super::waiting::VerdictWait;
 use super::writeback::Writeback;
 use super::xattrs::ExtendedAttributes;
 use litefs_py_base::durable;
@@ -45,9 +54,10 @@ use litefs_py_blocks::Blocks;
 use litefs_py_commit::AllDatabases;
 use litefs_py_logic::cluster::State;
 
-/// The times that tests shorten.
+/// The durations that tests shorten.
 #[derive(Clone, Copy)]
 pub struct Timing {
+    /// How long a node keeps its file locks without renewing them.
     pub lease: Lease,
     /// How long content may stay after its last use. It must be the same on all nodes.
     pub expiry: Duration,
@@ -59,34 +69,29 @@ impl Default for Timing {
     }
 }
 
-/// The directories and ordinary files of a node. It builds the parts that answer the calls, and runs their background
-/// jobs.
+/// The directories and ordinary files of a node. The mount answers each FUSE request through one of the public parts.
 ///
 /// # Life cycle
 ///
 /// 1. The node [loads](Self::load) it before the mount, with the drafts, locks and records of the previous daemon. From
 ///    then on changes of the tree are committed.
 /// 2. The mount [attaches](Notifier::attach) the kernel, and then the node [starts](Self::start) the background jobs.
-/// 3. Before an orderly unmount, the node has it [write back](Writeback::write_back_all) all drafts. What is not published
-///    stays in the data directory for the next daemon.
+/// 3. Before an orderly unmount, the node calls [`Writeback::write_back_all`]. Drafts that cannot be published stay in
+///    the data directory for the next daemon.
 /// 4. The jobs end when the node has stopped, or when this is dropped.
 ///
 /// # Invariants
 ///
 /// - It has no lock, and no state that changes. All of that is in its parts.
-/// - A part gets the parts that it uses when it is built, so it holds only earlier ones. No part can reach `Files`,
-///   and the databases call back into parts through weak references.
+/// - A part gets the shared [`Context`], and any other parts that it uses, when it is built. So it holds only earlier
+///   ones. No part can reach `Files`, and the databases call back into parts through weak references.
 /// - A background job keeps it alive only during one round.
 pub struct Files {
-    pub(super) tree: Arc<Tree>,
-    pub(super) queue: Arc<CommitQueue>,
-    pub(super) committer: Arc<Committer>,
-    recorder: Arc<Recorder>,
+    pub(super) context: Arc<Context>,
     pub open_files: Arc<OpenFiles>,
     pub notifier: Arc<Notifier>,
     pub cache: Arc<KernelCache>,
     pub fetcher: Fetcher,
-    pub(super) leases: Arc<Leases>,
     pub publisher: Arc<Publisher>,
     pub locks: FileLocks,
     pub writeback: Arc<Writeback>,
@@ -103,6 +108,7 @@ pub struct Files {
     pub epochs: Arc<Epochs>,
     pub retention: Retention,
     pub packer: Packer,
+    /// The threads on which the mount reads directory listings and `/proc`.
     pub listing_pool: Pool,
 }
 
@@ -124,7 +130,8 @@ fn empty_scratch(tree: &Tree) -> io::Result<()> {
 }
 
 impl Files {
-    /// Loads what the previous daemon left in `directory`.
+    /// Builds all parts, and loads what the previous daemon left in `directory`. `defaults` are the permissions of
+    /// entries that no program has created.
     pub fn load(
         databases: Arc<AllDatabases>,
         blocks: Arc<Blocks>,
@@ -139,6 +146,8 @@ impl Files {
         old_formats::remove_leftovers(&directory);
         let own_records = OwnRecords::load(&directory)?;
         let pending = databases.cluster().pending();
+        // A reboot destroys the database transactions that had returned before a quorum had them. The records that
+        // followed those must not take effect either.
         own_records.strand(|epoch| start == Start::NewMount && !pending.has_inherited(epoch));
         let tree = Arc::new(Tree::new(databases, blocks, directory, expiry, defaults, own_records));
         empty_scratch(&tree)?;
@@ -146,156 +155,138 @@ impl Files {
         let committer = Committer::new(&tree, &queue);
         let recorder = Arc::new(Recorder::new(&tree, &queue, &committer));
         let notifier = Arc::new(Notifier::new(Pool::new(&runtime)));
-        let cache = Arc::new(KernelCache::new(&tree, &open_files, &notifier));
         let sender = Arc::new(Sender::new(&tree, &queue));
         let leases = Arc::new(Leases::load(&tree, &queue, &open_files, lease, start));
         let held = Arc::clone(leases.held());
         tree.databases.cluster().find_lost_locks_by(Box::new(move |pid| held.check(pid).is_err()));
-        let publisher = Arc::new(Publisher::new(
-            &tree,
-            &queue,
-            &recorder,
-            &open_files,
-            &sender,
-            &leases,
-            &notifier,
-        ));
-        let locks =
-            FileLocks::new(&tree, &queue, &open_files, &leases, &publisher, &cache, &notifier);
-        // For calls that copy databases, or ask other nodes.
-        let slow_pool = Pool::new(&runtime);
-        let writeback = Arc::new(Writeback::new(
-            &tree,
-            &committer,
-            &open_files,
-            &notifier,
-            &sender,
-            &publisher,
-        ));
-        let to_file = Arc::new(ToFile::new(&tree, &queue, &sender, &slow_pool));
-        let to_database = Arc::new(ToDatabase::new(
-            &tree,
-            &queue,
-            &open_files,
-            &leases,
-            &publisher,
-            &notifier,
-            &slow_pool,
-        ));
-        let database_entries = DatabaseEntries::new(&tree, &queue);
-        let content = Arc::new(FileContent::new(
-            &tree,
-            &committer,
-            &open_files,
-            &notifier,
-            &leases,
-            &publisher,
-            &writeback,
-        ));
-        let names = Names::new(&tree, &recorder, &committer, &open_files, &publisher, &to_file);
-        let creator = Creator::new(&tree, &queue, &recorder, &committer, &open_files, &content);
-        let links = Links::new(&tree, &queue, &recorder, &open_files, &sender, &publisher);
-        let attributes = Attributes::new(&tree, &queue, &recorder, &open_files);
-        let epochs =
-            Epochs::new(&tree, &queue, &committer, &open_files, &cache, &publisher, &slow_pool);
-        Ok(Arc::new(Self {
-            fetcher: Fetcher::new(&tree),
-            xattrs: ExtendedAttributes::new(&tree, &recorder),
-            retention: Retention::new(&tree, &queue, &open_files, &sender, &slow_pool),
-            packer: Packer::new(&tree, &queue, &sender, &slow_pool),
-            syncer: Arc::new(Syncer::new(&tree, &committer, &open_files, &publisher)),
-            tree,
-            queue,
-            committer,
+        let context = Arc::new(Context {
             recorder,
+            committer,
+            leases,
+            notifier: Arc::clone(&notifier),
+            open_files: Arc::clone(&open_files),
+            sender,
+            slow_pool: Pool::new(&runtime),
+            queue,
+            tree,
+        });
+        let cache = Arc::new(KernelCache::new(&context));
+        let publisher = Arc::new(Publisher::new(&context));
+        let locks = FileLocks::new(&context, &publisher, &cache);
+        let writeback = Arc::new(Writeback::new(&context, &publisher));
+        let to_file = Arc::new(ToFile::new(&context));
+        let to_database = Arc::new(ToDatabase::new(&context, &publisher));
+        let content = Arc::new(FileContent::new(&context, &publisher, &writeback));
+        let epochs = Epochs::new(&context, &cache, &publisher);
+        Ok(Arc::new(Self {
+            fetcher: Fetcher::new(&context.tree),
+            database_entries: DatabaseEntries::new(&context),
+            names: Names::new(&context, &publisher, &to_file),
+            creator: Creator::new(&context, &content),
+            links: Links::new(&context, &publisher),
+            attributes: Attributes::new(&context),
+            xattrs: ExtendedAttributes::new(&context),
+            retention: Retention::new(&context),
+            packer: Packer::new(&context),
+            syncer: Arc::new(Syncer::new(&context, &publisher)),
+            context,
             open_files,
             notifier,
             cache,
-            leases,
             publisher,
             locks,
             writeback,
             to_file,
             to_database,
-            database_entries,
             content,
-            names,
-            creator,
-            links,
-            attributes,
             epochs,
             listing_pool: Pool::new(&runtime),
         }))
     }
 
-    /// Whether changes in the directory of this application return before a quorum has them.
+    /// Sets whether changes in the directory of this application return before a quorum has them.
     pub fn set_write_behind(&self, directory: &str, is_on: bool) {
-        self.recorder.set_write_behind(directory, is_on);
+        self.context.recorder.set_write_behind(directory, is_on);
     }
 
-    /// Returns when the tree has all records that this node shows. Blocks.
+    /// Waits until the stored tree has all records that this node shows. Blocks the calling thread.
     pub fn fold(&self) -> Result<()> {
-        futures::executor::block_on(self.queue.fold())
+        futures::executor::block_on(self.context.queue.fold())
     }
 
     /// Like [`Self::fold`], in one attempt that does not wait for other changes.
     pub fn fold_now(&self) -> Result<()> {
-        self.tree.fold_now()
+        self.context.tree.fold_now()
     }
 
-    /// Takes the cluster's state from `state`. Returns it with the first entry whose records its tree may lack. Blocks.
+    /// Takes the cluster's state from `state`, and returns it with the index of the first Raft entry whose records the
+    /// stored tree may lack. That is `None` if the tree has all. Blocks the calling thread.
     pub fn first_unfolded(&self, state: impl Fn() -> Arc<State>) -> (Arc<State>, Option<u64>) {
-        // The marks come first, so that they are not newer than the tree of the state.
+        // The marks, which say how far the tree has the records, are read first, so that they are not newer than the
+        // state.
         let is_needed = state().batches().next().is_some();
-        let marks = is_needed.then(|| self.tree.stored_marks().ok()).flatten().unwrap_or_default();
+        let marks =
+            is_needed.then(|| self.context.tree.stored_marks().ok()).flatten().unwrap_or_default();
         let state = state();
         let index = marks.first_unfolded(state.batches());
         (state, index)
     }
 
-    /// Works with any executor.
+    /// Sleeps on any executor.
     pub async fn sleep(&self, time: Duration) {
-        self.tree.sleep(time).await;
+        self.context.tree.sleep(time).await;
     }
 
-    /// Rule 144: repeats a `close` or an `fsync` while the cluster is unavailable. What it has not published is published
-    /// later, so an error would not be true.
+    /// Repeats a `close` or an `fsync` while the cluster is unavailable. What it has not published is published later,
+    /// so an error would mislead the program.
     pub async fn until_decided<F>(&self, call: impl Fn() -> F) -> Result<()>
     where
         F: Future<Output = Result<()>>,
     {
-        VerdictWait::on_file(&self.tree).repeat(call).await
+        VerdictWait::on_file(&self.context.tree).repeat(call).await
     }
 
-    /// Rule 49: waits for a change of this that another node has announced, so that a program does not find the old
-    /// state.
+    /// Waits for a change of this name, entry or listing that another node has announced, so that a program does not
+    /// find the old state after that change has returned.
     pub async fn await_announced(&self, subject: Subject<'_>) {
-        if let Some((change, timeout)) = self.tree.announced(subject) {
-            self.tree.databases.announced_changes().until_shown(change, timeout).await;
+        if let Some((change, timeout)) = self.context.tree.announced(subject) {
+            self.context.tree.databases.announced_changes().until_shown(change, timeout).await;
         }
     }
 
-    /// Waits until this node shows all that was published before the call, for a program that is about to change this file.
+    /// Waits until this node shows all that was committed before the call, for a program that is about to change this
+    /// file. There is nothing to wait for if only this node may write the file.
     pub async fn catch_up_with(&self, file: FileId) {
-        if !self.tree.is_sole_writer(file) {
-            self.tree.catch_up().await;
+        if !self.context.tree.is_sole_writer(file) {
+            self.context.tree.catch_up().await;
         }
     }
 
+    /// Sets how large the tree may grow, going by the disks of the other nodes.
     pub fn set_size_limit(&self, limit: Option<SizeLimit>) {
-        *self.tree.size_limit.lock() = limit;
+        *self.context.tree.size_limit.lock() = limit;
     }
 
     /// Whether `lost+found` has a file.
     pub fn has_set_aside(&self) -> Result<bool> {
-        Ok(self.tree.exists() && self.tree.read(|tables| tables.contents().has_set_aside())?)
+        Ok(self.context.tree.exists()
+            && self.context.tree.read(|tables| tables.contents().has_set_aside())?)
     }
 
     pub fn revision(&self) -> Revision {
-        self.tree.revision()
+        self.context.tree.revision()
     }
 
     pub fn entry_at(&self, path: &[u8]) -> Result<Option<Entry>> {
-        self.tree.entry_at(path)
+        self.context.tree.entry_at(path)
     }
+}
+
+/// What has become of the mount of the previous daemon, when a daemon starts.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Start {
+    /// That mount has ended, and with it all handles.
+    NewMount,
+    /// Programs still use that mount, and the new daemon takes over their handles.
+    ResumedMount,
 }

@@ -1,8 +1,17 @@
-//! Turns a database into an ordinary file, or deletes it (database-is-a-file).
+//! Ends a replicated database: turns it into an ordinary file, or deletes it.
 //!
-//! A database has one name for life, and only SQLite changes it. For all other calls the node first copies it into its
-//! entry, and then ends it. These are two entries of the log. The database hides the file meanwhile, so a node may die
-//! between the two.
+//! A database has one name for life, and only SQLite changes it. But a closed database must support all that a file
+//! does (the promise `database-is-a-file`). So for a rename or a plain write, the node first copies it into the entry
+//! of the same path in the *tree*, the internal SQLite database of all ordinary files, and then deletes the database.
+//! These are two entries of the Raft log. The database hides the tree's entry meanwhile, so a node may die between the
+//! two.
+//!
+//! # Rules
+//!
+//! - **A deleted database leaves no empty file.** A database's entry is marked as a *tombstone* before the database is
+//!   deleted, and counts as removed from then on. A lookup of that name waits until the node's tree has applied every
+//!   change that precedes the deletion in the log. Without it, an interrupted `rm` leaves an empty file, and a node
+//!   that lags shows an empty file in place of a database that was removed or renamed.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -11,17 +20,16 @@ use futures::executor::block_on;
 use tokio::sync::oneshot;
 
 use super::attributes::database_mtime_ns;
+use super::context::Context;
 use super::conversion_lock::await_conversion;
 use super::database_entries::entry_beneath;
 use super::error::{FileError, Result};
-use super::hiding::COMPANIONS;
+use super::finding::COMPANIONS;
 use super::pool::Pool;
-use super::queue::{CommitQueue, Kind};
-use super::sending::Sender;
-use super::tables::{Entry, TOMBSTONE, Tables, check_size};
+use super::queue::ChangeKind;
+use super::tables::{Entry, Expected, TOMBSTONE, Tables, check_size};
 use super::tree::Tree;
-use super::verdict_wait::calling_thread;
-use crate::tables::Expected;
+use super::waiting::calling_thread;
 use litefs_py_base::DatabaseName;
 use litefs_py_base::transfer::TransferError;
 use litefs_py_commit::file_api::{DatabaseFiles, Databases};
@@ -29,9 +37,11 @@ use litefs_py_commit::{Database, Except, Usage};
 
 /// The kernel reports a last close only after `close` has returned. The daemon waits this long for it.
 pub const CLOSE_TIMEOUT: Duration = Duration::from_millis(300);
+/// How often a wait for a close, or for the end of a transaction, checks again.
 pub const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// The name of a node on which a program uses this path in a way that `counts`, and still does after [`CLOSE_TIMEOUT`].
+/// Returns the name of a node on which a program uses this path in a way that `counts`, and still does after
+/// [`CLOSE_TIMEOUT`]. It asks all nodes, and ignores the use that `except` names.
 pub(super) async fn lasting_user(
     tree: &Tree,
     slow_pool: &Pool,
@@ -51,36 +61,30 @@ pub(super) async fn lasting_user(
     }
 }
 
-/// How long a copy waits for what is being applied, and how often it is made if the database moves on.
+/// How long a copy waits for transactions that are being applied.
 const EXPORT_TIMEOUT: Duration = Duration::from_secs(2);
+/// How often a database is copied if it keeps getting commits.
 const ATTEMPTS: u32 = 3;
 
 /// Ends databases: it leaves their content as an ordinary file, or nothing.
 pub struct ToFile {
-    tree: Arc<Tree>,
-    queue: Arc<CommitQueue>,
-    sender: Arc<Sender>,
-    slow_pool: Pool,
+    context: Arc<Context>,
 }
 
 impl ToFile {
-    pub(crate) fn new(
-        tree: &Arc<Tree>,
-        queue: &Arc<CommitQueue>,
-        sender: &Arc<Sender>,
-        slow_pool: &Pool,
-    ) -> Self {
-        Self {
-            tree: Arc::clone(tree),
-            queue: Arc::clone(queue),
-            sender: Arc::clone(sender),
-            slow_pool: slow_pool.clone(),
-        }
+    pub(crate) fn new(context: &Arc<Context>) -> Self {
+        Self { context: Arc::clone(context) }
     }
 
-    /// Rule 36: fails if a program on any node has the database open, because a copy could lack its next COMMIT.
+    /// Fails with EBUSY if a program on any node has the database open, because a copy could lack its next COMMIT.
     pub async fn check_unused(&self, name: &DatabaseName, except: Except) -> Result<()> {
-        let user = lasting_user(&self.tree, &self.slow_pool, name, |usage| usage.is_open, except);
+        let user = lasting_user(
+            &self.context.tree,
+            &self.context.slow_pool,
+            name,
+            |usage| usage.is_open,
+            except,
+        );
         let Some(node) = user.await? else { return Ok(()) };
         let why = format!(
             "a program on {node} has the database {name} open; stop it, or use SQLite's .backup and .restore"
@@ -90,24 +94,26 @@ impl ToFile {
 
     /// Waits until this node shows the commits of the other nodes.
     pub async fn catch_up_with(&self, name: &DatabaseName) {
-        self.tree.databases.visibility().catch_up(name, EXPORT_TIMEOUT).await;
+        self.context.tree.databases.visibility().catch_up(name, EXPORT_TIMEOUT).await;
     }
 
-    /// The node that has made the database gives up its lock on the file only after the first commit.
+    /// Waits until the conversion that made this database has released its lock on the file, which happens only after
+    /// the first commit.
     pub async fn await_conversion(&self, name: &DatabaseName) -> Result<()> {
-        match self.tree.entry_at(name.as_str().as_bytes())? {
-            Some(entry) => await_conversion(&self.tree, entry.id, libc::EBUSY).await,
+        match self.context.tree.entry_at(name.as_str().as_bytes())? {
+            Some(entry) => await_conversion(&self.context.tree, entry.id, libc::EBUSY).await,
             None => Ok(()),
         }
     }
 
     /// Removes a database to which nothing was committed, and uncovers the file beneath it. Returns whether it did.
     pub fn discard_empty(&self, name: &DatabaseName, except: Except) -> bool {
-        self.tree.databases.ordinary_files().discard_empty(name, except)
+        self.context.tree.databases.ordinary_files().discard_empty(name, except)
     }
 
-    /// Makes ordinary files of databases. `companions`: the suffixes of the files beside each that the caller has seen.
-    /// They are there afterwards, empty.
+    /// Makes ordinary files of databases. It checks all of them before it changes any. `companions` are the suffixes,
+    /// such as `-wal`, of the files that the caller has seen beside each. Those exist afterwards, as empty ordinary
+    /// files.
     pub async fn turn_into_files(
         self: &Arc<Self>,
         names: &[DatabaseName],
@@ -115,7 +121,7 @@ impl ToFile {
         companions: &'static [&'static str],
     ) -> Result<()> {
         for name in names {
-            self.tree.check_grant(name.as_str().as_bytes())?;
+            self.context.tree.check_grant(name.as_str().as_bytes())?;
             self.check_unused(name, except).await?;
             self.await_conversion(name).await?;
         }
@@ -124,7 +130,7 @@ impl ToFile {
                 if self.turn_into_file(name, except, companions).await? {
                     continue 'names;
                 }
-                self.tree.sleep(POLL_INTERVAL).await;
+                self.context.tree.sleep(POLL_INTERVAL).await;
             }
             return Err(FileError::refused(
                 libc::EBUSY,
@@ -134,22 +140,24 @@ impl ToFile {
         Ok(())
     }
 
-    /// Returns false if the database has moved on meanwhile.
+    /// Makes one attempt for one database. Returns false if it has to be repeated, for example because of a new commit.
     async fn turn_into_file(
         self: &Arc<Self>,
         name: &DatabaseName,
         except: Except,
         companions: &'static [&'static str],
     ) -> Result<bool> {
-        let Some(database) = self.tree.databases.find(name) else { return Ok(true) };
+        let Some(database) = self.context.tree.databases.find(name) else { return Ok(true) };
+        // A database gets its incarnation with its first commit, so without one there is nothing to copy.
         let Some(incarnation) = database.state().incarnation() else {
             return Ok(self.discard_empty(name, except));
         };
         // A program that moves its open database has seen a WAL in the directory, and moves that next.
         let companions =
             if companions.is_empty() && database.is_used() { &["-wal"] } else { companions };
-        let me = Arc::clone(self);
-        let copied = self.slow_pool.try_run(move || me.copy_into_entry(&database, companions));
+        let this = Arc::clone(self);
+        let copied =
+            self.context.slow_pool.try_run(move || this.copy_into_entry(&database, companions));
         let position = match copied.await {
             Ok(None) | Err(FileError::VotersChanged) => return Ok(false),
             Ok(Some(position)) => position,
@@ -157,23 +165,25 @@ impl ToFile {
         };
         self.check_unused(name, except).await?;
         let name = name.clone();
-        let tree = Arc::clone(&self.tree);
-        self.slow_pool
+        let tree = Arc::clone(&self.context.tree);
+        self.context
+            .slow_pool
             .try_run(move || {
                 Ok(tree.databases.ordinary_files().delete_at(&name, incarnation, position)?)
             })
             .await
     }
 
-    /// Returns the position of the copy, unless the database has moved on. Blocks.
+    /// Commits the database's content to its entry in the tree. Returns the position that was copied, or `None` if the
+    /// database has changed or gone meanwhile. Blocks the calling thread.
     fn copy_into_entry(
         &self,
         database: &Arc<Database>,
         companions: &'static [&'static str],
     ) -> Result<Option<litefs_py_base::Position>> {
-        let export = match self.tree.databases.export(
+        let export = match self.context.tree.databases.export(
             &database.name,
-            &self.tree.scratch(),
+            &self.context.tree.scratch(),
             EXPORT_TIMEOUT,
         ) {
             Err(TransferError::Missing(_)) => return Ok(None),
@@ -182,10 +192,10 @@ impl ToFile {
         let position = export.position.unwrap_or_default();
         let size = export.bytes;
         check_size(size)?;
-        let upload = self.sender.send_stream(export.file, size)?;
+        let upload = self.context.sender.send_stream(export.file, size)?;
         let database = Arc::clone(database);
-        let tree = Arc::clone(&self.tree);
-        block_on(self.queue.change(Kind::Content(upload.bytes()), move |tables| {
+        let tree = Arc::clone(&self.context.tree);
+        block_on(self.context.queue.change(ChangeKind::Content(upload.bytes()), move |tables| {
             if database.state().is_deleted()
                 || !database.state().shows(u64::MAX)
                 || database.store().position() != position
@@ -203,15 +213,16 @@ impl ToFile {
         }))
     }
 
-    /// Rule 50: the entry is marked first. It counts as removed from the moment at which the database ends, so the name
-    /// stands for the whole database or for nothing, wherever this is interrupted.
+    /// Deletes a database with its entry. The entry is first marked as a tombstone, which counts as removed from the
+    /// moment at which the database ends. So the name stands for the whole database or for nothing, wherever this is
+    /// interrupted.
     pub async fn delete_database(&self, name: &DatabaseName) -> Result<()> {
         let entry = |name: &DatabaseName, tables: &Tables<'_>| {
             tables.entries().file_at(name.as_str().as_bytes())
         };
         let marked = name.clone();
         let removed = name.clone();
-        let tree = Arc::clone(&self.tree);
+        let tree = Arc::clone(&self.context.tree);
         let mark = move |tables: &Tables<'_>| match entry(&marked, tables)? {
             Some(mut entry) if !entry.is_tombstone() => {
                 tree.check_grant_of(tables, entry.id)?;
@@ -220,13 +231,13 @@ impl ToFile {
             }
             _ => Ok(()),
         };
-        self.queue.change(Kind::Small, mark).await?;
-        let (tell, told) = oneshot::channel();
-        let reply = Box::new(move |deleted| _ = tell.send(deleted));
-        self.tree.databases.unlink(name, calling_thread(), reply);
-        let deleted = told.await.map_err(|_| FileError::stopping())?;
+        self.context.queue.change(ChangeKind::Small, mark).await?;
+        let (sender, receiver) = oneshot::channel();
+        let reply = Box::new(move |deleted| _ = sender.send(deleted));
+        self.context.tree.databases.unlink(name, calling_thread(), reply);
+        let deleted = receiver.await.map_err(|_| FileError::stopping())?;
         deleted.map_err(|error| FileError::Errno(error.0))?;
-        let tree = Arc::clone(&self.tree);
+        let tree = Arc::clone(&self.context.tree);
         let remove = move |tables: &Tables<'_>| match entry(&removed, tables)? {
             Some(entry) if tree.is_deleted(tables, &entry)? => {
                 tables.entries().remove(&entry, Expected::File)
@@ -234,13 +245,13 @@ impl ToFile {
             _ => Ok(()),
         };
         // If this fails, the mark stays until the name or its directory is changed again.
-        let _ = self.queue.change(Kind::Small, remove).await;
+        let _ = self.context.queue.change(ChangeKind::Small, remove).await;
         Ok(())
     }
 }
 
-/// SQLite must find no old WAL or journal beside the file `entry`. Those with the suffixes `companions` are there
-/// afterwards, empty.
+/// Removes any old WAL, journal or `-shm` beside the file `entry`, which SQLite must not find. It then makes empty
+/// files with the suffixes `companions`.
 fn reset_companions(
     tables: &Tables<'_>,
     name: &DatabaseName,

@@ -1,8 +1,14 @@
-//! Reads an export or a restore of the tree, without any node.
+//! Reads the files in an export or a backup of the tree, without any node. The commands that restore or unpack use it.
+//!
+//! The *tree* is the SQLite database of all directories and ordinary files of the mount. A file's content is a list of
+//! *pieces* of 64 KiB. Each piece is a hole, a row of the tree, a part of a *block* (a separate file of up to 4 MiB),
+//! or a *patch* (the differences from another piece). [`TreeCopy`] opens the database read-only, and gets blocks from a
+//! [`BlockSource`]. [`Extent`]s let a restore handle a file block by block.
 
 use std::cell::RefCell;
 use std::ffi::OsStr;
 use std::fs::File;
+use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
@@ -10,12 +16,14 @@ use std::path::{Path, PathBuf};
 use rusqlite::{Connection, OpenFlags};
 
 use super::error::{FileError, Result};
-use super::extent::Extent;
 use super::old_formats;
-use super::tables::{Entry, HOLE, PIECE_BYTES, PieceId, ROOT, Tables, Transaction, block_of};
+use super::tables::{
+    Entry, HOLE, PIECE_BYTES, Patch, PieceId, ROOT, Tables, Transaction, block_of,
+};
 use litefs_py_blocks::{Block, BlockError, Content};
 use litefs_py_store::immutable_uri;
 
+/// Writes these pieces into an empty file, keeping the holes, and sets its size. `read` returns the bytes of a piece.
 pub(super) fn write_out(
     file: &File,
     size: u64,
@@ -31,6 +39,7 @@ pub(super) fn write_out(
 /// Where a copy of the tree gets its blocks from.
 pub type BlockSource = Box<dyn Fn(&Block) -> std::result::Result<Content, BlockError>>;
 
+/// An open, read-only copy of the tree.
 pub struct TreeCopy {
     sql: Connection,
     source: BlockSource,
@@ -46,7 +55,8 @@ impl TreeCopy {
         Ok(Self { sql, source, recent: RefCell::default() })
     }
 
-    /// The blocks that the files of a copy use, each with the number of its publication, in that order.
+    /// Returns the blocks that the files of a copy use, in the order of their first use, each with its number in that
+    /// order.
     pub fn used_blocks(path: &Path) -> std::io::Result<Vec<(i64, Block)>> {
         let copy = Self::open(path, Box::new(|block| Err(BlockError::Missing(*block))));
         copy.and_then(|copy| copy.tables().blocks().used()).map_err(std::io::Error::other)
@@ -66,22 +76,22 @@ impl TreeCopy {
             recent.truncate(2);
             Ok(piece)
         };
-        Tables::of(Transaction::new(&self.sql, 0, 0).with_block_reader(&read_block))
+        Tables::from_transaction(Transaction::new(&self.sql, 0, 0).with_block_reader(&read_block))
             .pieces()
             .read(id)
     }
 
-    /// Each name with its value.
+    /// Returns the extended attributes of an entry, each as its name and its value.
     pub fn xattrs(&self, entry: &Entry) -> Result<Vec<(Vec<u8>, Vec<u8>)>> {
         self.tables().xattrs().all(entry.id)
     }
 
-    /// `path` is relative to the root directory.
+    /// Returns the entry at `path`, which is relative to the root directory.
     pub fn entry(&self, path: &Path) -> Result<Option<Entry>> {
         self.tables().entries().at(path.as_os_str().as_bytes())
     }
 
-    /// All that lies in a directory and in the directories below it, each directory before its content.
+    /// Returns all that lies in and below a directory, with its paths. Each directory comes before its content.
     pub fn below(&self, directory: &Path) -> Result<Vec<(PathBuf, Entry)>> {
         let is_top = directory.as_os_str().is_empty();
         let id = if is_top { Some(ROOT) } else { self.entry(directory)?.map(|entry| entry.id) };
@@ -115,6 +125,7 @@ impl TreeCopy {
         write_out(file, entry.size, &self.tables().entries().pieces(entry.id)?, |id| self.piece(id))
     }
 
+    /// Whether the content of a file begins with these bytes, which must fit into one piece.
     pub fn begins_with(&self, entry: &Entry, bytes: &[u8]) -> Result<bool> {
         let first = self
             .tables()
@@ -126,7 +137,7 @@ impl TreeCopy {
         Ok(first.is_some_and(|first| first.starts_with(bytes)))
     }
 
-    /// All of a file but its holes, in order. Other kinds of entries have no extents.
+    /// Returns the extents of a file in order, without its holes. Other kinds of entries have none.
     pub fn extents(&self, entry: &Entry) -> Result<Vec<Extent>> {
         let tables = self.tables();
         let mut extents = Vec::new();
@@ -150,10 +161,65 @@ impl TreeCopy {
         Ok(extents)
     }
 
+    /// Returns the bytes of an extent.
     pub fn read(&self, extent: &Extent) -> Result<Vec<u8>> {
         if let Some(block) = &extent.block {
             return Ok(extent.cut_from(&(self.source)(block)?));
         }
         Ok(extent.finish(self.piece(extent.first)?))
+    }
+}
+
+/// A stretch of a file whose bytes are stored together: one piece in the tree, consecutive pieces of one block, or one
+/// of these pieces with its patches.
+#[derive(Debug, Clone)]
+pub struct Extent {
+    pub offset: u64,
+    pub len: u64,
+    /// The block that has the bytes, or `None` if they are not in a block.
+    pub block: Option<Block>,
+    /// The first piece, without its patches.
+    pub(super) first: PieceId,
+    pub(super) patches: Vec<Patch>,
+}
+
+impl Extent {
+    pub fn end(&self) -> u64 {
+        self.offset + self.len
+    }
+
+    /// The index of the first piece in its block.
+    fn index(&self) -> usize {
+        block_of(self.first).map_or(0, |(_, index)| index)
+    }
+
+    /// Reads the bytes that a local file has at the extent's offset.
+    pub fn read_from(&self, file: &File) -> io::Result<Vec<u8>> {
+        let mut bytes = vec![0; self.len as usize];
+        file.read_exact_at(&mut bytes, self.offset)?;
+        Ok(bytes)
+    }
+
+    /// Returns the bytes of the extent, given the content of its block. Zeros follow the end of a block.
+    pub fn cut_from(&self, content: &Content) -> Vec<u8> {
+        let indices = (self.index()..).take(self.len.div_ceil(PIECE_BYTES) as usize);
+        self.finish(indices.map(|index| content.piece(index)).collect::<Vec<_>>().concat())
+    }
+
+    /// Applies the extent's patches to the stored `bytes`, and pads or cuts the result to the extent's length.
+    pub(super) fn finish(&self, mut bytes: Vec<u8>) -> Vec<u8> {
+        self.patches.iter().for_each(|patch| patch.apply_to(&mut bytes));
+        bytes.resize(self.len as usize, 0);
+        bytes
+    }
+
+    /// Whether these bytes have the hash of the extent's block, which compares them without a download. `None` means
+    /// that the hash cannot tell, because the extent is not exactly one block.
+    // RENAME proves -> matches_block_hash
+    pub fn proves(&self, bytes: &[u8]) -> Option<bool> {
+        let block = self.block.filter(|block| {
+            self.index() == 0 && self.len == block.bytes && self.patches.is_empty()
+        })?;
+        Some(Content::of_bytes(bytes.to_vec()).sha256 == block.sha256)
     }
 }

@@ -1,4 +1,8 @@
-//! Writes the files of a tree to a plain directory, without any node.
+//! Writes the files in an export or a backup of the mount to a plain directory, without any node.
+//!
+//! The source is a [`TreeCopy`]: a copy of the *tree*, the SQLite database of all directories and ordinary files,
+//! together with a source for the *blocks* that hold large content. [`unpack`] writes all of it. Restores also use the
+//! other functions one by one, to give an existing file the owner, mode, time and extended attributes of an [`Entry`].
 
 use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder, File};
@@ -23,7 +27,8 @@ use super::xattrs::is_stored_xattr;
 /// The longest list of the names of extended attributes (listxattr(2)).
 const XATTR_LIST_BYTES_MAX: usize = 64 << 10;
 
-/// `tree`: an export or a restore of it. `into` is made, and must not exist. Returns how many names it has then.
+/// Unpacks the copy of the tree at the path `tree` into the new directory `into`, which must not exist. Returns how
+/// many names it has written.
 pub fn unpack(tree: &Path, source: BlockSource, into: &Path) -> Result<usize> {
     let tree = TreeCopy::open(tree, source)?;
     let entries = tree.below(Path::new(""))?;
@@ -40,9 +45,9 @@ pub fn unpack(tree: &Path, source: BlockSource, into: &Path) -> Result<usize> {
     Ok(entries.len())
 }
 
-/// Makes a file, a link or an empty directory under a name that is free. A directory gets its attributes after its
-/// content. `link_to`: another name of the same file, which is there already. A file system without hard links gets a
-/// copy.
+/// Makes a file, a symbolic link or an empty directory at `path`, which must be free. A directory gets its attributes
+/// later, after its content. `link_to` is another name of the same file that exists already, and becomes a hard link. A
+/// file system without hard links gets a copy.
 fn unpack_entry(tree: &TreeCopy, entry: &Entry, path: &Path, link_to: Option<&Path>) -> Result<()> {
     if link_to.is_some_and(|first| fs::hard_link(first, path).is_ok()) {
         return Ok(());
@@ -56,14 +61,16 @@ fn unpack_entry(tree: &TreeCopy, entry: &Entry, path: &Path, link_to: Option<&Pa
     } else {
         let file = File::options().write(true).create_new(true).mode(0o600).open(path)?;
         tree.write(entry, &file)?;
-        // Dropping the file would hide an error of its close, and on the mount that is what publishes it.
+        // Dropping the file would hide an error of its close, and on the mount it is the close that commits the
+        // content.
         file.sync_all()?;
     }
     set_xattrs(tree, entry, path)?;
     Ok(set_attributes(entry, path)?)
 }
 
-/// Leaves out those that the file system does not store, or that this user may not set.
+/// Gives a file the extended attributes of an entry. It skips, with a warning, those that the file system does not
+/// store or this user may not set.
 pub fn set_xattrs(tree: &TreeCopy, entry: &Entry, path: &Path) -> Result<()> {
     for (name, value) in tree.xattrs(entry)? {
         let mut present = vec![0; value.len()];
@@ -137,7 +144,8 @@ pub fn can_set_owner(Permissions { uid, gid, .. }: Permissions) -> bool {
     geteuid().is_root() || (geteuid().as_raw() == uid && is_member())
 }
 
-/// Changes only what differs. It leaves an owner and a group that this process cannot set.
+/// Sets the owner, the group and the mode of a file, where they differ. It skips an owner and a group that this process
+/// cannot set.
 pub fn set_permissions(permissions: Permissions, path: &Path) -> io::Result<()> {
     let Permissions { mode, uid, gid } = permissions;
     let found = path.symlink_metadata()?;

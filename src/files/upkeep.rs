@@ -1,63 +1,82 @@
-//! What is done for the files without any program asking. Each job has a thread, so that a large file delays no lease.
+//! Starts the background jobs for ordinary files, and has two small ones of them: [`Tidier`] and [`CommitTimes`].
+//!
+//! Each job has a thread of its own, so that the work on a large file cannot delay the renewal of file locks. The jobs
+//! work on the *tree*, the replicated SQLite database of all ordinary files, and on the *blocks*, the files beside it
+//! that hold large content.
+//!
+//! | Thread | What it does |
+//! |---|---|
+//! | `files-writeback` | Commits the writes to files that stay open |
+//! | `files-mappings` | Makes the kernel write back changed mappings |
+//! | `files-fold` | Stores the [records](crate::records) of applications in the tree |
+//! | `files-leases` | Renews this node's file locks, and kills programs that have lost one |
+//! | `files-pack` | Moves large content from the tree into blocks |
+//! | `files-fetch`, `files-scrub` | Fetch missing blocks, and read all blocks to find damage |
+//! | `files-keep` | Keeps the old content that open files still read |
+//! | `files-expire`, `files-sweep` | Delete unused content from the tree, and from the disk |
+//! | `files-throttle` | Slows writers down while that deletion cannot keep up |
+//! | `files-times` | Asks other nodes for the modification times of databases |
+//! | `files-tidy` | Shrinks the tree, and makes missing directories |
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use futures::executor::block_on;
 
-use super::commit_times::CommitTimes;
+use super::database_entries::DatabaseEntries;
 use super::error::Result;
-use super::expiring::Expirer;
-use super::fetching::Rounds;
-use super::lost_holders::end_holder;
+use super::expiry::{Expirer, Sweeper};
+use super::fetching::FetchRounds;
+use super::lost_locks::end_holder;
+use super::queue::{ChangeKind, CommitQueue};
 use super::records::{FOLD_PERIOD, FoldTimer};
 use super::scrubbing::Scrubber;
 use super::state::Files;
-use super::sweeping::Sweeper;
-use super::tidying::Tidier;
+use super::tree::Tree;
 use super::writeback::{MAPPINGS_PERIOD, Writeback};
-use litefs_py_base::panics;
+use litefs_py_base::{DatabaseName, Position, panics};
 use litefs_py_supervision::Job;
 
 const FETCH_PERIOD: Duration = Duration::from_secs(1);
 
-/// The period of the jobs on which the room on the disks depends, while they have little to do.
+/// The shortest period of the jobs on which free disk space depends, which applies while they have little to do.
 const ROOM_PERIOD: Duration = Duration::from_secs(1);
 const COMMIT_TIMES_PERIOD: Duration = Duration::from_secs(2);
 
 impl Files {
-    /// The threads end with the node. `scrub_interval`: how often all blocks are read; zero for never.
+    /// Registers the callbacks by which the databases reach the files, and starts the jobs, whose threads end with the
+    /// node. All blocks are read once in `scrub_interval`, or never if that is zero.
     pub fn start(self: &Arc<Self>, scrub_interval: Duration) -> io::Result<()> {
-        let tidy_period = self.tree.expiry / 12;
+        let tidy_period = self.context.tree.expiry / 12;
         let cache = Arc::downgrade(&self.cache);
         let revoke = Box::new(move |keys: &[u64]| cache.upgrade()?.revoke_cached(keys));
-        self.tree.databases.listen_to_announcements(revoke);
+        self.context.tree.databases.listen_to_announcements(revoke);
         let to_database = Arc::downgrade(&self.to_database);
-        self.tree.databases.ordinary_files().share_names(Box::new(move |name| {
+        self.context.tree.databases.ordinary_files().share_names(Box::new(move |name| {
             to_database.upgrade().is_some_and(|part| part.is_written(name))
         }));
         let writeback = Arc::downgrade(&self.writeback);
         std::thread::Builder::new()
             .name("files-writeback".into())
             .spawn(panics::watch(|| block_on(Writeback::write_back(writeback))))?;
-        self.committer.send_inherited();
+        self.context.committer.send_inherited();
         let mut timer = FoldTimer::default();
         self.every(FOLD_PERIOD, "files-fold", move |files| {
-            files.committer.send_stranded();
+            files.context.committer.send_stranded();
             files.epochs.fence_lost_versions()?;
-            timer.fold_if_due(&files.tree, &files.queue)
+            timer.fold_if_due(&files.context.tree, &files.context.queue)
         })?;
         self.every(MAPPINGS_PERIOD, "files-mappings", |files| {
             files.writeback.write_back_mappings()
         })?;
         let mut seen = BTreeMap::new();
-        self.every(self.leases.period(), "files-leases", move |files| {
-            let maintained = block_on(files.leases.maintain_leases(&mut seen));
-            for (locker, holder) in files.leases.held().lost() {
-                end_holder(&files.tree, locker, holder);
+        self.every(self.context.leases.period(), "files-leases", move |files| {
+            let maintained = block_on(files.context.leases.maintain_leases(&mut seen));
+            for (locker, holder) in files.context.leases.held().lost() {
+                end_holder(&files.context.tree, locker, holder);
             }
             maintained
         })?;
@@ -66,31 +85,38 @@ impl Files {
         self.repeat(often(), "files-pack", |files| files.packer.pack())?;
         let mut expirer = Expirer::default();
         self.repeat(often(), "files-expire", move |files| {
-            expirer.expire(&files.tree, &files.queue, &files.open_files)
+            expirer.expire(&files.context.tree, &files.context.queue, &files.open_files)
         })?;
-        self.repeat(often(), "files-pace", |files| files.tree.adjust_pace())?;
-        let mut rounds = Rounds::default();
+        self.repeat(often(), "files-pace", |files| files.context.tree.adjust_throttle())?;
+        let mut rounds = FetchRounds::default();
         self.every(FETCH_PERIOD, "files-fetch", move |files| {
             files.fetcher.fetch_blocks(&mut rounds)
         })?;
         let mut sweeper = Sweeper::default();
         self.repeat(often(), "files-sweep", move |files| {
-            sweeper.sweep(&files.tree, &files.open_files)
+            sweeper.sweep(&files.context.tree, &files.open_files)
         })?;
         if !scrub_interval.is_zero() {
             let mut scrubber = Scrubber::default();
             self.every(tidy_period.min(scrub_interval), "files-scrub", move |files| {
-                scrubber.scrub(&files.tree, files.fetcher.block_status().bytes, scrub_interval)
+                scrubber.scrub(
+                    &files.context.tree,
+                    files.fetcher.block_status().bytes,
+                    scrub_interval,
+                )
             })?;
         }
         let mut commit_times = CommitTimes::default();
-        self.every(COMMIT_TIMES_PERIOD, "files-times", move |files| commit_times.ask(&files.tree))?;
+        self.every(COMMIT_TIMES_PERIOD, "files-times", move |files| {
+            commit_times.ask(&files.context.tree)
+        })?;
         let mut tidier = Tidier::default();
         self.every(tidy_period, "files-tidy", move |files| {
-            tidier.tidy(&files.tree, &files.queue, &files.database_entries)
+            tidier.tidy(&files.context.tree, &files.context.queue, &files.database_entries)
         })
     }
 
+    /// Starts a job with a fixed period.
     fn every(
         self: &Arc<Self>,
         period: Duration,
@@ -100,16 +126,17 @@ impl Files {
         self.repeat(period..=period, name, job)
     }
 
-    /// Within these `periods`, the job rests for ten times as long as it has taken.
+    /// Starts a job that rests for ten times as long as its last round took, within the bounds of `periods`. It ends
+    /// when the node has stopped or `self` is dropped.
     fn repeat(
         self: &Arc<Self>,
         periods: RangeInclusive<Duration>,
         name: &'static str,
         mut job: impl FnMut(&Self) -> Result<()> + Send + 'static,
     ) -> io::Result<()> {
-        let me = Arc::downgrade(self);
+        let weak = Arc::downgrade(self);
         let work = move || {
-            let files = me.upgrade().filter(|files| !files.tree.is_stopped())?;
+            let files = weak.upgrade().filter(|files| !files.context.tree.is_stopped())?;
             Some(
                 job(&files)
                     .or_else(|error| if error.is_worth_logging() { Err(error) } else { Ok(()) }),
@@ -117,5 +144,153 @@ impl Files {
         };
         let runner = Job::new(format!("the job {name}"), *periods.start());
         runner.with_period_max(*periods.end()).spawn_thread(name, work)
+    }
+}
+
+/// Free pages stay if the tree would use them up within this many quarters of the expiry time, at its present rate.
+const REUSE_PERIODS: u64 = 20;
+
+/// One measurement of the tree's free pages that could be given back.
+#[derive(Clone, Copy)]
+struct SparePages {
+    at: Instant,
+    bytes: u64,
+}
+
+/// The leader's job that gives the tree's free pages back to the disk, and makes the directories that databases lack.
+#[derive(Default)]
+pub struct Tidier {
+    /// The last measurement of the free pages.
+    spare: Option<SparePages>,
+    /// The databases whose directories this node has checked as the leader.
+    checked: BTreeSet<DatabaseName>,
+}
+
+/// Whether the free pages should be given back, given their size at the previous measurement and now.
+///
+/// Giving a page back moves another one, which every node and the backup have to write. That is wasted while more
+/// pages are being freed, and on those that a writer is about to fill again.
+fn is_left_over(earlier_bytes: u64, bytes: u64) -> bool {
+    earlier_bytes.checked_sub(bytes).is_some_and(|reused| reused * REUSE_PERIODS < bytes)
+}
+
+impl Tidier {
+    fn should_shrink(&mut self, tree: &Tree) -> Result<bool> {
+        if self.spare.is_some_and(|spare| spare.at.elapsed() < tree.expiry / 4) {
+            return Ok(false);
+        }
+        let bytes = tree.read(|tables| tables.pages().spare_bytes())?;
+        let earlier = self.spare.replace(SparePages { at: Instant::now(), bytes });
+        Ok(earlier.is_some_and(|earlier| is_left_over(earlier.bytes, bytes)))
+    }
+
+    /// Runs one round, if this node leads. Blocks the calling thread.
+    pub fn tidy(
+        &mut self,
+        tree: &Tree,
+        queue: &CommitQueue,
+        entries: &DatabaseEntries,
+    ) -> Result<()> {
+        if !tree.leads() {
+            return Ok(());
+        }
+        let shrinks = self.should_shrink(tree)? || tree.throttle.is_limited();
+        while shrinks && tree.read(|tables| tables.pages().spare_bytes())? > 0 {
+            block_on(queue.submit(ChangeKind::Small, |tables| tables.pages().give_back()))?;
+        }
+        let all: BTreeSet<_> = tree.databases_below(b"")?.into_iter().collect();
+        // A restored database may lack its directories, because a backup may have a database that is newer than its
+        // tree.
+        self.check_new(all, |name| entries.make_directory_of(name))
+    }
+
+    /// Runs `check` for each database that is new among `all`. After a failure, all of these count as new again.
+    fn check_new(
+        &mut self,
+        all: BTreeSet<DatabaseName>,
+        check: impl FnMut(&DatabaseName) -> Result<()>,
+    ) -> Result<()> {
+        let outcomes: Vec<_> = all.difference(&self.checked).map(check).collect();
+        outcomes.into_iter().collect::<Result<()>>()?;
+        self.checked = all;
+        Ok(())
+    }
+}
+
+/// The job that learns the modification times of databases from the other nodes. A database that arrived in a Raft
+/// snapshot lacks the time of its last commit.
+#[derive(Default)]
+pub struct CommitTimes {
+    /// For each database, the position at which all nodes have answered, so that asking again would not help.
+    asked: BTreeMap<DatabaseName, Position>,
+}
+
+impl CommitTimes {
+    fn is_settled(&self, name: &DatabaseName, position: Position) -> bool {
+        position == Position::EMPTY || self.asked.get(name) == Some(&position)
+    }
+
+    /// Asks the other nodes about each database whose time this node lacks. Blocks the calling thread.
+    pub fn ask(&mut self, tree: &Tree) -> Result<()> {
+        let databases = &tree.databases;
+        self.asked.retain(|name, _| databases.find(name).is_some());
+        for database in databases.all() {
+            let position = database.store().position();
+            if self.is_settled(&database.name, position)
+                || database.name.is_tree()
+                || database.commit_time().is_some()
+            {
+                continue;
+            }
+            if !databases.cluster().hears_majority() || tree.is_stopped() {
+                break;
+            }
+            if databases.member_survey().ask_commit_time(&database)? {
+                self.asked.insert(database.name.clone(), position);
+            }
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::error::FileError;
+
+    #[test]
+    fn free_pages_stay_while_they_grow_or_are_being_used_up() {
+        let left_over = [0, 999, 1000, 1049, 1050].map(|earlier| is_left_over(earlier, 1000));
+        assert_eq!(left_over, [false, false, true, true, false]);
+    }
+
+    #[test]
+    fn one_failure_keeps_no_other_database_waiting_and_is_retried() {
+        let all = BTreeSet::from(["a/db", "b/db"].map(|path| DatabaseName::of_path(path).unwrap()));
+        let mut tidier = Tidier::default();
+        let checks = |fails| {
+            let mut count = 0;
+            let checked = tidier.check_new(all.clone(), |_| {
+                count += 1;
+                if fails { Err(FileError::Errno(libc::ENOSPC)) } else { Ok(()) }
+            });
+            (count, checked.is_ok())
+        };
+        assert_eq!([true, false, false].map(checks), [(2, false), (2, true), (0, true)]);
+    }
+
+    #[test]
+    fn a_database_is_asked_about_once_at_each_position() {
+        let name = DatabaseName::of_path("db").unwrap();
+        let [first, second] = [1, 2].map(|txid| {
+            let mut position = Position::EMPTY;
+            position.txid.0 = txid;
+            position
+        });
+        let times = CommitTimes { asked: [(name.clone(), first)].into() };
+        assert_eq!(
+            [Position::EMPTY, first, second].map(|at| times.is_settled(&name, at)),
+            [true, true, false]
+        );
     }
 }

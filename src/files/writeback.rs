@@ -1,4 +1,16 @@
-//! written-back: what programs have written is published although they neither close nor sync the file.
+//! Commits what programs have written although they neither close nor sync the file.
+//!
+//! Writes to an open file collect in a *draft* on their node, until it is *published*: committed to a quorum as the
+//! file's next version. The promise `written-back` says that this takes at most 5 s, so that losing a machine is no
+//! worse than a power cut on a local disk. [`Writeback`] keeps it with a background loop, which also retries the
+//! *overdue* drafts, whose last attempt has failed. It slows down writers that outrun the upload, and tells
+//! `litefs-py status` what only this node has.
+//!
+//! # Rules
+//!
+//! - **Open files are written back.** A draft is published 2 s after its first change, and the kernel is asked for
+//!   changed mappings every second. Without it, a program keeps its index open for weeks, and loses all of it with its
+//!   machine.
 
 use std::collections::BTreeSet;
 use std::pin::pin;
@@ -10,27 +22,27 @@ use futures::executor::block_on;
 use futures::future::{Either, join_all, select};
 use futures::stream::FuturesUnordered;
 
+use super::context::Context;
 use super::error::Result;
 use super::instance::Instance;
-use super::kernel::Notifier;
 use super::open::{Change, Draft, OpenFile, WriterGuard};
-use super::open_files::OpenFiles;
 use super::publish::{Cause, Publisher};
-use super::recording::is_sparse;
-use super::records::{Committer, Uncommitted};
-use super::sending::Sender;
+use super::records::Uncommitted;
+use super::small_change::is_sparse;
 use super::tables::now_ns;
-use super::tree::Tree;
 
-/// Rule 48: a draft is published this long after its first change. With the two periods below, that leaves more than a
-/// second of the promised five for the commit.
+/// A draft is published this long after its first change. With the two periods below, that leaves more than a second of
+/// the promised five for the commit.
 const WRITEBACK_DELAY: Duration = Duration::from_secs(2);
+/// How often the drafts are checked.
 const WRITEBACK_PERIOD: Duration = Duration::from_millis(500);
+/// How often the kernel is asked to write back changed mappings.
 pub(super) const MAPPINGS_PERIOD: Duration = Duration::from_secs(1);
 
-/// A writer waits when it is this far ahead of what is being sent, so that little is left when its draft is due. It is
-/// more than a range, which is sent as soon as it is full.
+/// A writer waits when it is this far ahead of the upload, so that little is left when its draft is due. It is more
+/// than a range (4 MiB), which is sent as soon as it is full.
 const UNSENT_BYTES_MAX: u64 = 6 << 20;
+/// A draft that only appends is published when it has this many new bytes.
 const UNPUBLISHED_APPEND_BYTES_MAX: u64 = 640 << 10;
 
 /// How many drafts are written back at the same time.
@@ -40,6 +52,7 @@ const RUNNING_MAX: usize = 64;
 /// not keep a processor busy.
 const REST_FACTOR: u32 = 10;
 
+/// Whether a draft has to be published now. One that the previous daemon has changed counts as old.
 fn is_due(draft: &Draft) -> bool {
     let state = &draft.state;
     let is_old = draft.changed_at.is_none_or(|at| at.elapsed() >= WRITEBACK_DELAY);
@@ -48,46 +61,30 @@ fn is_due(draft: &Draft) -> bool {
 
 /// Decides when a draft is published without a call, and knows what only this node has.
 pub struct Writeback {
-    tree: Arc<Tree>,
-    committer: Arc<Committer>,
-    open_files: Arc<OpenFiles>,
-    notifier: Arc<Notifier>,
-    sender: Arc<Sender>,
+    context: Arc<Context>,
     publisher: Arc<Publisher>,
 }
 
 impl Writeback {
-    pub(crate) fn new(
-        tree: &Arc<Tree>,
-        committer: &Arc<Committer>,
-        open_files: &Arc<OpenFiles>,
-        notifier: &Arc<Notifier>,
-        sender: &Arc<Sender>,
-        publisher: &Arc<Publisher>,
-    ) -> Self {
-        Self {
-            tree: Arc::clone(tree),
-            committer: Arc::clone(committer),
-            open_files: Arc::clone(open_files),
-            notifier: Arc::clone(notifier),
-            sender: Arc::clone(sender),
-            publisher: Arc::clone(publisher),
-        }
+    pub(crate) fn new(context: &Arc<Context>, publisher: &Arc<Publisher>) -> Self {
+        Self { context: Arc::clone(context), publisher: Arc::clone(publisher) }
     }
 
     /// Publishes the drafts that are due, until the node stops. A large file delays no other one.
-    pub(super) async fn write_back(me: Weak<Self>) {
+    pub(super) async fn write_back(weak: Weak<Self>) {
         let mut running = FuturesUnordered::new();
         let mut busy = BTreeSet::new();
-        while let Some(writeback) = me.upgrade().filter(|writeback| !writeback.tree.is_stopped()) {
-            let mut period = pin!(writeback.tree.sleep(WRITEBACK_PERIOD));
-            let mut waiting = writeback.open_files.all();
+        while let Some(writeback) =
+            weak.upgrade().filter(|writeback| !writeback.context.tree.is_stopped())
+        {
+            let mut period = pin!(writeback.context.tree.sleep(WRITEBACK_PERIOD));
+            let mut waiting = writeback.context.open_files.all();
             loop {
                 while busy.len() < RUNNING_MAX
                     && let Some(open) = waiting.pop()
                 {
                     if !is_due(&open.draft.lock()) {
-                        writeback.open_files.close_if_unused(open.instance);
+                        writeback.context.open_files.close_if_unused(open.instance);
                     } else if busy.insert(open.instance) {
                         running.push(Arc::clone(&writeback).write_back_one(open));
                     }
@@ -105,44 +102,49 @@ impl Writeback {
         let began = Instant::now();
         let was_overdue = open.draft.lock().state.stage.is_overdue();
         // The first attempt is made in any case: its failure makes the draft survive a power loss.
-        if (!was_overdue || self.tree.databases.cluster().hears_majority())
+        if (!was_overdue || self.context.tree.databases.cluster().hears_majority())
             && let Err(error) = self.publisher.publish(&open, Cause::Writeback).await
             && error.is_worth_logging()
         {
             if !was_overdue {
                 tracing::warn!(%error, "a file cannot be written back; the node keeps it and tries again");
             }
-            self.tree.sleep(began.elapsed() * REST_FACTOR).await;
+            self.context.tree.sleep(began.elapsed() * REST_FACTOR).await;
         }
-        self.open_files.close_if_unused(open.instance);
+        self.context.open_files.close_if_unused(open.instance);
         open.instance
     }
 
-    /// Publishes all drafts, because the mount is about to end. Those that fail are kept for the next start. Blocks.
+    /// Publishes all drafts, because the mount is about to end. Those that fail are kept for the next start. Blocks the
+    /// calling thread.
     pub fn write_back_all(&self) {
         if let Err(error) = self.write_back_mappings() {
             tracing::warn!(%error, "what programs have stored through mappings may be lost");
         }
-        let open_files = self.open_files.all();
+        let open_files = self.context.open_files.all();
         block_on(join_all(
             open_files.iter().map(|open| self.publisher.publish(open, Cause::Writeback)),
         ));
-        if block_on(self.committer.commit_all()).is_err() {
-            // It reports its own failure.
-            let _ = self.committer.keep();
+        if block_on(self.context.committer.commit_all()).is_err() {
+            // The changes that no quorum has are synced to the local disk instead. `keep` logs its own failure.
+            let _ = self.context.committer.keep();
         }
     }
 
-    /// Has the kernel write the pages that programs have changed through mappings.
+    /// Makes the kernel write back the pages that programs have changed through mappings.
     pub(super) fn write_back_mappings(&self) -> Result<()> {
         let may_be_mapped = |open: &Arc<OpenFile>| open.draft.lock().state.may_be_mapped();
-        if self.open_files.all().iter().any(may_be_mapped) {
-            self.notifier.write_back()?;
+        if self.context.open_files.all().iter().any(may_be_mapped) {
+            self.context.notifier.write_back()?;
         }
         Ok(())
     }
 
-    /// Lets the tree catch up with a fast writer. If that fails, the draft takes the write all the same.
+    /// Runs before each write, and lets the cluster catch up with a fast writer. If that fails, the write still goes
+    /// ahead.
+    ///
+    /// It publishes the draft if that has a long append, many small writes, or too many separate ranges. Otherwise it
+    /// uploads the ranges that are full, and waits if the writer is too far ahead.
     pub(super) async fn throttle(&self, writer: &WriterGuard<'_>, open: &Arc<OpenFile>) {
         let (publishes, filled) = {
             let mut draft = open.draft.lock();
@@ -162,43 +164,48 @@ impl Writeback {
         // The next `close` or `fsync` meets the same error, or reports what was set aside.
         if publishes {
             let _ = self.publisher.publish_as(writer, open, Cause::Writeback).await;
-        } else if self.sender.send_filled(open, filled).await.is_ok()
+        } else if self.context.sender.send_filled(open, filled).await.is_ok()
             && open.draft.lock().sent.unsent_bytes >= UNSENT_BYTES_MAX
         {
-            let _ = self.sender.send_ahead(open).await;
+            let _ = self.context.sender.send_ahead(open).await;
         }
     }
 
-    /// The paths of the files that only this node has, because an attempt to publish them failed. A directory
-    /// stands for the changes that write-behind has left in it.
+    /// Returns the paths of the files that only this node has, because an attempt to publish them failed. It also lists
+    /// the directory of each application whose write-behind has left changes uncommitted for too long.
     pub fn unpublished(&self) -> Vec<String> {
         let one = |open: &Arc<OpenFile>| {
             let state = &open.draft.lock().state;
-            let path =
-                || self.tree.path(state.entry.id).unwrap_or_else(|_| state.users.path.clone());
+            let path = || {
+                self.context.tree.path(state.entry.id).unwrap_or_else(|_| state.users.path.clone())
+            };
             (state.stage.is_overdue() && state.is_unpublished())
                 .then(|| String::from_utf8_lossy(&path()).into_owned())
         };
-        let overdue =
-            self.committer.uncommitted().into_iter().filter(|it| it.age() >= Some(WRITEBACK_DELAY));
-        let mut paths: Vec<_> = self.open_files.all().iter().filter_map(one).collect();
+        let overdue = self
+            .context
+            .committer
+            .uncommitted()
+            .into_iter()
+            .filter(|it| it.age() >= Some(WRITEBACK_DELAY));
+        let mut paths: Vec<_> = self.context.open_files.all().iter().filter_map(one).collect();
         paths.extend(overdue.filter(Uncommitted::is_behind).map(|it| it.writer.directory));
-        paths.extend(self.tree.databases.cluster().pending().overdue(WRITEBACK_DELAY));
+        paths.extend(self.context.tree.databases.cluster().pending().overdue(WRITEBACK_DELAY));
         paths
     }
 
-    /// The age of the oldest write that only this node has. It is zero if there is none.
+    /// Returns the age of the oldest write that only this node has. It is zero only if there is none.
     pub fn unpublished_age(&self) -> Duration {
         let first_ns = |open: &Arc<OpenFile>| {
             let state = &open.draft.lock().state;
             state.is_unpublished().then_some(state.edits.first_ns)
         };
-        let oldest_ns = self.open_files.all().iter().filter_map(first_ns).min();
+        let oldest_ns = self.context.open_files.all().iter().filter_map(first_ns).min();
         let of_drafts = oldest_ns
             .map(|oldest_ns| Duration::from_nanos((now_ns() - oldest_ns).max(0).cast_unsigned()));
         of_drafts
-            .max(self.committer.age())
-            .max(self.tree.databases.cluster().pending().age())
+            .max(self.context.committer.age())
+            .max(self.context.tree.databases.cluster().pending().age())
             .map_or(Duration::ZERO, |age| age.max(Duration::from_millis(1)))
     }
 }
@@ -208,7 +215,7 @@ mod tests {
     use super::*;
     use crate::open::new_open_file;
 
-    /// Rule 48: a file that stays open must not keep its writes on one machine.
+    /// A file that stays open must not keep its writes on one machine.
     #[test]
     fn a_draft_is_due_when_it_is_old_or_has_lost_its_writer() {
         let directory = tempfile::tempdir().unwrap();

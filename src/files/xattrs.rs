@@ -1,12 +1,12 @@
-//! Extended attributes (xattr(7)).
+//! Answers the calls on extended attributes (xattr(7)), which are rows of the replicated database of all files.
 
 use std::sync::Arc;
 
+use super::context::Context;
 use super::error::{FileError, Result};
-use super::queue::Kind;
-use super::records::{Recorder, Scope};
+use super::queue::ChangeKind;
+use super::records::ChangeScope;
 use super::tables::{Action, FileId, Tables};
-use super::tree::Tree;
 
 /// Whether the mount stores attributes of this name. It has no access control lists, capabilities or security labels,
 /// because the kernel would not enforce them.
@@ -16,23 +16,24 @@ pub fn is_stored_xattr(name: &[u8]) -> bool {
 
 /// Answers the calls on extended attributes.
 pub struct ExtendedAttributes {
-    tree: Arc<Tree>,
-    recorder: Arc<Recorder>,
+    context: Arc<Context>,
 }
 
 impl ExtendedAttributes {
-    pub(crate) fn new(tree: &Arc<Tree>, recorder: &Arc<Recorder>) -> Self {
-        Self { tree: Arc::clone(tree), recorder: Arc::clone(recorder) }
+    pub(crate) fn new(context: &Arc<Context>) -> Self {
+        Self { context: Arc::clone(context) }
     }
 
     pub fn xattr(&self, file: FileId, name: &[u8]) -> Result<Vec<u8>> {
-        self.tree
+        self.context
+            .tree
             .read(|tables| tables.xattrs().get(file, name))?
             .ok_or(FileError::Errno(libc::ENODATA))
     }
 
     pub fn xattr_names(&self, file: FileId) -> Result<Vec<Vec<u8>>> {
         Ok(self
+            .context
             .tree
             .read(|tables| tables.xattrs().all(file))?
             .into_iter()
@@ -40,8 +41,8 @@ impl ExtendedAttributes {
             .collect())
     }
 
-    /// Without a value it removes the attribute. `must_exist`: it fails unless the attribute is there, or unless it is
-    /// not.
+    /// Sets an attribute, or removes it if `value` is `None`. With `must_exist`, it fails unless the attribute exists
+    /// (`Some(true)`), or unless it does not (`Some(false)`).
     pub async fn set_xattr(
         &self,
         file: FileId,
@@ -49,10 +50,10 @@ impl ExtendedAttributes {
         value: Option<&[u8]>,
         must_exist: Option<bool>,
     ) -> Result<()> {
-        let kind = value.map_or(Kind::Small, |value| Kind::Content(value.len() as u64));
+        let kind = value.map_or(ChangeKind::Small, |value| ChangeKind::Content(value.len() as u64));
         let name = name.to_vec();
         let value = value.map(<[u8]>::to_vec);
-        let tree = Arc::clone(&self.tree);
+        let tree = Arc::clone(&self.context.tree);
         let set = move |tables: &Tables<'_>| {
             let why = "a file without a name has no extended attributes; link it first";
             tables.entries().get(file)?.ok_or_else(|| FileError::refused(libc::EOPNOTSUPP, why))?;
@@ -64,7 +65,7 @@ impl ExtendedAttributes {
                 must_exist,
             })
         };
-        self.recorder.change(Scope::of(&[file], kind), set).await
+        self.context.recorder.change(ChangeScope::new(&[file], kind), set).await
     }
 }
 

@@ -1,4 +1,5 @@
-//! Drafts of the releases up to 0.4.0. One that is not published may be the only copy of what a program has written.
+//! Reads the drafts (unpublished writes to a file) that releases up to 0.4.0 left in the data directory. Such a draft
+//! may be the only copy of what a program has written.
 
 use crate::open::{Change, Opener, StoredDraft};
 

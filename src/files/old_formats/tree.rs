@@ -1,11 +1,15 @@
-//! Trees of the formats 1 and 2. Their rows mean the same as today, so they only lack tables.
+//! Upgrades ("raises") an old tree, the SQLite database of all ordinary files, to the newest format.
+//!
+//! The rows of the formats 1 and 2 mean the same as in the newest one, so these formats only lack tables: format 1
+//! those for blocks, and both those for patches. A node calls [`raise`] at the start of each transaction, so the
+//! upgrade is stored with its next commit. A read-only copy from a backup gets temporary tables ([`show_as_raised`]).
 
 use rusqlite::Connection;
 
 use crate::error::Result;
 use crate::tables::schema::{BLOCKS, FORMAT, MARKS_AND_WAITERS, PATCHES, format_of};
 
-/// The statements that raise a tree of this format.
+/// Returns the statements that raise a tree of this format.
 fn raising(format: u32) -> String {
     let blocks = if format == 1 { BLOCKS } else { "" };
     format!("{blocks}{PATCHES}UPDATE totals SET format = {FORMAT};")
@@ -39,6 +43,7 @@ pub fn show_as_raised(sql: &Connection) -> Result<()> {
     Ok(sql.execute_batch(&temporary(&raising(format)))?)
 }
 
+/// Rewrites statements so that they create temporary tables.
 fn temporary(statements: &str) -> String {
     statements.replace("CREATE TABLE", "CREATE TEMP TABLE")
 }

@@ -1,6 +1,17 @@
-//! An open file as programs on this node see it: the version that they opened, and what they have written since.
+//! The content of an open file as programs on this node see it: the version that they opened, and their writes since.
 //!
-//! Each change is in the spool before it is answered. The kernel repeats what a killed daemon had not answered.
+//! A [`Draft`] lasts until it is *published*, that is, committed as the file's next version in the *tree*, the
+//! replicated SQLite database of all ordinary files. It is then *rebased*: replaced by a new draft of that version.
+//!
+//! The content is a list of *pieces* of 64 KiB. Each piece is a [`HOLE`], the id of content that the cluster has (in
+//! the tree, or in a *block* of a large file), or [`LOCAL`]. A write copies its pieces into the draft's [`Spool`], a
+//! sparse file in the data directory, and makes them local. Only a small write into a large file skips that copy, and
+//! is kept as an *overwrite* on top of the cluster's piece. The draft also lists the written ranges, because only those
+//! are merged into a version that another node has committed meanwhile.
+//!
+//! A draft survives a restart of the daemon. Each change is in the spool before it is answered, and the kernel repeats
+//! what a killed daemon had not answered. An unchanged draft has only a *slot* in a shared file ([`Slots`]). A spool is
+//! synced only when the draft cannot be published, which makes it *overdue* ([`Stage`]).
 
 use std::borrow::Cow;
 use std::cmp::Reverse;
@@ -11,30 +22,28 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Instant;
 
-use super::edits::{joined, take_changes};
-use super::overwrites::{Overwrites, by_piece};
-use super::sent::Sent;
+use super::edits::{Overwrites, UnreadChanges, by_piece, joined, take_changes};
+use super::sent::SentParts;
 use super::slots::{SlotContent, Slots};
 use super::spool::{PIECES_A_PAGE, RANGES_MAX, Spool};
 use super::stage::{Failure, Stage};
 use super::state::{Change, DraftState};
 use super::stored::{decode, encode};
-use super::unseen::Unseen;
 use crate::error::{FileError, Result};
 use crate::instance::Instance;
 use crate::space::check_reserve;
-use crate::start::Start;
+use crate::state::Start;
 use crate::tables::{Entry, HOLE, PIECE_BYTES, PieceId, block_of, check_size, is_patch, now_ns};
 use crate::tree::Tree;
 use litefs_py_blocks::BLOCK_BYTES;
 
-/// A piece that is in the spool.
+/// The id of a piece whose bytes are in the spool.
 pub const LOCAL: PieceId = -1;
 
-/// Drafts leave this much of the disk to the log and the databases.
+/// Drafts leave this much of the disk to the Raft log and the databases.
 const FREE_BYTES_MIN: u64 = 256 << 20;
 
-/// How many pieces of its first version a draft keeps in memory.
+/// How many pieces of its base version a draft keeps in memory.
 const BASE_COPIES_MAX: usize = 256;
 
 /// Where the drafts of a node are kept.
@@ -43,34 +52,59 @@ pub struct DraftDirectory {
     slots: Slots,
 }
 
+/// An append that the kernel may have split into two requests, of which only the first has arrived.
+#[derive(Clone, Copy)]
+pub struct SplitAppend {
+    pub thread: u32,
+    /// When the first request arrived.
+    pub at: Instant,
+}
+
+/// Says for which writer the file locks were last noted in a draft, so that its next write need not look them up again.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub struct NotedLocks {
+    pub thread: u32,
+    /// The generation of the node's list of locks at that time.
+    pub generation: u64,
+}
+
+/// One open version of a file, with the writes that programs on this node have made to it.
 pub struct Draft {
+    /// The part that is saved for the next daemon, besides the content.
     pub(crate) state: DraftState,
+    /// The present content, with one id for each piece.
     pub(crate) pieces: Vec<PieceId>,
-    /// The pieces of the version that it began with. `None`: only the previous daemon knew them.
+    /// The pieces of the version that the draft began with, its *base*. `None` means that only the previous daemon knew
+    /// them.
     pub(crate) base: Option<Vec<PieceId>>,
-    /// The content of those among them that expire, by their index. A merge compares the newest version with it.
+    /// Copies of the base's pieces that the cluster is about to delete, by their index. A merge compares the newest
+    /// version with them.
     pub(crate) base_copies: BTreeMap<usize, Arc<[u8]>>,
     pub(crate) overwrites: Overwrites,
-    pub(crate) unseen: Unseen,
-    pub(crate) sent: Sent,
-    /// When it was first changed. It is also `None` if the change was made under the previous daemon.
+    /// What merges have taken over from other nodes, and the programs have not read since.
+    pub(crate) unread_changes: UnreadChanges,
+    /// The parts that were uploaded ahead of the commit.
+    pub(crate) sent: SentParts,
+    /// When it was first changed. It is `None` if it is unchanged, or was changed under the previous daemon.
     pub(crate) changed_at: Option<Instant>,
-    /// A thread whose append may have a second part to come, and when the first one came.
-    pub(crate) split_append: Option<(u32, Instant)>,
-    /// The thread that wrote last, and the generation of the node's locks for which its guards were noted.
-    pub(crate) guarded: Option<(u32, u64)>,
+    /// While this is set, publishing waits, so that it does not commit half of a write.
+    pub(crate) split_append: Option<SplitAppend>,
+    pub(crate) noted_locks: Option<NotedLocks>,
     /// The threads that have changed it. 0 stands for unknown ones, such as those under the previous daemon.
     pub(crate) writers: BTreeSet<u32>,
     directory: Arc<DraftDirectory>,
     instance: Instance,
+    /// It rises with each rebase, so that the next daemon can tell the newest spool or slot of the instance.
     serial: u64,
-    /// It has a slot until it is changed, and a spool from then on. If the disk has room for neither, programs can still
-    /// read.
+    /// A draft has a slot until it is changed, and a spool from then on. If the disk has room for neither, programs can
+    /// still read.
     slot: Option<u64>,
     spool: Option<Spool>,
 }
 
 impl Draft {
+    /// Returns an unchanged draft of the version with this entry and these pieces. It gets a random stamp, by which a
+    /// retried commit recognises the version that this draft has made.
     pub fn new(
         directory: &Arc<DraftDirectory>,
         instance: Instance,
@@ -88,11 +122,11 @@ impl Draft {
             pieces,
             base_copies: BTreeMap::new(),
             overwrites: Overwrites::default(),
-            unseen: Unseen::default(),
-            sent: Sent::default(),
+            unread_changes: UnreadChanges::default(),
+            sent: SentParts::default(),
             changed_at: None,
             split_append: None,
-            guarded: None,
+            noted_locks: None,
             writers: BTreeSet::new(),
             directory: Arc::clone(directory),
             instance,
@@ -102,9 +136,9 @@ impl Draft {
         }
     }
 
-    /// Loads the drafts that the previous daemon left.
+    /// Loads the drafts that the previous daemon left in the directory `path`.
     pub fn load_all(path: &Path, start: Start) -> io::Result<(Arc<DraftDirectory>, Vec<Self>)> {
-        let (slots, records) = Slots::load(path, start)?;
+        let (slots, saved) = Slots::load(path, start)?;
         let directory = Arc::new(DraftDirectory { path: path.to_owned(), slots });
         let load = |instance, serial, state: DraftState, pieces: Vec<_>| Self {
             base: (state.change == Change::None && !pieces.contains(&LOCAL))
@@ -116,7 +150,8 @@ impl Draft {
         };
         let mut drafts = Vec::new();
         for (instance, serial, mut spool) in Spool::open_all(path)? {
-            // After a power loss, a spool that was passed on may have the state of a draft that was published long ago.
+            // After a power loss, a spool that was reused (see `advance`) may have the state of a draft that was
+            // published long ago. The version in its file name reveals that.
             let is_stale = |state: &DraftState| {
                 start == Start::NewMount
                     && !state.stage.is_overdue()
@@ -126,7 +161,7 @@ impl Draft {
                 spool.forget_version(instance, serial)?;
                 let pieces = spool.pieces(state.entry.size)?;
                 if state.change == Change::None && !pieces.contains(&LOCAL) {
-                    // It may still have the content of the draft before.
+                    // A reused spool may still have the content of the previous draft.
                     spool.truncate(0)?;
                 }
                 let mut written = spool.ranges(state.edits.ranges)?;
@@ -141,13 +176,13 @@ impl Draft {
                 spool.remove();
             }
         }
-        for (slot, SlotContent { file, number, serial, state, pieces, .. }) in records {
+        for (slot, SlotContent { file, number, serial, state, pieces, .. }) in saved {
             let instance = Instance { file, number };
             let draft = |state| Self { slot: Some(slot), ..load(instance, serial, state, pieces) };
             drafts.extend(decode(&state).map(draft));
         }
-        // The previous daemon may have ended before it removed what a later spool or slot has replaced. A spool always wins over a
-        // slot, because a draft can be published twice.
+        // The previous daemon may have ended before it removed what a later spool or slot has replaced. A spool always
+        // wins over a slot, because publishing a draft twice does no harm.
         drafts.sort_by_key(|draft| (draft.instance, draft.spool.is_none(), Reverse(draft.serial)));
         drafts.dedup_by(|earlier, later| {
             let is_replaced = earlier.instance == later.instance;
@@ -163,10 +198,10 @@ impl Draft {
         self.instance
     }
 
-    /// The pieces that it has, that it began with, that it has sent, and that merges have put beneath its programs.
+    /// Returns all pieces that the draft refers to: those of its content, its base, its upload and its unread changes.
     pub fn named_pieces(&self) -> impl Iterator<Item = PieceId> {
         let own = self.pieces.iter().chain(self.base.iter().flatten());
-        own.chain(self.sent.pieces.values()).copied().chain(self.unseen.pieces())
+        own.chain(self.sent.pieces.values()).copied().chain(self.unread_changes.pieces())
     }
 
     /// Starts a new draft from this version, for the same programs. Returns the old draft, which can still be read.
@@ -175,8 +210,8 @@ impl Draft {
         self.replace_with(new)
     }
 
-    /// Like [`Self::rebase`], for a version with the content of this draft. The draft of a large file passes its spool on,
-    /// because a new one would need the ids of all pieces.
+    /// Like [`Self::rebase`], for a version with exactly the content of this draft. The new draft of a large file
+    /// reuses the spool, because a new spool would need the ids of all pieces.
     pub fn advance(&mut self, entry: Entry, pieces: Vec<PieceId>) {
         let mut new = self.successor(entry, pieces);
         if new.pieces.len() > PIECES_A_PAGE
@@ -191,7 +226,8 @@ impl Draft {
         self.replace_with(new);
     }
 
-    /// After each step, the spool has the same content as before, so the daemon may be killed in between.
+    /// Rewrites the previous draft's spool, which has the pieces `earlier`, for this draft. After each step, the spool
+    /// describes the same content as before, so the daemon may be killed in between.
     fn move_into(&self, spool: &mut Spool, earlier: &[PieceId]) -> io::Result<()> {
         spool.change_pieces(earlier, &self.pieces)?;
         spool.write_state(&encode(&self.state)?)?;
@@ -199,6 +235,7 @@ impl Draft {
         spool.name_version(self.instance, self.serial, self.state.entry.version)
     }
 
+    /// Returns a new draft of this version, which takes over the handles and all else that outlasts a rebase.
     fn successor(&mut self, entry: Entry, pieces: Vec<PieceId>) -> Self {
         let mut new = Self::new(&self.directory, self.instance, entry, pieces);
         new.serial = self.serial + 1;
@@ -207,22 +244,23 @@ impl Draft {
         for opener in new.state.users.openers.values_mut() {
             opener.rewrites &= !opener.may_map;
         }
-        new.unseen = std::mem::take(&mut self.unseen);
+        new.unread_changes = std::mem::take(&mut self.unread_changes);
         new.state.last_append = self.state.last_append;
         new.state.stage = self.state.stage.rebased();
         new
     }
 
+    /// Saves `new`, puts it in this draft's place, and removes the old slot and spool. Returns the old draft.
     fn replace_with(&mut self, mut new: Self) -> Self {
-        new.note();
+        new.save_best_effort();
         let mut old = std::mem::replace(self, new);
         old.clear_slot();
         old.spool.iter().for_each(Spool::remove);
         old
     }
 
-    /// Rule 67: the version that it began with has these pieces now, with the same content. The old ones would expire
-    /// beneath the draft.
+    /// Switches to the ids that the base has since the leader *packed* it, which moves the same content into blocks.
+    /// The old pieces would expire while the draft still uses them.
     pub fn follow_packing(&mut self, packed: Vec<PieceId>) -> io::Result<()> {
         if self.base.as_ref() == Some(&packed) {
             return Ok(());
@@ -235,7 +273,7 @@ impl Draft {
             return spool.write_pieces(0, &self.pieces);
         }
         if self.slot.is_some() {
-            self.note();
+            self.save_best_effort();
         }
         Ok(())
     }
@@ -249,6 +287,7 @@ impl Draft {
             .any(|id| block_of(id).is_some() || is_patch(id))
     }
 
+    /// Removes the draft's slot and spool, so that the next daemon does not find it.
     pub fn discard(&mut self) {
         self.clear_slot();
         if let Some(spool) = self.spool.take() {
@@ -262,6 +301,7 @@ impl Draft {
         }
     }
 
+    /// Returns the spool, and creates it if the draft has none yet.
     fn spool(&mut self) -> io::Result<&mut Spool> {
         let spool = if let Some(spool) = self.spool.take() {
             spool
@@ -275,6 +315,7 @@ impl Draft {
         Ok(self.spool.insert(spool))
     }
 
+    /// Writes the state to a slot if the draft is unchanged and small enough, and otherwise to the spool.
     fn save(&mut self) -> io::Result<()> {
         let state = encode(&self.state)?;
         if self.spool.is_none() && self.state.change == Change::None {
@@ -282,33 +323,34 @@ impl Draft {
             let serial = self.serial;
             let state = state.clone();
             let pieces = self.pieces.clone();
-            let record = SlotContent { file, number, serial, has_blocks: true, state, pieces };
-            if self.directory.slots.write(&mut self.slot, &record)? {
+            let content = SlotContent { file, number, serial, has_blocks: true, state, pieces };
+            if self.directory.slots.write(&mut self.slot, &content)? {
                 return Ok(());
             }
         }
         self.spool()?.write_state(&state)
     }
 
-    /// Saves a change of the state that no program depends on while this daemon runs.
-    pub fn note(&mut self) {
+    /// Saves a change of the state that only the next daemon needs. A failure is only logged.
+    pub fn save_best_effort(&mut self) {
         if let Err(error) = self.save() {
             tracing::debug!(%error, "the next daemon will not know of an open file");
         }
     }
 
+    /// Keeps the draft from becoming the file's next version. Its writes go to `lost+found`, and its handles get EIO.
     pub fn fence(&mut self) {
         self.state.stage = self.state.stage.fenced();
-        self.note();
+        self.save_best_effort();
     }
 
-    /// The file has lost its last name, with all that was written to it.
+    /// Gives up publishing the draft, because the file has lost its last name.
     pub fn forget_changes(&mut self) {
         self.state.stage = self.state.stage.removed();
-        self.note();
+        self.save_best_effort();
     }
 
-    /// Rule 34: makes the draft survive a power loss until it is published.
+    /// Marks the draft as overdue after a failed attempt to publish it, and syncs it, so that it survives a power loss.
     pub fn make_durable(&mut self, failure: Failure) -> io::Result<()> {
         self.state.stage = self.state.stage.failed(failure);
         self.sync()
@@ -319,7 +361,7 @@ impl Draft {
         self.spool()?.sync()
     }
 
-    /// The ranges that programs have written, in order.
+    /// Returns the ranges that programs have written, sorted and joined.
     pub fn written(&mut self) -> io::Result<Vec<Range<u64>>> {
         let count = self.state.edits.ranges;
         let last = self.state.edits.last_range.clone();
@@ -333,14 +375,15 @@ impl Draft {
         self.state.edits.ranges > RANGES_MAX / 2
     }
 
+    /// Adds a range to the written ones. The last range is kept in the state, where adjacent writes extend it.
     fn mark_written(&mut self, range: Range<u64>) -> io::Result<()> {
         let count = self.state.edits.ranges;
         let last = self.state.edits.last_range.clone();
         self.state.edits.last_range = if last.is_empty() {
             range
         } else if count == RANGES_MAX || (range.start <= last.end && last.start <= range.end) {
-            // The spool only fills up while the draft is overdue. Such a draft is never merged, because it must not
-            // replace newer versions (Rule 44).
+            // A full spool widens the last range, which then covers unwritten bytes. That happens only while the draft
+            // is overdue. Such a draft is never merged into versions that came later, because it must not replace them.
             last.start.min(range.start)..last.end.max(range.end)
         } else {
             self.spool()?.write_range(count, &last)?;
@@ -350,7 +393,7 @@ impl Draft {
         Ok(())
     }
 
-    /// Returns fewer bytes only at the end of the file.
+    /// Reads `len` bytes, or fewer at the end of the file.
     pub fn read(&self, tree: &Tree, offset: u64, len: u64) -> Result<Vec<u8>> {
         let mut bytes = vec![0; len.min(self.state.entry.size.saturating_sub(offset)) as usize];
         let mut rest = bytes.as_mut_slice();
@@ -399,7 +442,8 @@ impl Draft {
         self.overwrites.indices().into_iter().try_for_each(|index| self.make_local(tree, index))
     }
 
-    /// Like [`Self::make_local`], for a piece that is about to expire with these bytes.
+    /// Like [`Self::make_local`], for a piece that the cluster is about to delete. If the file may still be written, it
+    /// also keeps the piece's `bytes` for a later merge.
     pub fn keep_piece(&mut self, tree: &Tree, index: usize, bytes: Vec<u8>) -> Result<()> {
         if self.state.has_writer() && self.base_copies.len() < BASE_COPIES_MAX {
             self.base_copies.insert(index, bytes.into());
@@ -407,7 +451,7 @@ impl Draft {
         self.make_local(tree, index)
     }
 
-    /// Makes pieces local. Each comes with its index and its present content.
+    /// Makes pieces local, given the index and the cluster's content of each. Overwrites are applied on top.
     pub fn store_copies(&mut self, copies: &[(usize, &[u8])]) -> Result<()> {
         check_reserve(&self.directory.path, FREE_BYTES_MIN)?;
         for (index, bytes) in copies {
@@ -415,7 +459,9 @@ impl Draft {
             let offset = *index as u64 * PIECE_BYTES;
             let len = self.state.base_size.saturating_sub(offset).min(bytes.len() as u64);
             let mut bytes = Cow::from(&bytes[..len as usize]);
-            if let Some(spool) = self.spool.as_ref().filter(|_| self.overwrites.has(*index)) {
+            if let Some(spool) = &self.spool
+                && self.overwrites.has(*index)
+            {
                 self.overwrites.apply_to(bytes.to_mut(), offset, spool)?;
             }
             self.spool()?.write(offset, &bytes)?;
@@ -429,7 +475,7 @@ impl Draft {
         Ok(copies.iter().try_for_each(|(index, _)| self.set_piece(*index, LOCAL))?)
     }
 
-    /// Puts zeros in place of pieces that nobody has any more. The draft can only be set aside then.
+    /// Puts zeros in place of pieces that nobody has any more, and fences the draft, which can only go to `lost+found`.
     pub fn give_up_pieces(&mut self, indices: &[usize]) -> io::Result<()> {
         self.state.stage = self.state.stage.fenced();
         self.sync()?;
@@ -445,7 +491,7 @@ impl Draft {
         Ok(())
     }
 
-    /// Makes a piece ready to be changed.
+    /// Prepares a piece for a change: makes it local, and forgets any upload of its old content.
     fn edit_piece(&mut self, tree: &Tree, index: usize) -> Result<()> {
         if self.sent.forget(index) {
             self.sent.unsent_bytes += PIECE_BYTES;
@@ -453,27 +499,29 @@ impl Draft {
         self.make_local(tree, index)
     }
 
+    /// Writes bytes at an offset.
     pub fn write(&mut self, tree: &Tree, offset: u64, bytes: &[u8]) -> Result<()> {
         let range = offset..offset + bytes.len() as u64;
-        self.check_seen(tree, &range)?;
+        self.check_not_unread(tree, &range)?;
         self.put_in_place(tree, offset, bytes)?;
         self.mark_written(range)?;
         self.changed(tree, Change::Rewritten)
     }
 
-    /// Rule 140: fails if a merge has changed these bytes since the programs could read them. The holder of a lock has seen
-    /// the newest version.
-    fn check_seen(&self, tree: &Tree, range: &Range<u64>) -> Result<()> {
+    /// Fails if a merge has changed these bytes since the programs could read them, because the write may be computed
+    /// from the old ones. Writes under a file lock (a *guard*) are exempt: a lock shows its holder the newest version.
+    fn check_not_unread(&self, tree: &Tree, range: &Range<u64>) -> Result<()> {
         let read = |id| tree.read(|tables| tables.pieces().read(id));
-        if self.state.edits.guards.is_empty() && self.unseen.touches(range, read)? {
+        if self.state.edits.guards.is_empty() && self.unread_changes.touches(range, read)? {
             let why = "another node has changed these bytes since the program read them; open the file again, or use a lock";
             return Err(FileError::refused(libc::EIO, why));
         }
         Ok(())
     }
 
-    /// Takes pages of a mapping, and returns the first byte that they change. `earlier`: the drafts from which the kernel may
-    /// have read them.
+    /// Writes the `pages` that the kernel writes back from a mapping, but only the bytes that a program has changed.
+    /// Returns the offset of the first of these, or `None` if there is none. `earlier` are the replaced drafts from
+    /// which the kernel may have read the pages.
     pub fn write_mapped(
         &mut self,
         tree: &Tree,
@@ -494,7 +542,7 @@ impl Draft {
         self.changed(tree, Change::Rewritten).map(|()| Some(start))
     }
 
-    /// Returns where the bytes begin.
+    /// Appends bytes, unless this FUSE `request` was carried out before. Returns the offset at which the bytes begin.
     pub fn append(&mut self, tree: &Tree, request: u64, bytes: &[u8]) -> Result<u64> {
         if self.state.last_append != request {
             let start = self.state.entry.size;
@@ -507,8 +555,8 @@ impl Draft {
         Ok(self.state.entry.size.saturating_sub(bytes.len() as u64))
     }
 
-    /// Like [`Self::put`], but a small write into a large file copies no piece. A small file is copied, so that all of it can
-    /// go to `lost+found` however late that is.
+    /// Like [`Self::put`], but a small write into a large file becomes an overwrite, and copies no piece. The pieces of
+    /// a small file are copied, so that all of it can go to `lost+found` however late that is.
     fn put_in_place(&mut self, tree: &Tree, offset: u64, bytes: &[u8]) -> Result<()> {
         let range = offset..offset.saturating_add(bytes.len() as u64);
         let is_small = |(index, part): (usize, Range<u64>)| {
@@ -540,6 +588,7 @@ impl Draft {
         Ok(())
     }
 
+    /// Copies the touched pieces into the spool and writes the bytes there. After a failure the size is as before.
     fn put(&mut self, tree: &Tree, offset: u64, bytes: &[u8]) -> Result<()> {
         let size = self.state.entry.size;
         let end = offset.saturating_add(bytes.len() as u64);
@@ -557,12 +606,13 @@ impl Draft {
         done
     }
 
+    /// Sets the size of the file. `change` is [`Change::Emptied`] for `O_TRUNC`, and otherwise [`Change::Rewritten`].
     pub fn truncate(&mut self, tree: &Tree, size: u64, change: Change) -> Result<()> {
         let shrinks = size < self.state.entry.size;
         if change == Change::Emptied {
-            self.unseen.clear();
+            self.unread_changes.clear();
         } else if shrinks {
-            self.check_seen(tree, &(size..self.state.entry.size))?;
+            self.check_not_unread(tree, &(size..self.state.entry.size))?;
         }
         if shrinks && !size.is_multiple_of(PIECE_BYTES) {
             self.edit_piece(tree, (size / PIECE_BYTES) as usize)?;
@@ -576,7 +626,7 @@ impl Draft {
 
     /// Fills a range with zeros, up to the end of the file. Whole pieces become holes.
     pub fn punch_hole(&mut self, tree: &Tree, range: Range<u64>) -> Result<()> {
-        self.check_seen(tree, &range)?;
+        self.check_not_unread(tree, &range)?;
         let mut at = range.start;
         let end = range.end.min(self.state.entry.size);
         let zeros = vec![0; PIECE_BYTES as usize];
@@ -615,6 +665,7 @@ impl Draft {
         Ok(())
     }
 
+    /// Ends each edit: sets the kind of change and the times, and saves the state.
     fn changed(&mut self, tree: &Tree, change: Change) -> Result<()> {
         let now_ns = now_ns();
         let state = &mut self.state;

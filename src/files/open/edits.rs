@@ -1,7 +1,21 @@
-//! Which bytes of a draft programs have changed. Rule 43: only those are published onto a version that has come
-//! meanwhile, so that its changes are not undone.
+//! Tracks which bytes of an open file were changed, and by whom.
+//!
+//! A *draft* is an open file with the writes that only this node has so far. Its content is a list of *pieces* of
+//! 64 KiB, and its written bytes are in its *spool*, a local file. If another node commits a version meanwhile, only
+//! the changed bytes are merged into that, so that neither writer undoes the other. The draft uses these helpers for
+//! it:
+//!
+//! - [`joined`] and [`take_changes`] compute the ranges that local programs have written.
+//! - [`Overwrites`] lists the small writes into pieces that the draft has not copied into its spool.
+//! - [`UnreadChanges`] lists what a merge has brought in from other nodes, and local programs have not read yet.
 
+use std::collections::BTreeMap;
+use std::io;
 use std::ops::Range;
+
+use super::spool::Spool;
+use crate::error::{FileError, Result};
+use crate::tables::{HOLE, PIECE_BYTES, PieceId};
 
 /// A page of a mapping with more changed places than this counts as changed from the first of them to the last.
 const RUNS_A_PAGE_MAX: usize = 32;
@@ -21,8 +35,11 @@ pub fn joined(mut ranges: Vec<Range<u64>>) -> Vec<Range<u64>> {
     ranges
 }
 
-/// The kernel writes back whole pages of a mapping. Copies into `current` those bytes of `written` that a program has
-/// changed, and returns where they are. `earlier`: other versions of these bytes that the kernel may still have had.
+/// Finds what a program has changed in the whole pages that the kernel has `written` back from a mapping. It copies
+/// those bytes into `current`, the draft's content of the same pages, and returns their ranges.
+///
+/// `earlier` are older versions of these bytes that the kernel may still have had. A byte that equals one of them is
+/// only outdated, and no change.
 pub fn take_changes(current: &mut [u8], written: &[u8], earlier: &[Vec<u8>]) -> Vec<Range<usize>> {
     let mut all = Vec::new();
     for start in (0..current.len()).step_by(PAGE_BYTES) {
@@ -52,6 +69,147 @@ pub fn take_changes(current: &mut [u8], written: &[u8], earlier: &[Vec<u8>]) -> 
     all
 }
 
+/// A piece is copied into the spool instead when it would have more overwritten bytes or more writes than this, or when
+/// this many pieces have overwrites.
+const OVERWRITTEN_BYTES_MAX: u64 = PIECE_BYTES / 4;
+const OVERWRITES_A_PIECE_MAX: usize = 16;
+const OVERWRITTEN_PIECES_MAX: usize = 256;
+
+/// The small writes into pieces that a draft has not copied: their ranges in the file, by the index of their piece.
+///
+/// The spool has only the written bytes of such a piece. This list is not saved, because it can be derived: it is the
+/// written ranges that lie in a piece which the cluster stores.
+#[derive(Default)]
+pub struct Overwrites(BTreeMap<usize, Vec<Range<u64>>>);
+
+/// Splits a range of the file at the borders of pieces, and returns each part with the index of its piece.
+pub fn by_piece(range: Range<u64>) -> impl Iterator<Item = (usize, Range<u64>)> {
+    (range.start / PIECE_BYTES..range.end.div_ceil(PIECE_BYTES)).map(move |index| {
+        let start = index * PIECE_BYTES;
+        (index as usize, range.start.max(start)..range.end.min(start + PIECE_BYTES))
+    })
+}
+
+impl Overwrites {
+    /// Derives the overwrites of a draft that the previous daemon has left, from its written ranges and its pieces.
+    pub fn among(written: Vec<Range<u64>>, pieces: &[PieceId]) -> Self {
+        let mut all = Self::default();
+        for (index, part) in written.into_iter().filter(|it| !it.is_empty()).flat_map(by_piece) {
+            if pieces.get(index).is_some_and(|id| *id > HOLE) {
+                all.add(index, part);
+            }
+        }
+        all
+    }
+
+    /// Whether the piece can take this further overwrite within the limits.
+    pub fn has_room(&self, index: usize, part: &Range<u64>) -> bool {
+        let earlier = self.0.get(&index).map_or(&[][..], Vec::as_slice);
+        let bytes: u64 = earlier.iter().chain([part]).map(|range| range.end - range.start).sum();
+        bytes <= OVERWRITTEN_BYTES_MAX
+            && earlier.len() < OVERWRITES_A_PIECE_MAX
+            && self.0.len() < OVERWRITTEN_PIECES_MAX
+    }
+
+    pub fn add(&mut self, index: usize, part: Range<u64>) {
+        self.0.entry(index).or_default().push(part);
+    }
+
+    pub fn has(&self, index: usize) -> bool {
+        self.0.contains_key(&index)
+    }
+
+    pub fn indices(&self) -> Vec<usize> {
+        self.0.keys().copied().collect()
+    }
+
+    pub fn remove(&mut self, index: usize) {
+        self.0.remove(&index);
+    }
+
+    /// Forgets the overwrites from the piece `first` on, because the file is truncated there.
+    pub fn remove_from(&mut self, first: usize) {
+        self.0.split_off(&first);
+    }
+
+    /// Reads the overwritten bytes from the spool into `bytes`, which lie within one piece, at this offset of the file.
+    pub fn apply_to(&self, bytes: &mut [u8], offset: u64, spool: &Spool) -> io::Result<()> {
+        let end = offset + bytes.len() as u64;
+        for range in self.0.get(&((offset / PIECE_BYTES) as usize)).into_iter().flatten() {
+            let [from, to] = [range.start, range.end].map(|at| at.clamp(offset, end));
+            spool.read(from, &mut bytes[(from - offset) as usize..(to - offset) as usize])?;
+        }
+        Ok(())
+    }
+}
+
+/// Of a piece that keeps changing, only this many changes are kept: the first ones, and the last one.
+const CHANGES_A_PIECE_MAX: usize = 8;
+
+/// The changes of other nodes that a merge has put into a draft, and that its programs have not read since. For the
+/// index of each such piece, it has the piece's ids before and after each change.
+///
+/// The draft has the newest version after a merge, but its programs still compute from what they read before. So they
+/// must not overwrite these bytes.
+#[derive(Default)]
+pub struct UnreadChanges(BTreeMap<usize, Vec<(PieceId, PieceId)>>);
+
+/// Returns the indices of the pieces that a range of the file touches.
+fn indices(range: &Range<u64>) -> Range<usize> {
+    (range.start / PIECE_BYTES) as usize..range.end.div_ceil(PIECE_BYTES) as usize
+}
+
+impl UnreadChanges {
+    /// Notes that other nodes have changed a version with the pieces `before` into one with the pieces `after`.
+    pub fn add(&mut self, before: &[PieceId], after: &[PieceId]) {
+        for index in 0..before.len().max(after.len()) {
+            let [before, after] = [before, after].map(|ids| *ids.get(index).unwrap_or(&HOLE));
+            if before != after {
+                let changes = self.0.entry(index).or_default();
+                changes.truncate(CHANGES_A_PIECE_MAX - 1);
+                changes.push((before, after));
+            }
+        }
+    }
+
+    /// Forgets the changes of the pieces in this range, which the kernel has read.
+    pub fn forget(&mut self, range: &Range<u64>) {
+        self.0.extract_if(indices(range), |_, _| true).for_each(drop);
+    }
+
+    pub fn pieces(&self) -> impl Iterator<Item = PieceId> {
+        self.0.values().flatten().flat_map(|(before, after)| [*before, *after])
+    }
+
+    pub fn clear(&mut self) {
+        self.0.clear();
+    }
+
+    /// Whether one of the changes lies in this range. `read` returns the bytes of a piece. A change whose pieces the
+    /// cluster has deleted is minutes old, and is ignored.
+    pub fn touches(
+        &self,
+        range: &Range<u64>,
+        read: impl Fn(PieceId) -> Result<Vec<u8>>,
+    ) -> Result<bool> {
+        for (index, changes) in self.0.range(indices(range)) {
+            let start = *index as u64 * PIECE_BYTES;
+            let within = |at: u64| at.saturating_sub(start).min(PIECE_BYTES) as usize;
+            for (before, after) in changes {
+                let (before, after) = match read(*before).and_then(|it| Ok((it, read(*after)?))) {
+                    Err(FileError::PieceGone) => continue,
+                    both => both?,
+                };
+                let differs = |at| before.get(at).unwrap_or(&0) != after.get(at).unwrap_or(&0);
+                if (within(range.start)..within(range.end)).any(differs) {
+                    return Ok(true);
+                }
+            }
+        }
+        Ok(false)
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -61,12 +219,32 @@ mod tests {
         assert_eq!(joined(vec![8..9, 0..3, 3..5, 6..6, 1..2]), [0..5, 8..9]);
     }
 
-    /// Rule 43: another node has changed the second record, and the kernel still had the page from before that.
+    /// Another node has changed the second word, and the kernel still had the page from before that.
     #[test]
     fn bytes_that_are_only_old_in_a_mapping_are_no_change() {
         let mut current = *b"aa BB cc";
         let earlier = [b"aa bb cc".to_vec()];
         assert_eq!(take_changes(&mut current, b"AA bb cC", &earlier), [0..2, 7..8]);
         assert_eq!(&current, b"AA BB cC");
+    }
+
+    #[test]
+    fn only_changed_bytes_count_and_only_until_they_are_read() {
+        let read = |id| match id {
+            HOLE => Ok(Vec::new()),
+            1 => Ok(b"aa bb".to_vec()),
+            2 => Ok(b"aa BB".to_vec()),
+            _ => Err(FileError::PieceGone),
+        };
+        let mut unread_changes = UnreadChanges::default();
+        unread_changes.add(&[1, 9], &[2, 2, 1]);
+        let [second, third] = [PIECE_BYTES, 2 * PIECE_BYTES];
+        let ranges = [0..3, 2..4, second..third, third..third + 1, third + 5..third + 9];
+        let touched = |unread_changes: &UnreadChanges| {
+            ranges.clone().map(|it| unread_changes.touches(&it, read).unwrap())
+        };
+        assert_eq!(touched(&unread_changes), [false, true, false, true, false]);
+        unread_changes.forget(&(0..4096));
+        assert_eq!(touched(&unread_changes), [false, false, false, true, false]);
     }
 }

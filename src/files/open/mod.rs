@@ -1,34 +1,44 @@
-//! The files that programs on this node have open, each with its draft.
+//! The state of the ordinary files that programs on this node have open.
+//!
+//! Committing each write to a quorum would be too slow. So writes collect in a local *draft*, which is later
+//! *published* as the file's next version ([`crate::publish`]), and which must survive a restart of the daemon until
+//! then.
+//!
+//! - [`OpenFile`] is one open version of a file: its draft, its locks, and what the kernel has cached of it.
+//! - [`Draft`] has the content, and carries out reads and writes. [`edits`] tracks which bytes have changed, and
+//!   [`SentParts`] which were uploaded ahead of the commit.
+//! - [`DraftState`] is the draft's metadata, including its handles and its [`Stage`]. [`stored`] encodes it.
+//! - A changed draft is saved in a [`spool`] file of its own, and an unchanged one in one of the shared [`slots`].
 
 mod draft;
 mod edits;
-mod overwrites;
 mod sent;
 mod slots;
 mod spool;
 mod stage;
 mod state;
 mod stored;
-mod stored_draft;
-mod unseen;
 
 use parking_lot::Mutex;
 
 use super::instance::Instance;
 use super::tables::PieceId;
 
-pub use draft::{Draft, DraftDirectory, LOCAL};
-pub use sent::{Sending, Sent, SentBlock};
+pub use draft::{Draft, DraftDirectory, LOCAL, NotedLocks, SplitAppend};
+pub use sent::{BlockInFlight, SentBlock, SentParts};
 pub use stage::{Failure, Stage};
 pub use state::{Change, DraftState, Opener, Origin, Sharing};
-pub use stored_draft::StoredDraft;
+pub use stored::StoredDraft;
 
-/// The writer's lock of an [`OpenFile`]. A function that needs the content to stay as it is takes this.
+/// Proof that the caller holds the *writer's lock* of an [`OpenFile`]. A function that needs the content to stay as it
+/// is takes this as an argument.
 pub type WriterGuard<'a> = tokio::sync::MutexGuard<'a, ()>;
 
+/// One version of a file that is open on this node, shared by all its handles.
 pub struct OpenFile {
     pub instance: Instance,
-    /// Held while the content is changed or published, which may take long. It is taken before the draft.
+    /// The writer's lock. It is held while the content is changed or published, which may take long, and is taken
+    /// before `draft`.
     pub(super) writer: tokio::sync::Mutex<()>,
     pub(super) draft: Mutex<Draft>,
     pub(super) cache: Mutex<KernelView>,
@@ -38,36 +48,39 @@ pub struct OpenFile {
 /// Tracks whether a program syncs after each append.
 #[derive(Default)]
 pub(super) struct AppendHabit {
+    /// The number of appends since the last `fsync`.
     pub since_sync: u64,
     /// Its last `fsync` followed exactly one append.
     pub syncs_each: bool,
 }
 
-/// Whether the kernel may have cached other bytes than the draft has.
+/// Tracks whether the kernel may have cached other bytes than the draft has.
 #[derive(Default)]
 pub(super) struct KernelView {
-    /// How often the draft has changed beneath the kernel, and how many of these changes the kernel was told of.
+    /// How often the draft has changed other than by a write of the kernel.
     pub changes: u64,
-    pub told: u64,
-    /// A thread is about to tell it.
+    /// How many of these changes the kernel's cache was invalidated for.
+    pub invalidated: u64,
+    /// An invalidation is scheduled, and has not begun yet.
     pub is_scheduled: bool,
     /// The drafts from before those changes, if the file may be mapped.
     pub earlier: Vec<Draft>,
     /// The kernel has dropped what it had cached before the file was opened, or that was of the same version.
-    pub is_of_draft: bool,
+    pub matches_draft: bool,
     /// A write has failed, so a mapping may have bytes that the draft lacks.
     pub has_failed_write: bool,
 }
 
 impl KernelView {
+    /// Whether the draft has a change that the kernel's cache was not invalidated for.
     pub fn is_behind(&self) -> bool {
-        self.told < self.changes
+        self.invalidated < self.changes
     }
 
-    /// Rule 70: whether a program that opens the file may use the pages that the kernel has. Those of another version
-    /// would show old content for ever.
+    /// Whether a program that opens the file may use the pages that the kernel has. Those of another version would show
+    /// old content forever.
     pub fn may_be_kept(&self) -> bool {
-        self.is_of_draft && !self.has_failed_write && !self.is_behind()
+        self.matches_draft && !self.has_failed_write && !self.is_behind()
     }
 }
 
@@ -82,7 +95,8 @@ impl OpenFile {
         }
     }
 
-    /// Rule 70: the previous daemon may have changed the draft, and ended before it told the kernel.
+    /// Like [`Self::new`], for a draft of the previous daemon. The kernel's cache counts as outdated, because that
+    /// daemon may have changed the draft, and ended before it told the kernel.
     pub(super) fn inherited(draft: Draft) -> Self {
         let open = Self::new(draft);
         open.cache.lock().changes = 1;
@@ -100,7 +114,7 @@ impl OpenFile {
 /// An empty file without handles, whose draft is kept in `directory`.
 #[cfg(test)]
 pub fn new_open_file(directory: &std::path::Path) -> OpenFile {
-    use crate::start::Start;
+    use crate::state::Start;
     use crate::tables::Entry;
 
     let (drafts, _) = Draft::load_all(directory, Start::NewMount).unwrap();

@@ -1,4 +1,5 @@
-//! What the cluster has got of a draft before the draft is published, and what is on its way.
+//! Tracks which parts of a draft (a file's unpublished writes) were uploaded ahead of its commit, and which are on
+//! their way. [`crate::sending`] uploads each *range* of 4 MiB as one block, and smaller changes as pieces of 64 KiB.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -12,13 +13,13 @@ use litefs_py_blocks::BlockId;
 #[derive(Debug, Clone, Copy)]
 pub struct SentBlock {
     pub id: BlockId,
-    /// Rule 66: the version of the set of voters that this quorum belongs to. It keeps a block that new voters may lack
-    /// from being published.
+    /// The version of the set of voters that this quorum belongs to. It keeps a block that new voters may lack from
+    /// being published.
     pub voters_number: i64,
 }
 
 /// A range that is being sent as a block.
-pub struct Sending {
+pub struct BlockInFlight {
     pub range: usize,
     /// A bit for each piece that the block does not have as the draft has it now.
     pub outdated: u64,
@@ -27,26 +28,27 @@ pub struct Sending {
     pub task: JoinHandle<Result<SentBlock>>,
 }
 
+/// The progress of a draft's upload.
 #[derive(Default)]
-pub struct Sent {
+pub struct SentParts {
     /// The ids under which the cluster has these pieces, by their index.
     pub pieces: BTreeMap<usize, PieceId>,
     /// The lowest `voters_number` among the blocks that were sent.
     pub voters_number: Option<i64>,
     /// The oldest one comes first.
-    pub sending: VecDeque<Sending>,
+    pub sending: VecDeque<BlockInFlight>,
     /// The ranges whose last byte was written just now.
     pub filled: Vec<usize>,
     /// How much was changed since it was last sent.
     pub unsent_bytes: u64,
 }
 
-impl Sent {
+impl SentParts {
     pub fn is_empty(&self) -> bool {
         self.pieces.is_empty() && self.sending.is_empty()
     }
 
-    /// A piece is about to change. Returns whether it was sent, or is being sent.
+    /// Forgets the upload of a piece that is about to change. Returns whether it was sent, or is being sent.
     pub fn forget(&mut self, index: usize) -> bool {
         let mut was_sent = self.pieces.remove(&index).is_some();
         let bit = 1 << (index % RANGE_PIECES);
@@ -57,7 +59,7 @@ impl Sent {
         was_sent
     }
 
-    /// The file is cut before this piece.
+    /// Forgets the uploads from the piece `first` on, because the file is truncated there.
     pub fn forget_from(&mut self, first: usize) {
         self.pieces.split_off(&first);
         for sending in &mut self.sending {
@@ -70,8 +72,8 @@ impl Sent {
         self.sending.iter().any(|one| one.range == range)
     }
 
-    /// `pieces`: those of the draft. Its holes stay holes.
-    pub fn add_block(&mut self, sending: &Sending, block: SentBlock, pieces: &[PieceId]) {
+    /// Notes that a quorum has the block of a range. `pieces` are those of the draft, whose holes stay holes.
+    pub fn add_block(&mut self, sending: &BlockInFlight, block: SentBlock, pieces: &[PieceId]) {
         for (within, index) in pieces_of_range(sending.range, pieces.len()).enumerate() {
             if sending.outdated & 1 << within == 0 && pieces[index] != HOLE {
                 self.pieces.insert(index, in_block(block.id, within));

@@ -12,7 +12,7 @@ use std::path::Path;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-use crate::start::Start;
+use crate::state::Start;
 use crate::tables::{FileId, PieceId};
 
 const NAME: &str = "open-files";
@@ -20,7 +20,7 @@ const NAME: &str = "open-files";
 /// A slot lies within one page, so a killed daemon has written it completely or not at all.
 const SLOT_BYTES: usize = 1024;
 
-/// What a spool has in its name and its content.
+/// The content of a slot: the same facts that a spool has in its file name and its content.
 #[derive(Serialize, Deserialize)]
 pub struct SlotContent {
     pub file: FileId,
@@ -32,39 +32,46 @@ pub struct SlotContent {
     pub pieces: Vec<PieceId>,
 }
 
+/// The file with the slots of all unchanged drafts.
 pub struct Slots {
     file: File,
-    /// The slots that can be reused, and the number of all slots.
-    free: Mutex<(Vec<u64>, u64)>,
+    free: Mutex<FreeSlots>,
+}
+
+struct FreeSlots {
+    /// The slots that were cleared, and can be used again.
+    reusable: Vec<u64>,
+    /// The number of all slots, which is also the index of the next new one.
+    count: u64,
 }
 
 impl Slots {
-    /// For a resumed mount, it also returns the records of the previous daemon, each with its slot.
+    /// Opens the file. For a resumed mount, it also returns what the previous daemon has saved, each with its slot.
     pub fn load(directory: &Path, start: Start) -> io::Result<(Self, Vec<(u64, SlotContent)>)> {
         let mut options = File::options();
         options.read(true).write(true).create(true).truncate(start == Start::NewMount);
         let mut file = options.open(directory.join(NAME))?;
         let mut bytes = Vec::new();
         file.read_to_end(&mut bytes)?;
-        let mut records = Vec::new();
+        let mut saved = Vec::new();
         let mut free = Vec::new();
         for (slot, bytes) in (0..).zip(bytes.chunks(SLOT_BYTES)) {
             match postcard::from_bytes(bytes) {
-                Ok(Some(record)) => records.push((slot, record)),
+                Ok(Some(content)) => saved.push((slot, content)),
                 _ => free.push(slot),
             }
         }
         let count = bytes.len().div_ceil(SLOT_BYTES) as u64;
-        Ok((Self { file, free: Mutex::new((free, count)) }, records))
+        Ok((Self { file, free: Mutex::new(FreeSlots { reusable: free, count }) }, saved))
     }
 
-    /// Writes into the slot, and takes one if there is none. Returns false if the record is too large.
-    pub fn write(&self, slot: &mut Option<u64>, record: &SlotContent) -> io::Result<bool> {
+    /// Writes into the slot, and takes one if there is none. Returns false if the content is too large for a slot.
+    pub fn write(&self, slot: &mut Option<u64>, content: &SlotContent) -> io::Result<bool> {
         let mut buffer = [0; SLOT_BYTES];
-        let Ok(bytes) = postcard::to_slice(&Some(record), &mut buffer) else { return Ok(false) };
+        let Ok(bytes) = postcard::to_slice(&Some(content), &mut buffer) else { return Ok(false) };
         let slot = slot.get_or_insert_with(|| {
-            let (free, count) = &mut *self.free.lock();
-            free.pop().unwrap_or_else(|| std::mem::replace(count, *count + 1))
+            let FreeSlots { reusable, count } = &mut *self.free.lock();
+            reusable.pop().unwrap_or_else(|| std::mem::replace(count, *count + 1))
         });
         self.file.write_all_at(bytes, *slot * SLOT_BYTES as u64).map(|()| true)
     }
@@ -74,6 +81,6 @@ impl Slots {
         if let Err(error) = self.file.write_all_at(&[0], slot * SLOT_BYTES as u64) {
             tracing::debug!(%error, "the next daemon may take a closed file for open");
         }
-        self.free.lock().0.push(slot);
+        self.free.lock().reusable.push(slot);
     }
 }

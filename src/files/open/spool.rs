@@ -1,8 +1,19 @@
-//! The file in the data directory that has a draft, so that the next daemon finds it.
+//! The *spool*: the file in the data directory that holds one draft, so that the draft survives a restart of the
+//! daemon.
 //!
-//! The file is sparse. It has the draft's state, the written ranges, the ids of its pieces, and the pieces that only
-//! this node has, each at a fixed offset. A rebased draft gets a file with a higher serial number, whose state is
-//! written last, or it takes over the file of the draft before it. The name of such a file ends with the draft's version.
+//! A *draft* is an open file with the writes that only this node has so far. Its content is a list of *pieces* of
+//! 64 KiB. The spool is a sparse file with four parts at fixed offsets:
+//!
+//! | Offset | Content |
+//! |---|---|
+//! | 0 | The length of the encoded state (4 bytes, big-endian), and that state |
+//! | 512 KiB | The written ranges, 16 bytes each |
+//! | 1 MiB | The id of each piece, 8 bytes each |
+//! | After the ids of the largest possible file | The bytes that only this node has, at their offsets in the file |
+//!
+//! Its name is `draft2-FILE-INSTANCE-SERIAL`, where the instance tells the open versions of one file apart. After a
+//! commit, the next draft gets a spool with a higher serial number, whose state is written last. Or it reuses the
+//! spool, whose name then ends with `-VERSION`, the version of the file that this draft began with.
 
 use std::fs::{self, File};
 use std::io;
@@ -24,17 +35,18 @@ const PIECES_OFFSET: u64 = 1 << 20;
 /// How many written ranges a spool has room for, each with two numbers.
 pub const RANGES_MAX: usize = (PIECES_OFFSET - RANGES_OFFSET) as usize / 16;
 
-/// How many ids of pieces a page of the spool has.
+/// How many ids of pieces fit into one page (4 KiB) of the spool.
 pub const PIECES_A_PAGE: usize = 512;
 
 fn name_of(Instance { file, number }: Instance, serial: u64) -> String {
     format!("{PREFIX}{file}-{number}-{serial}")
 }
 
+/// An open spool file.
 pub struct Spool {
     file: File,
     path: PathBuf,
-    /// It has room for the piece ids of a file of this size.
+    /// The size of the largest file for whose piece ids it has room. That is less in spools of old releases.
     file_bytes_max: u64,
     /// This daemon has synced it, or an earlier one may have.
     is_durable: bool,
@@ -74,11 +86,12 @@ impl Spool {
         Ok(found)
     }
 
-    /// The version that its name has, if the spool was passed on.
+    /// Returns the version at the end of the name, or `None` if the spool was not reused.
     pub fn version(&self) -> Option<i64> {
         self.path.file_name()?.to_str()?.split('-').nth(4)?.parse().ok()
     }
 
+    /// Renames a reused spool for its new draft, which began with this `version`.
     pub fn name_version(
         &mut self,
         instance: Instance,
@@ -88,7 +101,7 @@ impl Spool {
         self.rename(&format!("{}-{version}", name_of(instance, serial)))
     }
 
-    /// A killed daemon may have left the version of the draft before in the name.
+    /// Removes the version from the name. A killed daemon may have left that of the previous draft there.
     pub fn forget_version(&mut self, instance: Instance, serial: u64) -> io::Result<()> {
         self.version().map_or(Ok(()), |_| self.rename(&name_of(instance, serial)))
     }
@@ -109,6 +122,7 @@ impl Spool {
         self.file.write_all_at(&[&(state.len() as u32).to_be_bytes(), state].concat(), 0)
     }
 
+    /// Reads the encoded state. It is empty if none was written.
     pub fn state(&self) -> io::Result<Vec<u8>> {
         let mut len = [0; 4];
         read_or_zeros(&self.file, &mut len, 0)?;
@@ -135,7 +149,8 @@ impl Spool {
         self.file.write_all_at(&to_bytes(pieces), PIECES_OFFSET + first as u64 * 8)
     }
 
-    /// Writes the pages of ids that differ from the `earlier` ones, which holes follow.
+    /// Writes only those pages of ids in which `pieces` differ from `earlier`, the ids that the spool has. Beyond the
+    /// end of `earlier`, the spool reads as holes.
     pub fn change_pieces(&self, earlier: &[PieceId], pieces: &[PieceId]) -> io::Result<()> {
         let mut earlier = earlier.chunks(PIECES_A_PAGE);
         for (first, page) in (0..).step_by(PIECES_A_PAGE).zip(pieces.chunks(PIECES_A_PAGE)) {
@@ -173,7 +188,7 @@ impl Spool {
         self.file.sync_all().and_then(|()| durable::sync_parent(&self.path))
     }
 
-    /// One that was synced does not come back after a power loss.
+    /// Removes the file. If it was synced, so is its removal, so that it does not come back after a power loss.
     pub fn remove(&self) {
         let removed = fs::remove_file(&self.path)
             .and_then(|()| if self.is_durable { durable::sync_parent(&self.path) } else { Ok(()) });

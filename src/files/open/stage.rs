@@ -1,4 +1,7 @@
-//! The life cycle of a draft.
+//! The life cycle of a *draft*, which holds the writes to an open file that only this node has so far.
+//!
+//! Normally a draft is *published*: committed as the file's next version. If that must not happen, it is *fenced*, and
+//! then *set aside* as a separate file in `lost+found`, so that nothing written is discarded.
 //!
 //! ```text
 //!            an attempt fails            it must not be published            it is set aside
@@ -19,6 +22,7 @@ pub enum Failure {
     Other,
 }
 
+/// Where a draft is in its life cycle.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Stage {
     /// What programs write becomes the file's next version.
@@ -26,8 +30,9 @@ pub enum Stage {
     Live,
     /// An attempt to publish it has failed. It survives a power loss, and is tried again.
     Overdue(Failure),
-    /// Its programs get EIO, and what they have written is on its way to `lost+found`: its lock or its grant is lost, or
-    /// its program never closed it. An attempt to take it there may have failed.
+    /// Its programs get EIO, and what they have written is on its way to `lost+found`. They have lost a lock or the
+    /// right to write the directory, or never closed the file. The value says why an attempt to set it aside has
+    /// failed.
     Fenced(Option<Failure>),
     /// Its file has no name. Programs go on using it, and nothing of it is published.
     Nameless,
@@ -63,7 +68,7 @@ impl Stage {
         self.failure() == Some(Failure::Other)
     }
 
-    /// An attempt has failed. A lack of room is remembered through later failures.
+    /// Returns the stage after a failed attempt. A lack of room is remembered through later failures.
     #[must_use]
     pub fn failed(self, failure: Failure) -> Self {
         let failure = self.failure().filter(|it| *it == Failure::NoRoom).unwrap_or(failure);
@@ -74,19 +79,20 @@ impl Stage {
         }
     }
 
-    /// It must not become the file's next version.
+    /// Returns the stage of a draft that must not become the file's next version.
     #[must_use]
     pub fn fenced(self) -> Self {
         if self.is_kept() { Self::Fenced(self.failure()) } else { Self::Dead }
     }
 
-    /// Its file has lost its last name.
+    /// Returns the stage after the file has lost its last name.
     #[must_use]
     pub fn removed(self) -> Self {
         if self.is_fenced() { Self::Dead } else { Self::Nameless }
     }
 
-    /// The stage of the next draft of the same programs. Rule 54: fenced handles never write again.
+    /// Returns the stage of the next draft of the same programs. Fenced handles never write again, because they could
+    /// overwrite the work of the writer that has replaced them.
     #[must_use]
     pub fn rebased(self) -> Self {
         if self.is_fenced() { Self::Fenced(None) } else { Self::Live }

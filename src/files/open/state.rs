@@ -1,4 +1,9 @@
-//! What the next daemon has to know of a draft, besides its content.
+//! The metadata of a *draft*, which is an open file with the writes that only this node has so far.
+//!
+//! [`DraftState`] says which version was opened, which handles use it, and how they have changed it. The node needs
+//! that when it *publishes* the draft (commits it as the file's next version), to resolve conflicts with other nodes.
+//! It is saved with each change ([`super::stored`]), so that a restarted daemon can go on with the same handles. After
+//! a commit the draft is *rebased*, which replaces it by a new one that keeps the handles and the [`Users`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -6,9 +11,10 @@ use std::ops::Range;
 use serde::{Deserialize, Serialize};
 
 use super::stage::Stage;
-use crate::choice::Work;
+use crate::choice::WritePattern;
 use crate::tables::{Entry, Locker, NewAttributes, Permissions};
 
+/// The kind of change that a draft has, compared with the version that was opened.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Change {
     #[default]
@@ -17,6 +23,7 @@ pub enum Change {
     Emptied,
     /// All writes used `O_APPEND`.
     Appended,
+    /// The file was changed in any other way.
     Rewritten,
 }
 
@@ -26,25 +33,27 @@ pub struct Opener {
     pub pid: u32,
     /// It can change the file through a mapping.
     pub may_map: bool,
-    /// It has opened the file with `O_TRUNC`, and cannot have read a version since. The next daemon does not know that, and
-    /// takes its writes for changes in place.
+    /// It has opened the file with `O_TRUNC`, and cannot have read a version since. This is not saved, so the next
+    /// daemon takes its writes for changes in place.
     #[serde(skip)]
     pub rewrites: bool,
 }
 
-/// Rule 141: what programs that can map the file have in common with programs that another node had before them.
+/// Whether local programs that can map the file share it with programs on another node, which had it first. They must
+/// not use it as shared memory then ([`crate::shared_memory`]).
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Sharing {
     #[default]
     Nothing,
-    /// These lockers have joined a shared lock.
+    /// These lock owners have joined a shared lock that the other node holds.
     Lock(BTreeSet<Locker>),
     /// One of them has also changed the file through a mapping.
     Memory,
 }
 
 impl Sharing {
-    /// A locker has got its first lock. Returns whether that changes anything.
+    /// Notes the first lock of a lock owner, and whether it `has_joined` another node's. Returns whether `self`
+    /// changed.
     pub fn note_lock(&mut self, locker: Locker, has_joined: bool) -> bool {
         let mut lockers = match self {
             Self::Nothing => BTreeSet::new(),
@@ -57,26 +66,29 @@ impl Sharing {
     }
 }
 
-/// Where the file was when the draft began.
+/// Whether the cluster had the file's name when the draft began.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Origin {
+    /// The name was in the tree, the replicated database of all ordinary files.
     #[default]
     Tree,
-    /// Rule 86: its name was not committed yet, so a missing entry does not mean that the file was removed.
+    /// The name was not committed yet, so a missing entry does not mean that the file was removed.
     NewName,
 }
 
+/// All that is known of a draft, besides its content.
 #[derive(Debug, Clone, Default)]
 pub struct DraftState {
-    /// Its version is the one that was opened. Size, time and stamp are the draft's own.
+    /// The file's entry. Its version is the one that was opened, and its size, time and stamp are the draft's own.
     pub entry: Entry,
+    /// The size of the version that was opened.
     pub base_size: u64,
     pub change: Change,
     pub stage: Stage,
     pub origin: Origin,
-    /// Whether each handle may write.
+    /// The open FUSE handles, each with whether it may write.
     pub handles: BTreeMap<u64, bool>,
-    /// The last request that appended.
+    /// The number of the last FUSE request that appended, so that a resent request does not append twice.
     pub last_append: u64,
     pub users: Users,
     pub edits: Edits,
@@ -84,35 +96,38 @@ pub struct DraftState {
     pub new_permissions: Option<Permissions>,
 }
 
-/// The part of the state that stays when the draft is rebased.
+/// What is known of the programs that use the draft. It stays when the draft is rebased.
 #[derive(Debug, Clone, Default)]
 pub struct Users {
+    /// The process behind each handle.
     pub openers: BTreeMap<u64, Opener>,
     /// The path of the file when it was last opened.
     pub path: Vec<u8>,
-    /// The handles whose writes were set aside, and whose `close` or `fsync` has not said so yet.
-    pub untold: BTreeSet<u64>,
+    /// The handles whose writes went to `lost+found`, and whose `close` or `fsync` has not reported that yet.
+    pub unreported_handles: BTreeSet<u64>,
     pub sharing: Sharing,
 }
 
 /// What programs have done since the draft began.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct Edits {
-    /// The smallest size to which they have cut the file.
+    /// The smallest size to which they have truncated the file, or `None` if they have not.
     pub cut: Option<u64>,
-    /// How many written ranges the spool has, and the one that follows those.
+    /// How many written ranges the draft's spool (its local file) lists.
     pub ranges: usize,
+    /// The most recent written range, which the spool does not list yet.
     pub last_range: Range<u64>,
     /// The times of the first and the last change.
     pub first_ns: i64,
     pub last_ns: i64,
     /// The newest version of the file that this node knew at the first change.
     pub seen_version: i64,
-    /// Rule 45: the locks under which the changes were made. Without them, the draft must not be published.
+    /// The file locks under which the changes were made. If one of them is lost, the draft must not be published.
     pub guards: BTreeSet<Locker>,
 }
 
 impl DraftState {
+    /// Whether the draft has changes that still have to reach the cluster.
     pub fn is_unpublished(&self) -> bool {
         self.change != Change::None && self.stage.is_kept()
     }
@@ -130,7 +145,8 @@ impl DraftState {
         self.users.openers.values().any(|opener| opener.may_map)
     }
 
-    pub fn work(&self) -> Work {
+    /// Classifies the changes for the conflict policy in [`crate::choice`].
+    pub fn write_pattern(&self) -> WritePattern {
         let rewrites = |handle| self.users.openers.get(handle).is_some_and(|it| it.rewrites);
         let mut writers = self.handles.iter().filter(|(_, writes)| **writes);
         let is_opened_anew = self.has_writer() && writers.all(|(handle, _)| rewrites(handle));
@@ -138,23 +154,23 @@ impl DraftState {
         let may_have_read_old =
             self.may_be_mapped() && self.edits.seen_version > self.entry.version;
         match self.change {
-            _ if self.users.sharing == Sharing::Memory => Work::SharedMemory,
-            Change::Emptied => Work::Emptied,
-            Change::Appended => Work::Appended,
+            _ if self.users.sharing == Sharing::Memory => WritePattern::SharedMemory,
+            Change::Emptied => WritePattern::Emptied,
+            Change::Appended => WritePattern::Appended,
             _ if is_opened_anew || (self.edits.cut == Some(0) && !may_have_read_old) => {
-                Work::Rewritten
+                WritePattern::Rewritten
             }
-            _ => Work::InPlace,
+            _ => WritePattern::InPlace,
         }
     }
 
-    /// What was written is set aside. Each handle that may have written a part of it has to learn that.
+    /// Notes that the writes went to `lost+found`, which each handle that can write has to report.
     pub fn note_lost_writes(&mut self) {
         let writers = self.handles.iter().filter(|(_, writes)| **writes);
-        self.users.untold.extend(writers.map(|(handle, _)| *handle));
+        self.users.unreported_handles.extend(writers.map(|(handle, _)| *handle));
     }
 
-    /// Changes the attributes in `entry`. New permissions that wait for the content follow.
+    /// Changes the attributes in `entry`, and updates `new_permissions` if that is set.
     pub fn set_attributes(&mut self, new: NewAttributes) {
         new.apply_to(&mut self.entry);
         self.new_permissions = self.new_permissions.and(Some(self.entry.permissions));
@@ -169,13 +185,13 @@ mod tests {
     fn only_content_that_rests_on_no_version_is_a_whole_file() {
         // Each writer with whether it can read and whether it has used `O_TRUNC`, the cut, and the newest version.
         for (writers, cut, seen_version, work) in [
-            (&[(false, true)][..], None, 1, Work::Rewritten),
-            (&[(false, true), (false, false)], None, 0, Work::InPlace),
-            (&[(false, false)], Some(0), 1, Work::Rewritten),
-            (&[(true, false)], Some(0), 0, Work::Rewritten),
-            (&[(true, false)], Some(0), 1, Work::InPlace),
-            (&[(false, false)], Some(1), 0, Work::InPlace),
-            (&[], None, 0, Work::InPlace),
+            (&[(false, true)][..], None, 1, WritePattern::Rewritten),
+            (&[(false, true), (false, false)], None, 0, WritePattern::InPlace),
+            (&[(false, false)], Some(0), 1, WritePattern::Rewritten),
+            (&[(true, false)], Some(0), 0, WritePattern::Rewritten),
+            (&[(true, false)], Some(0), 1, WritePattern::InPlace),
+            (&[(false, false)], Some(1), 0, WritePattern::InPlace),
+            (&[], None, 0, WritePattern::InPlace),
         ] {
             let edits = Edits { cut, seen_version, ..Edits::default() };
             let mut state =
@@ -184,7 +200,7 @@ mod tests {
                 state.handles.insert(handle, true);
                 state.users.openers.insert(handle, Opener { pid: 1, may_map, rewrites });
             }
-            assert_eq!(state.work(), work, "{writers:?}, {cut:?}, {seen_version}");
+            assert_eq!(state.write_pattern(), work, "{writers:?}, {cut:?}, {seen_version}");
         }
     }
 }

@@ -1,19 +1,26 @@
-//! The bytes of a [`DraftState`] in a spool or a slot.
+//! The stored format of a [`DraftState`], the metadata of an open file's unpublished writes.
+//!
+//! The state is saved in the data directory, and read by the next daemon, which may be a later release. So the format,
+//! [`StoredDraft`] in postcard's encoding, is kept apart from the type in memory. Releases have only added fields at
+//! its end, and [`old_formats::draft`] reads the shorter forms.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
-use super::stage::Failure;
-use super::state::{DraftState, Origin, Users};
-use super::stored_draft::StoredDraft;
+use serde::{Deserialize, Serialize};
+
+use super::stage::{Failure, Stage};
+use super::state::{Change, DraftState, Edits, Opener, Origin, Sharing, Users};
 use crate::old_formats;
+use crate::tables::Entry;
 
 const VERSION: u8 = 2;
 
+/// Encodes a state in the newest format.
 pub fn encode(state: &DraftState) -> io::Result<Vec<u8>> {
     let DraftState { entry, base_size, change, stage, handles, last_append, users, edits, .. } =
         state.clone();
-    let Users { openers, path, untold, sharing } = users;
+    let Users { openers, path, unreported_handles, sharing } = users;
     let stored = StoredDraft {
         entry,
         base_size,
@@ -25,7 +32,7 @@ pub fn encode(state: &DraftState) -> io::Result<Vec<u8>> {
         last_append,
         openers,
         path,
-        has_lost_writes: !untold.is_empty(),
+        has_lost_writes: !unreported_handles.is_empty(),
         edits,
         has_new_permissions: state.new_permissions.is_some(),
         has_found_no_room: stage.failure() == Some(Failure::NoRoom),
@@ -36,6 +43,7 @@ pub fn encode(state: &DraftState) -> io::Result<Vec<u8>> {
     postcard::to_vec(&stored).map_err(io::Error::other)
 }
 
+/// Decodes a state of any release. `None` means that the bytes are incomplete or invalid.
 pub fn decode(bytes: &[u8]) -> Option<DraftState> {
     let stored: StoredDraft =
         postcard::from_bytes(bytes).ok().or_else(|| old_formats::draft::decode(bytes))?;
@@ -51,7 +59,7 @@ pub fn decode(bytes: &[u8]) -> Option<DraftState> {
         change,
         handles,
         last_append,
-        users: Users { openers, path, untold: BTreeSet::new(), sharing },
+        users: Users { openers, path, unreported_handles: BTreeSet::new(), sharing },
         edits,
     };
     if stored.has_lost_writes {
@@ -60,13 +68,48 @@ pub fn decode(bytes: &[u8]) -> Option<DraftState> {
     Some(state)
 }
 
+/// The fields of a draft's state, in the order in which they are stored. Version 1 ends before the field `version`.
+/// The flags stand for the [`Stage`] and the [`Origin`], and for whether writes were lost or permissions were set.
+#[derive(Serialize, Deserialize)]
+#[expect(clippy::struct_excessive_bools, reason = "it is a stored format")]
+pub struct StoredDraft {
+    pub entry: Entry,
+    pub base_size: u64,
+    pub change: Change,
+    pub handles: BTreeMap<u64, bool>,
+    pub(super) is_overdue: bool,
+    pub(super) is_nameless: bool,
+    pub(super) is_fenced: bool,
+    pub(super) last_append: u64,
+    pub openers: BTreeMap<u64, Opener>,
+    pub path: Vec<u8>,
+    pub(super) has_lost_writes: bool,
+    pub edits: Edits,
+    pub(super) has_new_permissions: bool,
+    pub(super) has_found_no_room: bool,
+    pub(super) has_new_name: bool,
+    pub(super) version: u8,
+    pub(super) sharing: Sharing,
+}
+
+impl StoredDraft {
+    /// Returns the stage that the flags stand for.
+    pub(super) fn stage(&self) -> Stage {
+        let failure = if self.has_found_no_room { Failure::NoRoom } else { Failure::Other };
+        let stage = if self.is_overdue { Stage::Overdue(failure) } else { Stage::Live };
+        let stage = if self.is_fenced { stage.fenced() } else { stage };
+        if self.is_nameless { stage.removed() } else { stage }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::open::stage::Stage;
     use crate::open::state::{Change, Sharing};
 
-    /// File 5, "f", mode 0o644, 3 bytes, version 9, rewritten through handle 2. The flags say overdue, nameless, fenced.
+    /// File 5, "f", mode 0o644, 3 bytes, version 9, rewritten through handle 2. The flags say overdue, nameless,
+    /// fenced.
     fn head(flags: [u8; 3]) -> Vec<u8> {
         let entry = [10, 2, 1, b'f', 164, 131, 2, 0, 0, 3, 0, 0, 18, 0];
         [&entry[..], &[1, 3, 1, 2, 1], &flags, &[0]].concat()
@@ -104,7 +147,10 @@ mod tests {
             let state = decode(&released).unwrap();
             assert_eq!((state.stage, state.origin), (stage, Origin::NewName));
             assert_eq!(state.new_permissions, Some(state.entry.permissions));
-            assert_eq!((&state.users.untold, &state.edits.last_range), (&[2].into(), &(1..3)));
+            assert_eq!(
+                (&state.users.unreported_handles, &state.edits.last_range),
+                (&[2].into(), &(1..3))
+            );
             assert_eq!(encode(&state).unwrap(), [&released[..], &[VERSION, 0]].concat());
         }
         assert_eq!(decode(&head([1, 1, 0])).unwrap().stage, Stage::Nameless);

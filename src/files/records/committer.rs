@@ -1,7 +1,13 @@
 //! Lets calls wait until a quorum has this node's records, and gives those records to the queue that sends them.
 //!
-//! Each application has one queue in the crate `commit`, for its records and its pending commits. That queue decides when they
-//! are sent, retries them, and syncs them to this node's disk while no quorum answers.
+//! A *record* describes one change of the files in the directory of an application that this node runs. The node shows
+//! it at once, and it reaches the Raft log later, in a *batch*. If the node's right to run the application (its
+//! *epoch*) ends before that, the record is *lost*, and its content goes to `lost+found`. *Folding* moves records into
+//! the stored *tree*, the replicated SQLite database of all ordinary files.
+//!
+//! Each application has one queue in the crate `commit`, for its records and its *pending commits* (the transactions of
+//! its databases that have returned before a quorum had them). That queue decides when they are sent, retries them, and
+//! syncs them to this node's disk while no quorum answers. It reaches the records through [`RecordStore`].
 
 use std::io;
 use std::sync::Arc;
@@ -11,7 +17,7 @@ use futures::future::BoxFuture;
 use parking_lot::Mutex;
 
 use super::own::Uncommitted;
-use super::own_record::Writer;
+use super::record::SoleWriter;
 use crate::error::{FileError, Result};
 use crate::queue::CommitQueue;
 use crate::tree::{Tree, VERDICT_TIMEOUT};
@@ -22,7 +28,8 @@ use litefs_py_logic::pending::UncommittedRecords;
 pub struct Committer {
     tree: Arc<Tree>,
     queue: Arc<CommitQueue>,
-    /// The generation of the records when a queue last had them synced, so that a long outage does not wear the disk.
+    /// The generation (a counter of new records) at the last sync for a queue. Unchanged records are not synced again,
+    /// so that a long outage does not wear the disk.
     synced_generation: Mutex<Option<u64>>,
 }
 
@@ -32,6 +39,7 @@ fn lost_error() -> FileError {
 }
 
 impl Committer {
+    /// Also registers the committer with the applications' queues, which keep a weak reference.
     pub fn new(tree: &Arc<Tree>, queue: &Arc<CommitQueue>) -> Arc<Self> {
         let committer = Arc::new(Self {
             tree: Arc::clone(tree),
@@ -49,8 +57,8 @@ impl Committer {
         }
     }
 
-    /// Sends the records that a reboot has stranded, once their epoch has ended. The log then refuses them, and they are set
-    /// aside. Call it periodically.
+    /// Sends the *stranded* records once their epoch has ended. These followed a pending commit that a reboot has
+    /// destroyed, and must not take effect. The log then refuses them, and they are lost. Call it periodically.
     pub fn send_stranded(&self) {
         let pending = self.tree.databases.cluster().pending();
         if self.tree.own_records.release_stranded(|epoch| pending.has_ended(epoch)) {
@@ -58,7 +66,7 @@ impl Committer {
         }
     }
 
-    /// Rule 34: the records cannot be committed now, so they have to survive a power loss.
+    /// Syncs the records to this node's disk, so that they survive a power loss while they cannot be committed.
     pub fn keep(&self) -> io::Result<()> {
         self.tree.own_records.sync().inspect_err(|error| {
             tracing::warn!(%error, "changes of files that only this node has cannot be synced to its disk");
@@ -66,26 +74,28 @@ impl Committer {
     }
 
     /// Makes sure that the records of this writer are sent in time, although no call waits for them.
-    pub fn commit_soon(&self, writer: &Writer) {
+    pub fn commit_soon(&self, writer: &SoleWriter) {
         self.tree.databases.cluster().pending().send_records_soon(writer.epoch);
     }
 
+    /// Returns this node's records that the Raft log does not have, grouped by directory and epoch.
     pub fn uncommitted(&self) -> Vec<Uncommitted> {
         let cluster = self.tree.databases.cluster();
         self.tree.own_records.after(|directory| cluster.logged_number(directory))
     }
 
-    pub fn uncommitted_of(&self, writer: &Writer) -> Option<Uncommitted> {
+    pub fn uncommitted_of(&self, writer: &SoleWriter) -> Option<Uncommitted> {
         self.uncommitted().into_iter().find(|it| it.writer == *writer)
     }
 
-    /// For how long the oldest change has waited whose call may have returned.
+    /// Returns the age of the oldest uncommitted record whose call may have returned, or `None` if there is none.
     pub fn age(&self) -> Option<Duration> {
         self.uncommitted().iter().filter_map(Uncommitted::age).max()
     }
 
-    /// Returns when a quorum has the records of this writer up to this number. After an error, it still may get them.
-    pub async fn commit_up_to(&self, writer: &Writer, number: i64) -> Result<()> {
+    /// Waits until a quorum has the records of this writer up to this number. It fails with EIO if they are lost. After
+    /// any other error, they may still be committed.
+    pub async fn commit_up_to(&self, writer: &SoleWriter, number: i64) -> Result<()> {
         if let Some(own) = self.uncommitted_of(writer)
             && own.records.first().is_some_and(|first| first.number <= number)
         {
@@ -99,7 +109,8 @@ impl Committer {
         if self.tree.databases.cluster().commit_records(records).await? {
             return Ok(());
         }
-        // The queue has failed to fold them. An attempt of its own tells the caller why, such as a full disk.
+        // The application's queue has failed to fold them. Another attempt gets the cause for the caller, such as a
+        // full disk.
         self.queue.fold().await
     }
 
@@ -109,8 +120,9 @@ impl Committer {
         self.commit(&all).await
     }
 
-    /// Rule 134: returns when a quorum has all changes that came before a sync of this path, so that what is synced does
-    /// not outlive another process's earlier change.
+    /// Waits until a quorum has all records and pending commits that came before a sync of this path, so that what is
+    /// synced does not outlive another process's earlier change. It fails if some were lost, and the application has
+    /// moved to another node.
     pub async fn commit_before(&self, path: &[u8]) -> Result<()> {
         let cluster = self.tree.databases.cluster();
         self.commit(&cluster.pending().records_before(path)).await?;

@@ -1,28 +1,49 @@
-//! The records that this node has made, until its tree has them.
+//! Keeps the records that this node has made, in memory and in a journal, until the stored tree has them.
+//!
+//! A *record* describes one change of the files in the directory of an application that this node runs. It belongs to a
+//! [`SoleWriter`]: that directory in one *epoch*, the period in which the node has the right to run the application.
+//! Records have rising numbers, reach the Raft log in *batches*, and are later *folded* into the *tree*, the replicated
+//! SQLite database of all ordinary files. Those that are uncommitted when their epoch ends are *lost*.
+//!
+//! [`OwnRecords`] has the records and remembers losses, [`Uncommitted`] is a selection of them for a batch, and
+//! [`Journal`] is their file.
+//!
+//! # Rules
+//!
+//! - **The journal comes first.** A record is in its node's journal before its call is answered. Without it, a killed
+//!   daemon forgets a rename, while the application goes on.
+//! - **Batches leave no gap.** A batch has all records that its node does not know to be committed, and a reader skips
+//!   the numbers that it has passed. Without it, one batch dies with a leader, and the next one renames an empty file
+//!   over a good one.
+//! - **A reboot strands the records after a pending commit.** A *pending commit* is a database transaction that has
+//!   returned before a quorum had it. After a reboot, the records that followed one are neither shown nor sent. Their
+//!   content goes to `lost+found`. Without it, the journal of records survives a power cut that the WAL does not, and a
+//!   file outlives the row before it.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::io;
-use std::path::Path;
+use std::fs::{self, File};
+use std::io::{self, Read};
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
 
-use super::journal::Journal;
-use super::own_record::{OwnRecord, Promise, Writer};
+use super::record::{Durability, OwnRecord, SoleWriter};
 use crate::tables::FileId;
-use litefs_py_base::NodeId;
 use litefs_py_base::applications::is_within;
+use litefs_py_base::{NodeId, durable};
 use litefs_py_logic::cluster::{Batch, Marks};
 use litefs_py_logic::pending::UncommittedRecords;
 
-/// A longer journal is written anew, without the records that the tree has.
+/// A longer journal is rewritten without the records that the tree has.
 const JOURNAL_BYTES_MAX: u64 = 8 << 20;
 
-/// The records of one [`Writer`] that are not known to be committed, in their order.
+/// The records of one [`SoleWriter`] that are not known to be committed, in their order.
 pub struct Uncommitted {
-    pub writer: Writer,
+    pub writer: SoleWriter,
     pub records: Vec<Arc<OwnRecord>>,
 }
 
@@ -35,13 +56,13 @@ impl Uncommitted {
         self.records.iter().map(|record| record.bytes.len()).sum()
     }
 
-    /// For how long the oldest one has waited. `None`: all of them may wait for a later one.
+    /// Returns for how long the oldest record has waited. `None` means that all of them may wait for a later record.
     pub fn age(&self) -> Option<Duration> {
-        let oldest = self.records.iter().find(|record| record.promise != Promise::Later);
+        let oldest = self.records.iter().find(|record| record.promise != Durability::Later);
         oldest.map(|record| record.made_at.elapsed())
     }
 
-    /// What the application's queue needs for deciding when they are sent.
+    /// Returns what the application's queue needs for deciding when the records are sent.
     pub fn summary(&self) -> UncommittedRecords {
         UncommittedRecords {
             epoch: self.writer.epoch,
@@ -51,21 +72,22 @@ impl Uncommitted {
         }
     }
 
-    /// Whether the call of one of them has succeeded.
+    /// Whether the call of one of the records has returned success without waiting for it (write-behind).
     pub fn is_behind(&self) -> bool {
-        self.records.iter().any(|record| record.promise == Promise::Behind)
+        self.records.iter().any(|record| record.promise == Durability::Behind)
     }
 
+    /// Returns the keys of the names and entries that the records change, which are announced to the other nodes.
     pub fn keys(&self) -> Vec<u64> {
         let keys = self.records.iter().flat_map(|record| &record.keys);
         keys.copied().collect::<BTreeSet<_>>().into_iter().collect()
     }
 
-    /// Rule 132: it begins with the first record that may be missing from the log, so a batch that died with a leader
-    /// leaves no gap.
+    /// Returns the records as one batch. It begins with the first record that the log may lack, so a batch that died
+    /// with a leader leaves no gap.
     pub fn batch(&self) -> Batch {
         let records: Vec<&[u8]> = self.records.iter().map(|record| &record.bytes[..]).collect();
-        let Writer { directory, epoch } = self.writer.clone();
+        let SoleWriter { directory, epoch } = self.writer.clone();
         Batch {
             directory,
             epoch,
@@ -75,31 +97,35 @@ impl Uncommitted {
     }
 }
 
-/// What was uncommitted when an epoch ended.
+/// The records of a directory that were uncommitted when an epoch ended.
 struct Loss {
     epoch: u64,
+    /// The number of the first lost record.
     first_number: i64,
+    /// The entries that the lost records would have made.
     files: BTreeSet<FileId>,
 }
 
 struct State {
-    by_writer: BTreeMap<Writer, VecDeque<Arc<OwnRecord>>>,
+    by_writer: BTreeMap<SoleWriter, VecDeque<Arc<OwnRecord>>>,
     journal: Journal,
     /// The last loss in each directory.
     losses: BTreeMap<String, Loss>,
     /// The number from which the records of a writer are neither shown nor sent.
-    stranded: BTreeMap<Writer, i64>,
+    stranded: BTreeMap<SoleWriter, i64>,
 }
 
-/// A record stays here after its batch is committed, because this node may not show that batch yet. The lock is never held
-/// while the tree is read, so a COMMIT can ask at any time.
+/// The records of this node that the stored tree does not have yet.
+///
+/// A record stays here after its batch is committed, because this node may not show that batch yet. The lock is never
+/// held while the tree is read, so a COMMIT can ask at any time.
 pub struct OwnRecords {
     state: Mutex<State>,
     generation: AtomicU64,
 }
 
 impl OwnRecords {
-    /// Loads what the previous daemon left. [`Journal::open`] explains the arguments.
+    /// Loads the records that the previous daemon left in the journal in `directory`.
     pub fn load(directory: &Path) -> io::Result<Self> {
         let (journal, records) = Journal::open(directory)?;
         let mut by_writer = BTreeMap::<_, VecDeque<_>>::new();
@@ -111,7 +137,7 @@ impl OwnRecords {
         Ok(Self { state: Mutex::new(state), generation: AtomicU64::new(0) })
     }
 
-    /// Rule 211: holds back the records that follow a pending commit of an epoch whose commits a reboot has taken.
+    /// Strands the records that follow a pending commit, in each epoch whose pending commits a reboot has destroyed.
     pub fn strand(&self, has_lost_commits: impl Fn(u64) -> bool) {
         let State { by_writer, stranded, .. } = &mut *self.state.lock();
         for (writer, records) in by_writer.iter().filter(|(it, _)| has_lost_commits(it.epoch)) {
@@ -121,7 +147,7 @@ impl OwnRecords {
         }
     }
 
-    /// Lets the stranded records of ended epochs go, which are then set aside as lost. Returns whether there were any.
+    /// Ends the stranding for epochs that are over, whose records then count as lost. Returns whether there were any.
     pub fn release_stranded(&self, has_ended: impl Fn(u64) -> bool) -> bool {
         self.state.lock().stranded.extract_if(.., |writer, _| has_ended(writer.epoch)).count() > 0
     }
@@ -130,11 +156,12 @@ impl OwnRecords {
         self.state.lock().by_writer.is_empty()
     }
 
-    /// It rises with each new record.
+    /// Returns a counter that rises with each new record.
     pub fn generation(&self) -> u64 {
         self.generation.load(Ordering::SeqCst)
     }
 
+    /// Appends a record to the journal, and keeps it in memory. It fails if earlier records of its writer are stranded.
     pub fn add(&self, record: OwnRecord) -> io::Result<()> {
         let mut state = self.state.lock();
         if state.stranded.contains_key(&record.writer) {
@@ -146,10 +173,11 @@ impl OwnRecords {
         Ok(())
     }
 
-    /// The records after the number that `last_number` gives for their directory. Earlier epochs come first.
+    /// Returns the records after the number that `last_number` gives for their directory, without stranded ones.
+    /// Earlier epochs of a directory come first.
     pub fn after(&self, last_number: impl Fn(&str) -> i64) -> Vec<Uncommitted> {
         let state = self.state.lock();
-        let of_writer = |(writer, records): (&Writer, &VecDeque<Arc<OwnRecord>>)| {
+        let of_writer = |(writer, records): (&SoleWriter, &VecDeque<Arc<OwnRecord>>)| {
             let last = last_number(&writer.directory);
             let first = records.partition_point(|record| record.number <= last);
             let end = state.stranded.get(writer).copied().unwrap_or(i64::MAX);
@@ -160,7 +188,7 @@ impl OwnRecords {
         state.by_writer.iter().filter_map(of_writer).collect()
     }
 
-    /// Drops the records that the tree has, which this node shows with these marks.
+    /// Drops the records that the stored tree has. Its `marks` give the last folded number of each node and directory.
     pub fn drop_folded(&self, node: NodeId, marks: &Marks) {
         let State { by_writer, journal, .. } = &mut *self.state.lock();
         by_writer.retain(|writer, records| {
@@ -180,16 +208,17 @@ impl OwnRecords {
         }
     }
 
-    /// Rule 34: makes the records survive a power loss, because their programs may have ignored the error.
+    /// Makes the records survive a power loss. They need that when they cannot be committed, because their programs may
+    /// have ignored the error.
     pub fn sync(&self) -> io::Result<()> {
         let sync = self.state.lock().journal.sync_later()?;
         sync()
     }
 
-    /// `files` were made by the lost records.
+    /// Remembers that these records are lost, so that later syncs can fail. `files` are the entries that they made.
     pub fn note_loss(&self, lost: &Uncommitted, files: BTreeSet<FileId>) {
         let first_number = lost.records.first().map_or(0, |first| first.number);
-        let Writer { directory, epoch } = lost.writer.clone();
+        let SoleWriter { directory, epoch } = lost.writer.clone();
         let mut loss = Loss { epoch, first_number, files };
         let mut state = self.state.lock();
         // A call that was under way can add a record after the first ones were set aside.
@@ -205,7 +234,7 @@ impl OwnRecords {
     }
 
     /// Whether this record may have been lost.
-    pub fn has_lost(&self, writer: &Writer, number: i64) -> bool {
+    pub fn has_lost(&self, writer: &SoleWriter, number: i64) -> bool {
         let state = self.state.lock();
         state.losses.get(&writer.directory).is_some_and(|loss| {
             loss.epoch > writer.epoch || (loss.epoch == writer.epoch && loss.first_number <= number)
@@ -219,5 +248,113 @@ impl OwnRecords {
     /// Whether records were lost in the directory of an application that has this path.
     pub fn has_loss_at(&self, path: &[u8]) -> bool {
         self.state.lock().losses.keys().any(|directory| is_within(path, directory.as_bytes()))
+    }
+}
+
+const JOURNAL_NAME: &str = "records";
+const NEW_JOURNAL_NAME: &str = "records.new";
+
+const HEADER_BYTES: usize = 8;
+
+/// The file `records` in the data directory, which has this node's records until the tree has them. It is synced only
+/// while its records cannot be committed.
+///
+/// Each frame is its length and a CRC-32C (4 bytes each, little-endian), and an [`OwnRecord`] as postcard. One more
+/// byte follows if the record came after a pending commit. The CRC includes that of the frame before, so a power loss
+/// leaves a prefix of the records.
+pub struct Journal {
+    file: File,
+    path: PathBuf,
+    bytes: u64,
+    last_crc: u32,
+}
+
+fn crc_of(previous: u32, body: &[u8]) -> u32 {
+    let mut digest = crc_fast::Digest::new(crc_fast::CrcAlgorithm::Crc32Iscsi);
+    digest.update(&previous.to_le_bytes());
+    digest.update(body);
+    digest.finalize() as u32
+}
+
+/// Returns the record at the start of `bytes`, the length of its frame and its CRC. `None` means that no valid frame
+/// is there.
+fn take_frame(bytes: &[u8], previous_crc: u32) -> Option<(OwnRecord, usize, u32)> {
+    let (len, rest) = bytes.split_first_chunk()?;
+    let (crc, rest) = rest.split_first_chunk()?;
+    let body = rest.get(..u32::from_le_bytes(*len) as usize)?;
+    let found = crc_of(previous_crc, body);
+    if found.to_le_bytes() != *crc {
+        return None;
+    }
+    let (record, more) = postcard::take_from_bytes(body).ok()?;
+    Some((
+        OwnRecord { follows_commit: !more.is_empty(), ..record },
+        HEADER_BYTES + body.len(),
+        found,
+    ))
+}
+
+impl Journal {
+    /// Opens the journal in `directory`, and returns it with the records of its valid frames.
+    pub fn open(directory: &Path) -> io::Result<(Self, Vec<OwnRecord>)> {
+        let path = directory.join(JOURNAL_NAME);
+        let mut file =
+            File::options().read(true).write(true).create(true).truncate(false).open(&path)?;
+        let mut content = Vec::new();
+        file.read_to_end(&mut content)?;
+        let mut journal = Self { file, path, bytes: 0, last_crc: 0 };
+        let mut records = Vec::new();
+        while let Some((record, len, crc)) =
+            take_frame(&content[journal.bytes as usize..], journal.last_crc)
+        {
+            records.push(record);
+            journal.bytes += len as u64;
+            journal.last_crc = crc;
+        }
+        Ok((journal, records))
+    }
+
+    pub fn bytes(&self) -> u64 {
+        self.bytes
+    }
+
+    pub fn append(&mut self, record: &OwnRecord) -> io::Result<()> {
+        let mut frame = postcard::serialize_with_flavor(record, vec![0; HEADER_BYTES])
+            .map_err(io::Error::other)?;
+        frame.extend(record.follows_commit.then_some(1));
+        let (header, body) = frame.split_at_mut(HEADER_BYTES);
+        let crc = crc_of(self.last_crc, body);
+        header[..4].copy_from_slice(&(body.len() as u32).to_le_bytes());
+        header[4..].copy_from_slice(&crc.to_le_bytes());
+        self.file.write_all_at(&frame, self.bytes)?;
+        self.bytes += frame.len() as u64;
+        self.last_crc = crc;
+        Ok(())
+    }
+
+    pub fn clear(&mut self) -> io::Result<()> {
+        self.file.set_len(0)?;
+        self.bytes = 0;
+        self.last_crc = 0;
+        Ok(())
+    }
+
+    /// Keeps only these records. After an error, the journal is as it was.
+    pub fn rewrite<'a>(&mut self, records: impl Iterator<Item = &'a OwnRecord>) -> io::Result<()> {
+        let path = self.path.with_file_name(NEW_JOURNAL_NAME);
+        let mut new = Self { file: File::create(&path)?, path, bytes: 0, last_crc: 0 };
+        for record in records {
+            new.append(record)?;
+        }
+        fs::rename(&new.path, &self.path)?;
+        *self = Self { path: self.path.clone(), ..new };
+        Ok(())
+    }
+
+    /// Returns a function that makes the present content survive a power loss, and needs no lock.
+    pub fn sync_later(&self) -> io::Result<impl FnOnce() -> io::Result<()> + use<>> {
+        let file = self.file.try_clone()?;
+        let path = self.path.clone();
+        Ok(move || file.sync_data().and_then(|()| durable::sync_parent(&path)))
     }
 }

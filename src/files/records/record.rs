@@ -1,6 +1,11 @@
-//! One call's change of the tree.
+//! The types of a *record*: the description of one call's change of the files in an application's directory.
+//!
+//! The node that runs an application is the sole writer of its directory, for a period called an *epoch*. It replicates
+//! each change as a [`Record`], which every node replays on its *tree*, the SQLite database of all ordinary files.
+//! [`OwnRecord`] wraps a record with what only its author needs: its [`SoleWriter`] and its [`Durability`].
 
 use std::io;
+use std::time::Instant;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -8,6 +13,7 @@ use serde::{Deserialize, Serialize};
 use crate::error::{FileError, Result};
 use crate::tables::{Action, Tables};
 
+/// One call's change of the tree, as the Raft log has it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Record {
     /// It rises from one record of a node and directory to the next.
@@ -37,8 +43,10 @@ impl Record {
         Ok(records)
     }
 
-    /// Applies the record of the node `author`. That node has checked it, and nobody else changes its directory. If it
-    /// fails all the same, it fails on all nodes, and must not keep them from reading the tree.
+    /// Applies the record of the node `author`, as of the record's time.
+    ///
+    /// That node has checked it, and nobody else changes its directory. If it does not fit the tree all the same, it
+    /// fails on all nodes, and is skipped, so that it does not keep them from reading the tree.
     pub fn replay(&self, tables: &Tables<'_>, author: i64) -> Result<()> {
         let tables = tables.as_of(author, self.time_ns);
         let mut applied = Ok(());
@@ -55,5 +63,64 @@ impl Record {
             }
             applied => applied,
         }
+    }
+}
+
+/// This node as the sole writer of a directory, in one epoch.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct SoleWriter {
+    pub directory: String,
+    pub epoch: u64,
+}
+
+/// When a record has to reach a quorum.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Durability {
+    /// Before its call returns.
+    Awaited,
+    /// Within 100 ms, while its call returns at once (write-behind). Nothing else has its content, which goes to
+    /// `lost+found` if the record is lost.
+    Behind,
+    /// With the next record. This is for the name of a new file, whose content is committed soon in any case. A sync
+    /// commits the record at once, so a synced name is never lost.
+    Later,
+}
+
+/// A record that this node has made, as its journal stores it.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct OwnRecord {
+    pub writer: SoleWriter,
+    pub number: i64,
+    pub promise: Durability,
+    /// The encoded [`Record`].
+    pub bytes: Bytes,
+    /// The keys of the names and entries that it changes. They are announced, so that other nodes do not show the old
+    /// state.
+    #[serde(skip)]
+    pub keys: Vec<u64>,
+    /// A database transaction that returned before this record was made had not reached a quorum at that time.
+    #[serde(skip)]
+    pub follows_commit: bool,
+    #[serde(skip, default = "Instant::now")]
+    pub made_at: Instant,
+}
+
+impl OwnRecord {
+    pub fn new(
+        writer: SoleWriter,
+        record: &Record,
+        promise: Durability,
+        keys: Vec<u64>,
+    ) -> io::Result<Self> {
+        let bytes = record.encode()?;
+        Ok(Self {
+            writer,
+            number: record.number,
+            promise,
+            bytes,
+            keys,
+            follows_commit: false,
+            made_at: Instant::now(),
+        })
     }
 }

@@ -1,3 +1,5 @@
+//! Tests of the journal, the batches, the replay and the loss of records.
+
 use std::fs;
 
 use rusqlite::Connection;
@@ -14,8 +16,8 @@ const NODE: NodeId = NodeId(1);
 const FILE: Permissions = Permissions { mode: libc::S_IFREG | 0o644, uid: 0, gid: 0 };
 const ID: i64 = 100;
 
-fn writer() -> Writer {
-    Writer { directory: "web".into(), epoch: 7 }
+fn writer() -> SoleWriter {
+    SoleWriter { directory: "web".into(), epoch: 7 }
 }
 
 fn make(id: i64, name: &str) -> Action {
@@ -48,7 +50,7 @@ fn record(number: i64, action: Action) -> Record {
 }
 
 fn own(number: i64, action: Action) -> OwnRecord {
-    OwnRecord::new(writer(), &record(number, action), Promise::Behind, Vec::new()).unwrap()
+    OwnRecord::new(writer(), &record(number, action), Durability::Behind, Vec::new()).unwrap()
 }
 
 fn tables(sql: &Connection) -> Tables<'_> {
@@ -65,7 +67,7 @@ fn load(directory: &tempfile::TempDir) -> OwnRecords {
     OwnRecords::load(directory.path()).unwrap()
 }
 
-/// Rule 131: a killed daemon must not forget a change whose call it has answered.
+/// A killed daemon must not forget a change whose call it has answered.
 #[test]
 fn the_next_daemon_has_a_prefix_of_the_records_whatever_is_left_of_the_journal() {
     let directory = tempfile::tempdir().unwrap();
@@ -87,7 +89,7 @@ fn the_next_daemon_has_a_prefix_of_the_records_whatever_is_left_of_the_journal()
 }
 
 #[test]
-fn rule_211_no_record_outlives_a_commit_before_it_that_a_reboot_has_taken() {
+fn no_record_outlives_a_commit_before_it_that_a_reboot_has_taken() {
     cov_mark::check!(records_follow_a_lost_commit);
     let directory = tempfile::tempdir().unwrap();
     let records = load(&directory);
@@ -107,7 +109,7 @@ fn rule_211_no_record_outlives_a_commit_before_it_that_a_reboot_has_taken() {
     assert_eq!(numbers(&after_reboot), [1, 2, 3]);
 }
 
-/// Rule 132: a batch that dies with a leader must leave no gap.
+/// A batch that dies with a leader must leave no gap.
 #[test]
 fn a_batch_has_all_records_that_the_log_may_lack() {
     let directory = tempfile::tempdir().unwrap();
@@ -127,8 +129,9 @@ fn a_batch_has_all_records_that_the_log_may_lack() {
 #[test]
 fn a_record_keeps_its_ids_on_a_tree_that_has_changed_meanwhile() {
     let sql = crate::tables::fixtures::tree();
-    let tables =
-        Tables::of(Transaction::new(&sql, 1, 0).with_block_reader(&|_, _| Ok(b"old".to_vec())));
+    let tables = Tables::from_transaction(
+        Transaction::new(&sql, 1, 0).with_block_reader(&|_, _| Ok(b"old".to_vec())),
+    );
     let equal = tables.pieces().store(&Piece::new(b"old".to_vec())).unwrap();
     for action in [make(ID, "f"), content(ID, (ID, 102), 3, whole(101, b"old"))] {
         record(0, action).replay(&tables, 2).unwrap();
@@ -148,7 +151,7 @@ fn a_record_keeps_its_ids_on_a_tree_that_has_changed_meanwhile() {
     assert_eq!((entry.version, entry.ctime_ns), (104, 5));
 }
 
-/// Rule 133: the records of an ended epoch must not replace newer work, and their content is kept.
+/// The records of an ended epoch must not replace newer work, and their content is kept.
 #[test]
 fn the_last_version_of_each_lost_file_is_set_aside() {
     let sql = Connection::open_in_memory().unwrap();

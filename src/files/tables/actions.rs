@@ -1,7 +1,13 @@
-//! The changes of the tree that a [record](crate::records) can hold.
+//! The changes of files as data: each [`Action`] describes one step, such as a rename or a new version of a file.
 //!
-//! An action has all ids and numbers that it needs, and reads nothing but the tables. So it has the same effect on each
-//! node, and again on a tree that has changed elsewhere or was packed. The encoding is a part of the wire format.
+//! All files are rows of the *tree*, a replicated SQLite database. In an application's directory, a change is
+//! replicated as a [record](crate::records), a list of actions that every node applies to its own tree. So an action
+//! carries all ids and numbers that it needs, and reads nothing but the tables. It has the same effect on each node,
+//! even if the tree has changed elsewhere, or the file's content was moved to other storage. The encoding is a part of
+//! the wire format.
+//!
+//! Content is a list of *pieces* of 64 KiB. A *stamp* is a number in an entry by which a retried request recognises its
+//! own change.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -10,8 +16,7 @@ use super::contents::Contents;
 use super::entries::Entries;
 use super::entry::{Entry, Expected, FileId, Name, Permissions};
 use super::layout::{HOLE, PieceId};
-use super::patches::Patch;
-use super::pieces::Pieces;
+use super::pieces::{Patch, Pieces};
 use super::schema::check_size;
 use super::transaction::Transaction;
 use super::xattrs::Xattrs;
@@ -19,52 +24,29 @@ use crate::error::FileError::Errno;
 use crate::error::Result;
 use litefs_py_blocks::PIECE_BYTES;
 
+/// One step of a change of the tree.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Action {
-    /// `target` is the target of a symbolic link.
-    Make {
-        id: FileId,
-        name: Name,
-        permissions: Permissions,
-        target: Vec<u8>,
-        stamp: i64,
-    },
-    /// `row` is the id of the further name.
-    Link {
-        file: FileId,
-        row: FileId,
-        name: Name,
-    },
-    /// `last_of` is the entry that has no other name.
-    Remove {
-        name: Name,
-        expected: Expected,
-        last_of: Option<FileId>,
-    },
-    /// The new name is free.
-    Rename {
-        from: Name,
-        to: Name,
-    },
-    Exchange {
-        one: Name,
-        other: Name,
-        stamp: i64,
-    },
-    Attributes {
-        id: FileId,
-        new: NewAttributes,
-    },
-    /// Without a value it removes the extended attribute.
-    Xattr {
-        id: FileId,
-        name: Vec<u8>,
-        value: Option<Vec<u8>>,
-        must_exist: Option<bool>,
-    },
+    /// Makes a new entry. `target` is the target of a symbolic link.
+    Make { id: FileId, name: Name, permissions: Permissions, target: Vec<u8>, stamp: i64 },
+    /// Adds a hard link to `file`. `row` is the id of the new name's row.
+    Link { file: FileId, row: FileId, name: Name },
+    /// Removes a name. `last_of` is the id of the entry if that has no other name.
+    Remove { name: Name, expected: Expected, last_of: Option<FileId> },
+    /// Renames an entry. The new name must be free.
+    Rename { from: Name, to: Name },
+    /// Swaps two names, and gives the entry at `one` this stamp.
+    Exchange { one: Name, other: Name, stamp: i64 },
+    /// Changes the mode, the owner or the modification time.
+    Attributes { id: FileId, new: NewAttributes },
+    /// Sets an extended attribute, or removes it if there is no value. `must_exist` is the condition of `XATTR_REPLACE`
+    /// (true) or `XATTR_CREATE` (false).
+    Xattr { id: FileId, name: Vec<u8>, value: Option<Vec<u8>>, must_exist: Option<bool> },
+    /// Gives a file its next version.
     Content(NewContent),
 }
 
+/// The attributes that a call sets. `None` leaves one as it is.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NewAttributes {
     pub mode: Option<u32>,
@@ -93,15 +75,18 @@ pub struct NewContent {
     /// The file's id, version, size, time, stamp and permissions afterwards.
     pub entry: Entry,
     pub previous_version: i64,
+    /// Whether the permissions in `entry` apply. Otherwise the file keeps those that it has.
     pub sets_permissions: bool,
-    /// The draft with the entry's stamp has only appended.
+    /// The writer has only appended. The tree notes that under the entry's stamp, so that a retry appends nothing
+    /// twice.
     pub is_appended: bool,
-    /// Each with its index.
+    /// The changed pieces, each with its index in the file.
     pub pieces: Vec<(usize, NewPiece)>,
-    /// The file's path, for `lost+found`.
+    /// The file's path, under which the content goes to `lost+found` if the record never takes effect.
     pub path: Vec<u8>,
 }
 
+/// The new content of one piece.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum NewPiece {
     Hole,
@@ -110,7 +95,7 @@ pub enum NewPiece {
         id: PieceId,
         bytes: Bytes,
     },
-    /// Its base is the piece that the file has at this place.
+    /// The differences from the piece that the file has at this index.
     Patch {
         id: PieceId,
         patch: Patch,
@@ -135,10 +120,12 @@ impl<'a> Actions<'a> {
         }
     }
 
+    /// Applies one action. After an error, the caller has to roll back.
     pub fn apply(&self, action: &Action) -> Result<()> {
         match action {
             Action::Make { id, name, permissions, target, stamp } => {
-                // Version 0.3 did not note which of its new names it had committed.
+                // A node of version 0.3 may repeat this, because it did not note which of its new names it had
+                // committed.
                 if self.entries.get(*id)?.is_some() {
                     return Ok(());
                 }
@@ -152,8 +139,8 @@ impl<'a> Actions<'a> {
             }
             Action::Remove { name, expected, .. } => {
                 let entry = self.entries.existing(name)?;
-                // Rule 50: a directory goes with the tombstones that deleted databases have left in it. No program sees
-                // them, so they must not keep it from being removed.
+                // A deleted database can leave its entry behind as a tombstone. No program sees those, so they must not
+                // keep their directory from being removed.
                 while let Some(tombstone) =
                     self.entries.any_child(entry.id)?.filter(Entry::is_tombstone)
                 {

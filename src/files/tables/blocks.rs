@@ -1,13 +1,37 @@
-//! The rows of the blocks. They say which blocks the nodes and the backup have to keep.
+//! The rows that say which blocks the nodes and the backup have to keep, and which voters must have a new block.
+//!
+//! A *block* is an immutable file with up to 4 MiB of a large file. It is stored outside the *tree*, the replicated
+//! SQLite database of all ordinary files, and travels outside the Raft log. Its row goes through three states:
+//!
+//! 1. A writer *registers* the block, and then sends it to a quorum of the voters ([`VoterTable`]).
+//! 2. The block is *published* when a file first uses it. It then gets a rising number, in whose order nodes fetch
+//!    blocks.
+//! 3. Without a use, the row *expires* after a while, unless it is renewed. The nodes then delete their files.
+//!
+//! # Rules
+//!
+//! - **The row comes before the block.** A block has its row in the tree before any node stores it, and publishing
+//!   fails if that row has expired. Without it, a paused writer wakes up, and publishes a block that all nodes have
+//!   removed since they acknowledged it.
+//! - **New voters get the blocks first.** The voters change only when a quorum of the new voters has every published
+//!   block. Writers count the new voters from the moment at which the change is prepared. Without it, a single node
+//!   with a terabyte gets two new voters and dies, and the cluster lives on without its files.
+//! - **No upload outlasts a loan.** During a *loan*, one of two nodes holds the vote of their witness, and works alone.
+//!   A block that was sent then is published before the vote is returned, or is sent again. Without it, an upload
+//!   begins in the loan, is acknowledged after it, and dies with the one node that has it.
 
+use std::collections::BTreeSet;
 use std::ops::Range;
 
 use rusqlite::{Params, params};
 
+use super::layout::{from_bytes, to_bytes};
 use super::transaction::Transaction;
 use crate::error::{FileError, Result};
+use litefs_py_base::NodeId;
 use litefs_py_blocks::{Block, BlockId};
 
+/// The sums over all blocks.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct BlockTotals {
     /// The size of the published blocks, including those that wait for their expiry.
@@ -26,7 +50,7 @@ impl<'a> BlockTable<'a> {
         Self { transaction }
     }
 
-    /// Each with the number of its publication, or 0.
+    /// Returns the blocks that meet an SQL condition, each with the number of its publication, or 0 if it has none.
     fn select(&self, condition: &str, values: impl Params) -> Result<Vec<(i64, Block)>> {
         let query = format!(
             "SELECT coalesce(published, 0), id, sha256, bytes FROM blocks WHERE {condition}"
@@ -37,7 +61,7 @@ impl<'a> BlockTable<'a> {
         })
     }
 
-    /// `None`: it has expired.
+    /// Returns the block with this id, or `None` if it has expired.
     pub fn get(&self, id: BlockId) -> Result<Option<Block>> {
         Ok(self.select("id = ?", [id])?.pop().map(|(_, block)| block))
     }
@@ -80,8 +104,8 @@ impl<'a> BlockTable<'a> {
         Ok(totals.pop().unwrap_or_default())
     }
 
-    /// Rule 64: a block gets its row before any node stores it, so that no sweep takes it for expired. Also returns
-    /// whether the row is new.
+    /// Returns the block with this content, and whether its row is new. An existing unused row is renewed. Call it
+    /// before any node stores the block, because nodes delete the files that have no row.
     pub fn register(&self, sha256: [u8; 32], bytes: u64) -> Result<(Block, bool)> {
         let known = self.select("sha256 = ?", [sha256])?.pop().map(|(_, block)| block);
         let id = known.map_or_else(|| self.transaction.next_number(), |block| Ok(block.id))?;
@@ -93,13 +117,14 @@ impl<'a> BlockTable<'a> {
         Ok((Block { id, sha256, bytes }, known.is_none()))
     }
 
-    /// Postpones the expiry of a block that no file uses.
+    /// Postpones the expiry of a block that no file uses. The even stamp also marks it as wanted, so that it is not
+    /// deleted early as replaced content ([`super::expiry`]).
     pub fn renew(&self, id: BlockId) -> Result<()> {
         let renew = "UPDATE blocks SET expires_ns = ? WHERE id = ? AND uses = 0";
         self.transaction.run(renew, [self.transaction.replaced_stamp() & !1, id]).map(drop)
     }
 
-    /// `None`: it has expired.
+    /// Returns how many pieces of files lie in the block, or `None` if it has expired.
     pub(super) fn uses(&self, id: BlockId) -> Result<Option<i64>> {
         self.transaction.value("SELECT uses FROM blocks WHERE id = ?", [id])
     }
@@ -108,7 +133,8 @@ impl<'a> BlockTable<'a> {
         Ok(self.uses(id)?.is_some_and(|uses| uses > 0))
     }
 
-    /// Rule 64: fails if the block has expired, because the nodes may have removed it.
+    /// Changes the count of uses, and publishes the block at its first use. It fails if the block has expired, because
+    /// the nodes may have removed it.
     pub(super) fn add_uses(&self, id: BlockId, change: i64) -> Result<()> {
         let (published, block) = self.select("id = ?", [id])?.pop().ok_or(FileError::PieceGone)?;
         if published == 0 {
@@ -134,14 +160,63 @@ impl<'a> BlockTable<'a> {
     }
 }
 
+/// The nodes that vote, or are about to. A writer sends each block to a quorum of them, too.
+#[derive(Debug, Clone, Default)]
+pub struct NextVoters {
+    /// It is empty until the voters change for the first time.
+    pub nodes: BTreeSet<NodeId>,
+    /// The version of this set, which rises with each change. A block remembers the one under which it was sent.
+    pub number: i64,
+}
+
+/// The columns of `block_totals` that have the [`NextVoters`].
+pub struct VoterTable<'a> {
+    transaction: &'a Transaction<'a>,
+}
+
+impl<'a> VoterTable<'a> {
+    pub(super) fn new(transaction: &'a Transaction<'a>) -> Self {
+        Self { transaction }
+    }
+
+    pub fn get(&self) -> Result<NextVoters> {
+        let mut found =
+            self.transaction.rows("SELECT voters, voters_number FROM block_totals", [], |row| {
+                let ids = from_bytes(&row.get::<_, Vec<u8>>(0)?).into_iter();
+                let nodes = ids.map(|id| NodeId(id.cast_unsigned())).collect();
+                Ok(NextVoters { nodes, number: row.get(1)? })
+            })?;
+        Ok(found.pop().unwrap_or_default())
+    }
+
+    /// Fails if the voters have changed since a block was sent under this `number`, because a quorum of the new ones
+    /// may lack it.
+    pub fn check(&self, number: i64) -> Result<()> {
+        if number == self.get()?.number { Ok(()) } else { Err(FileError::VotersChanged) }
+    }
+
+    /// Raises the number without changing the voters, so that all unpublished blocks have to be sent again.
+    pub fn raise_number(&self) -> Result<()> {
+        self.transaction
+            .run("UPDATE block_totals SET voters_number = voters_number + 1", [])
+            .map(drop)
+    }
+
+    /// Stores the voters, and raises the number if they differ from the stored ones.
+    pub fn set(&self, nodes: &BTreeSet<NodeId>) -> Result<()> {
+        let ids: Vec<_> = nodes.iter().map(|node| node.0.cast_signed()).collect();
+        let set = "UPDATE block_totals SET voters = ?1, voters_number = voters_number + 1 WHERE voters <> ?1";
+        self.transaction.run(set, [to_bytes(&ids)]).map(drop)
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::tables::Expected;
     use crate::tables::fixtures::{FILE, leader, on, tree};
-    use crate::tables::{PIECE_BYTES, ROOT, in_block};
+    use crate::tables::{Expected, PIECE_BYTES, ROOT, Tables, in_block};
 
-    /// Rule 64: a writer that was paused must not publish a block that the nodes have removed.
+    /// A writer that was paused must not publish a block that the nodes have removed.
     #[test]
     fn a_block_expires_after_its_last_file_and_its_id_does_not_return() {
         let sql = tree();
@@ -172,5 +247,27 @@ mod tests {
         assert_eq!(tables.blocks().totals().unwrap().bytes, 0);
         assert!(matches!(tables.contents().set(&mut b, &pieces, 7), Err(FileError::PieceGone)));
         assert!(tables.blocks().register([7; 32], block.bytes).unwrap().0.id > block.id);
+    }
+
+    #[test]
+    fn a_block_that_was_sent_during_a_loan_is_not_published_after_it() {
+        let sql = tree();
+        let tables = Tables::new(&sql, 1, 0);
+        let sent_with = tables.voters().get().unwrap().number;
+        assert!(tables.voters().check(sent_with).is_ok());
+        tables.voters().raise_number().unwrap();
+        assert!(tables.voters().check(sent_with).is_err());
+    }
+
+    #[test]
+    fn only_other_voters_outdate_the_blocks_that_were_sent() {
+        let sql = tree();
+        let tables = on(&sql, 1, 0);
+        let set = |node| {
+            tables.voters().set(&[NodeId(node)].into()).unwrap();
+            tables.voters().get().unwrap().number
+        };
+        assert_eq!([1, 1, 2].map(set), [1, 1, 2]);
+        assert_eq!(tables.voters().get().unwrap().nodes, [NodeId(2)].into());
     }
 }

@@ -1,4 +1,15 @@
-//! Gives files new content, and counts the uses of their pieces and blocks.
+//! Gives files new content within a transaction of the *tree*, the SQLite database of all ordinary files.
+//!
+//! A file's content is a list of ids, one for each *piece* of 64 KiB. A piece is a hole, a row of the tree, a *patch*
+//! (the differences from another piece), or a part of a *block* (a file of up to 4 MiB outside the tree). Files can
+//! share pieces and blocks, so each has a count of uses, and *expires* a while after that has dropped to zero. This
+//! module keeps these counts in step with the lists. It also handles appends, and stores losing versions in
+//! `lost+found`.
+//!
+//! # Rules
+//!
+//! - **No version refers to expired content.** A version is refused if one of its pieces has expired. Without it, the
+//!   version refers to a piece whose last other file was removed meanwhile, and nobody has its content.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,7 +28,7 @@ use super::transaction::Transaction;
 use crate::error::Result;
 use litefs_py_blocks::{BlockId, PIECE_BYTES};
 
-/// The directory for versions that lost against another one (nothing-discarded).
+/// The directory for versions that lost against another one, so that nothing written is discarded.
 const ASIDE: &[u8] = b"lost+found";
 
 /// The column `content` of the files, and the table `appends`.
@@ -40,7 +51,7 @@ impl<'a> Contents<'a> {
         }
     }
 
-    /// Gives the file a new version. Rule 33: fails if one of its pieces has expired, because nobody has that content.
+    /// Gives the file a new version with these pieces. It fails if one of them has expired.
     pub fn set(&self, entry: &mut Entry, pieces: &[PieceId], size: u64) -> Result<()> {
         check_size(size)?;
         self.set_pieces(entry.id, pieces)?;
@@ -49,7 +60,9 @@ impl<'a> Contents<'a> {
         self.entries.update(entry)
     }
 
-    /// Changes where the content is, and nothing that programs see.
+    /// Replaces the file's list of pieces and adjusts their uses, without changing its version, size or times. It also
+    /// notes the file for packing if a range of 4 MiB has become *loose*, which means that it should be moved into a
+    /// block.
     pub fn set_pieces(&self, file: FileId, pieces: &[PieceId]) -> Result<()> {
         let old = self.entries.pieces(file)?;
         let mut of_pieces = BTreeMap::<PieceId, i64>::new();
@@ -89,7 +102,8 @@ impl<'a> Contents<'a> {
         Ok(())
     }
 
-    /// Up to which size this node has appended the draft with this stamp.
+    /// Returns up to which size this node has appended its draft (the local copy of an open file) with this stamp, or
+    /// `None` if it has appended nothing of it. A retry continues from there.
     pub fn appended(&self, file: FileId, stamp: i64) -> Result<Option<u64>> {
         let size = self.transaction.value(
             "SELECT size FROM appends WHERE file = ? AND node = ? AND stamp = ?",
@@ -103,7 +117,8 @@ impl<'a> Contents<'a> {
         self.transaction.run("REPLACE INTO appends VALUES (?, ?, ?, ?)", values).map(drop)
     }
 
-    /// `draft_size` is where these bytes end in the draft with this stamp.
+    /// Appends bytes to the file as a new version. They come from the draft with this `stamp`, and end at `draft_size`
+    /// there.
     pub fn append(
         &self,
         entry: &mut Entry,
@@ -125,7 +140,8 @@ impl<'a> Contents<'a> {
     }
 
     /// Stores a version as a separate file in `lost+found`, and returns its new path. That repeats the directories of
-    /// `path`, the file's own path. `owner` owns these directories, and nobody else may enter them.
+    /// `path`, the file's own path. `owner` owns these directories, and nobody else may enter them. The name depends
+    /// only on the version, so a retry makes no second copy.
     pub fn set_aside(
         &self,
         version: &Entry,
@@ -159,14 +175,15 @@ impl<'a> Contents<'a> {
     /// Whether `lost+found` or a directory below it has a file.
     pub fn has_set_aside(&self) -> Result<bool> {
         let Some(aside) = self.entries.child(ROOT, ASIDE)? else { return Ok(false) };
+        // 61440 is `S_IFMT`, and 32768 is `S_IFREG`.
         let query = "WITH RECURSIVE below (id, mode) AS (
                 SELECT ?, 0 UNION ALL SELECT entries.id, entries.mode FROM below JOIN entries ON parent = below.id)
             SELECT 1 FROM below WHERE mode & 61440 = 32768 LIMIT 1";
         Ok(self.transaction.value::<i64>(query, [aside.id])?.is_some())
     }
 
-    /// Looks at the next `count` files after the id `after`. Returns the paths of those that use one of `blocks`, and
-    /// the last id that it has looked at.
+    /// Examines the next `count` files after the id `after`. Returns the paths of those that use one of `blocks`, and
+    /// the last id that it has examined, which is `None` at the end.
     pub fn paths_with_blocks(
         &self,
         blocks: &BTreeSet<BlockId>,

@@ -1,4 +1,15 @@
-//! The names of the tree, and what `stat` shows of each.
+//! The table `entries`, which is the directory hierarchy of the mount: one row for each name, with its attributes.
+//!
+//! The table belongs to the *tree*, the replicated SQLite database of all ordinary files. A row has its directory
+//! (`parent`) and its name, and for a file the list of its *pieces* of 64 KiB. Some rows are special:
+//!
+//! - A hard link is a row with the mode 0, whose `version` is the id of the file's own row.
+//! - A removed entry stays for a moment under the parent [`REMOVED`], for programs that have just looked it up.
+//! - A socket or a pipe has its `node` set, and only that node sees it. All other rows have the node 0.
+//! - A *tombstone* is the entry that a deleted database has left behind. Listings skip it.
+//!
+//! The methods that change names repeat the kernel's checks, because another node may have changed the tree since the
+//! kernel looked. They also note what they change, which the node announces to the caches of the others.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry as Known;
@@ -26,23 +37,25 @@ const ENTRIES_MAX: i64 = 10_000_000;
 const NAME_BYTES_MAX: usize = 255;
 pub(super) const PATH_BYTES_MAX: usize = 4095;
 
-/// The plus takes the affinity from the id. With that, SQLite would scan the whole index of links (`datatype3.html`, 4.2).
+/// The start of a query for entries, with the count of their hard links. The plus takes the affinity from the id. With
+/// that affinity, SQLite would scan the whole index of links (`datatype3.html`, 4.2).
 const SELECT: &str =
     "SELECT id, parent, name, mode, uid, gid, size, mtime_ns, ctime_ns, version, stamp,
     (SELECT count(*) FROM entries AS link WHERE link.mode = 0 AND link.version = +entries.id)
     FROM entries WHERE";
 
-/// It counts no links, so each row costs the same.
+/// The query for a page of a listing. It counts no links, so each row costs the same.
 const LIST: &str = "SELECT own.name, coalesce(file.id, own.id), coalesce(file.mode, own.mode)
     FROM entries AS own LEFT JOIN entries AS file ON own.mode = 0 AND file.id = own.version
     WHERE own.parent = ? AND own.name > ? AND own.name <= ? AND +own.node IN (0, ?) AND own.stamp IS NOT ?
     ORDER BY own.name LIMIT ?";
 
-/// The file of which this row is only a further name.
+/// Returns the id of the file if this row is a hard link to one.
 fn linked_file(row: &Entry) -> Option<FileId> {
     (row.permissions.mode == HARD_LINK).then_some(row.version)
 }
 
+/// Returns `file` as it appears under the name of the hard link `row`.
 fn under_name_of(row: Entry, file: &Entry) -> Entry {
     Entry { parent: row.parent, name: row.name, link_row: Some(row.id), ..*file }
 }
@@ -57,6 +70,7 @@ impl<'a> Entries<'a> {
         Self { transaction }
     }
 
+    /// Returns the rows that meet an SQL condition, without following hard links.
     pub(super) fn select(&self, condition: &str, values: impl Params) -> Result<Vec<Entry>> {
         self.transaction.rows(&format!("{SELECT} {condition}"), values, |row| {
             Ok(Entry {
@@ -75,7 +89,7 @@ impl<'a> Entries<'a> {
         })
     }
 
-    /// Gives the file in place of a row that is a further name of it.
+    /// Returns the file of a hard link, under the link's name. Any other row is returned as it is.
     fn follow(&self, row: Entry) -> Result<Entry> {
         match linked_file(&row) {
             Some(file) => Ok(under_name_of(row, &self.get(file)?.ok_or(Errno(libc::EIO))?)),
@@ -83,7 +97,7 @@ impl<'a> Entries<'a> {
         }
     }
 
-    /// Also finds an entry that was removed a moment ago.
+    /// Returns the entry with this id, even if it was removed a moment ago.
     pub fn get(&self, id: FileId) -> Result<Option<Entry>> {
         Ok(self.select("id = ?", [id])?.pop())
     }
@@ -93,11 +107,13 @@ impl<'a> Entries<'a> {
         Ok(self.get(id)?.filter(|entry| !entry.is_removed()))
     }
 
+    /// Returns the entry of a name in a directory, following a hard link.
     pub fn child(&self, parent: FileId, name: &[u8]) -> Result<Option<Entry>> {
         self.row_named(parent, name)?.map(|row| self.follow(row)).transpose()
     }
 
-    /// Like [`Self::child`], for a caller that may know a file with many names, which are slow to count.
+    /// Like [`Self::child`], but it first asks `known` for the file of a hard link. That saves counting the links of a
+    /// file with many names again.
     pub fn child_of_known(
         &self,
         parent: FileId,
@@ -111,7 +127,8 @@ impl<'a> Entries<'a> {
         }
     }
 
-    /// The row of a name, which may be only a further name of a file.
+    /// Returns the row of a name, without following a hard link. This node's socket or pipe hides a file of the same
+    /// name.
     pub fn row_named(&self, parent: FileId, name: &[u8]) -> Result<Option<Entry>> {
         if name.len() > NAME_BYTES_MAX {
             return Err(Errno(libc::ENAMETOOLONG));
@@ -123,10 +140,12 @@ impl<'a> Entries<'a> {
         Ok(rows.pop())
     }
 
+    /// Like [`Self::child`], but a missing name is ENOENT.
     pub fn existing(&self, name: &Name) -> Result<Entry> {
         self.child(name.parent, &name.name)?.ok_or(Errno(libc::ENOENT))
     }
 
+    /// Returns all entries of a directory, following hard links.
     pub fn children(&self, parent: FileId) -> Result<Vec<Entry>> {
         let rows =
             self.select("parent = ? AND node IN (0, ?)", [parent, self.transaction.node()])?;
@@ -142,8 +161,8 @@ impl<'a> Entries<'a> {
         rows.into_iter().map(follow).collect()
     }
 
-    /// The first `count` names behind `after` and up to `last`, each with the id and the mode of its file. Tombstones are
-    /// left out.
+    /// Returns the first `count` names that sort after `after`, up to and including `last`, each with the id and the
+    /// mode of its file. Tombstones are left out.
     pub fn list(
         &self,
         parent: FileId,
@@ -154,12 +173,13 @@ impl<'a> Entries<'a> {
         self.transaction.rows(LIST, values, |row| row.try_into())
     }
 
-    /// It is empty if the directory is.
+    /// Returns the name that sorts last in a directory, or an empty name if there is none.
     pub fn last_name(&self, parent: FileId) -> Result<Vec<u8>> {
         let query = "SELECT name FROM entries WHERE parent = ? ORDER BY name DESC LIMIT 1";
         Ok(self.transaction.value(query, [parent])?.unwrap_or_default())
     }
 
+    /// Returns the entry at a path, which is relative to the root directory.
     pub fn at(&self, path: &[u8]) -> Result<Option<Entry>> {
         let mut found: Option<Entry> = None;
         for name in path.split(|byte| *byte == b'/') {
@@ -183,9 +203,10 @@ impl<'a> Entries<'a> {
             .pop())
     }
 
-    /// Its own name, its `.`, and the `..` of each directory in it. Programs take 1 for "not counted" (ext4(5),
-    /// `dir_nlink`).
+    /// Returns the link count of a directory: its own name, its `.`, and the `..` of each directory in it. It is 1 if
+    /// there are too many or the query fails, which programs take for "not counted" (ext4(5), `dir_nlink`).
     pub fn links_of_directory(&self, directory: FileId) -> u32 {
+        // 61440 is `S_IFMT`, and 16384 is `S_IFDIR`.
         let query = "SELECT count(*) FROM (
             SELECT 1 FROM entries INDEXED BY subfolders WHERE parent = ? AND mode & 61440 = 16384 LIMIT ?)";
         let count = self
@@ -196,6 +217,7 @@ impl<'a> Entries<'a> {
         count.filter(|count| *count <= SUBDIRECTORIES_COUNTED_MAX).map_or(1, |count| count + 2)
     }
 
+    /// Notes that the transaction changes these subjects, so that the commit announces them to the other nodes.
     fn announce(&self, subjects: &[Subject<'_>]) {
         self.transaction.note_changed(subjects.iter().map(|subject| subject.key()));
     }
@@ -219,6 +241,7 @@ impl<'a> Entries<'a> {
         Ok(lineage)
     }
 
+    /// Returns the path of an entry, relative to the root directory. It fails with ENOENT if the entry is removed.
     pub fn path(&self, id: FileId) -> Result<Vec<u8>> {
         Ok(self.lineage(id)?.into_iter().map(|(_, name)| name).collect::<Vec<_>>().join(&b'/'))
     }
@@ -247,6 +270,7 @@ impl<'a> Entries<'a> {
         self.select("id IN (SELECT version FROM entries WHERE mode = 0)", [])
     }
 
+    /// Returns the column `content`: the target of a symbolic link, or the encoded list of a file's pieces.
     pub fn content(&self, id: FileId) -> Result<Vec<u8>> {
         self.transaction
             .value("SELECT content FROM entries WHERE id = ?", [id])?
@@ -258,7 +282,7 @@ impl<'a> Entries<'a> {
         Ok(decode(&self.content(file)?, (FILE_BYTES_MAX / PIECE_BYTES) as usize))
     }
 
-    /// `target` is the target of a symbolic link.
+    /// Makes a new entry with a new id. `target` is the target of a symbolic link, and otherwise empty.
     pub fn insert(
         &self,
         parent: FileId,
@@ -275,7 +299,8 @@ impl<'a> Entries<'a> {
         )
     }
 
-    /// The permissions that a new entry gets in a directory. inode(7): the set-group-ID bit of a directory.
+    /// Returns the permissions that a new entry gets in a directory, which differ if that has the set-group-ID bit
+    /// (inode(7)).
     pub fn inherit(&self, parent: FileId, mut permissions: Permissions) -> Result<Permissions> {
         if let Some(directory) =
             self.get(parent)?.filter(|directory| directory.permissions.mode & libc::S_ISGID != 0)
@@ -287,7 +312,7 @@ impl<'a> Entries<'a> {
         Ok(permissions)
     }
 
-    /// Like [`Self::insert`], with an id that was drawn earlier, and with exactly these permissions.
+    /// Like [`Self::insert`], with an id that was allocated earlier, and with exactly these permissions.
     pub fn insert_as(
         &self,
         id: FileId,
@@ -334,6 +359,7 @@ impl<'a> Entries<'a> {
         let row = self.insert_as(row, parent, name, permissions, b"")?;
         let mut row = Entry { version: file.id, ..row };
         self.update(&mut row)?;
+        // This updates the file's change time.
         self.update(&mut file.clone())?;
         self.follow(row)
     }
@@ -358,7 +384,8 @@ impl<'a> Entries<'a> {
     /// Fails if a new entry cannot have this name, or if the tree is full.
     pub fn check_insert(&self, parent: FileId, name: &[u8]) -> Result<()> {
         self.check_free(parent, name)?;
-        if self.transaction.value("SELECT entries FROM totals", [])? >= Some(ENTRIES_MAX) {
+        let entries: Option<i64> = self.transaction.value("SELECT entries FROM totals", [])?;
+        if entries.is_some_and(|entries| entries >= ENTRIES_MAX) {
             let why = format!(
                 "the mount has {ENTRIES_MAX} files and directories, which is the limit; remove some"
             );
@@ -375,7 +402,7 @@ impl<'a> Entries<'a> {
         self.child(parent, name)?.map_or(Ok(()), |_| Err(Errno(libc::EEXIST)))
     }
 
-    /// The directory of this path. Those that are missing are made.
+    /// Returns the id of the directory at this path, and makes the missing directories on it, like `mkdir -p`.
     pub fn make_directories(&self, path: &[u8], permissions: Permissions) -> Result<FileId> {
         let mut names = path.split(|byte| *byte == b'/').filter(|name| !name.is_empty());
         names.try_fold(ROOT, |parent, name| match self.child(parent, name)? {
@@ -385,7 +412,7 @@ impl<'a> Entries<'a> {
         })
     }
 
-    /// Stores all fields except the parent, the name and the content.
+    /// Stores all fields except the parent, the name and the content, and sets the change time to now.
     pub fn update(&self, entry: &mut Entry) -> Result<()> {
         entry.ctime_ns = self.transaction.now_ns();
         if !entry.is_removed() {
@@ -415,6 +442,7 @@ impl<'a> Entries<'a> {
             .map(drop)
     }
 
+    /// Sets the times of a directory whose names have changed.
     fn touch(&self, directory: FileId) -> Result<()> {
         self.announce(&[Subject::Listing(directory)]);
         self.transaction
@@ -425,8 +453,10 @@ impl<'a> Entries<'a> {
             .map(drop)
     }
 
+    /// Removes the name under which `entry` was found, which must be of the `expected` kind, and empty if it is a
+    /// directory.
     pub fn remove(&self, entry: &Entry, expected: Expected) -> Result<()> {
-        if Expected::of(entry) != expected {
+        if Expected::for_entry(entry) != expected {
             return Err(Errno(if entry.is_directory() { libc::EISDIR } else { libc::ENOTDIR }));
         }
         if self.any_child(entry.id)?.is_some() {
@@ -443,8 +473,8 @@ impl<'a> Entries<'a> {
         Ok(())
     }
 
-    /// The name must be free. Rule 31: the checks are repeated here, because each kernel knows only its own view of the
-    /// tree.
+    /// Moves an entry to a name that must be free. It refuses to move a directory into itself, which a rename on
+    /// another node can have made of a rename that this node's kernel found valid.
     pub fn rename(&self, entry: &Entry, parent: FileId, name: &[u8]) -> Result<()> {
         if self.lineage(parent)?.iter().any(|(id, _)| *id == entry.id) {
             cov_mark::hit!(move_into_itself_is_refused);
@@ -467,6 +497,7 @@ impl<'a> Entries<'a> {
         self.place(one, other.parent, &other.name)
     }
 
+    /// Changes the parent and the name of the row under which `entry` was found, without any check.
     fn place(&self, entry: &Entry, parent: FileId, name: &[u8]) -> Result<()> {
         self.announce(&[
             Subject::Entry(entry.id),
@@ -489,7 +520,7 @@ mod tests {
     use super::*;
     use crate::tables::fixtures::{DIRECTORY, FILE, on, tree};
 
-    /// Rule 31: each of these changes was valid for the kernel that asked for it.
+    /// Each of these changes was valid for the kernel that asked for it.
     #[test]
     fn a_change_that_conflicts_with_another_nodes_change_is_refused() {
         cov_mark::check!(move_into_itself_is_refused);

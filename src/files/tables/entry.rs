@@ -1,60 +1,69 @@
-//! One row of the table `entries`, and the ways to refer to it.
+//! [`Entry`], which describes one file, directory or other name on the mount, and the types that refer to one.
+//!
+//! Entries are the rows of the table `entries` in the *tree*, the replicated SQLite database of all ordinary files. The
+//! SQLite databases of programs are stored elsewhere, but each has an entry for its permissions and times.
 
 use crc_fast::{CrcAlgorithm, checksum};
 use serde::{Deserialize, Serialize};
 
+/// The id of an entry. It is the same on all nodes, and is never reused.
 pub type FileId = i64;
 
+/// The id of the mount's top directory.
 pub const ROOT: FileId = 1;
 
 /// The parent of removed entries. They stay for a moment, for programs that have just looked them up.
 pub(super) const REMOVED: FileId = 0;
 
-/// Rule 50: the stamp of an entry whose database is being deleted. It keeps an interrupted `rm` from leaving an empty
-/// file.
+/// The [stamp](Entry::stamp) of an entry whose database is being deleted. Such an entry counts as removed once the
+/// database is gone, so that an interrupted `rm` leaves no empty file.
 pub const TOMBSTONE: i64 = i64::MIN;
 
 /// The stamp of a version that has replaced the whole file has these upper 24 bits. The other bits are random.
 const WHOLE_FILE: i64 = 0x57_484c << 40;
 const RANDOM_BITS: i64 = (1 << 40) - 1;
 
-/// The stamp of the version that a draft with this stamp makes of a whole file.
+/// Returns the stamp of a version that replaces the whole file, given the random stamp of the writes that made it.
 pub fn stamp_of_whole_file(stamp: i64) -> i64 {
     WHOLE_FILE | (stamp & RANDOM_BITS)
 }
 
+/// The kind, mode and owner of an entry.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Permissions {
-    /// With the kind of file, as `st_mode` has it.
+    /// The permission bits with the kind of file, as in `st_mode`.
     pub mode: u32,
     pub uid: u32,
     pub gid: u32,
 }
 
 impl Permissions {
-    /// The permissions of a directory whose files have these. Whoever may read those may enter it.
+    /// Returns the permissions of a directory whose files have these. Whoever may read those may enter it.
     pub(crate) fn for_directory(self) -> Self {
         let mode = self.mode & 0o666;
         Self { mode: libc::S_IFDIR | mode | (mode & 0o444) >> 2, ..self }
     }
 
-    /// The permissions of a new database in the root directory, whose file was created with these. The `settings` replace
-    /// them only if they share the mount with somebody, and the creator has left the mode as SQLite makes it
-    /// (`SQLITE_DEFAULT_FILE_PERMISSIONS`, `os_unix.c`).
+    /// Returns the permissions of a new database in the root directory, whose file was created with these. The node's
+    /// `settings` replace them only if they share the mount with another user or group, and the creator has left the
+    /// mode as SQLite makes it (`SQLITE_DEFAULT_FILE_PERMISSIONS`, `os_unix.c`).
     pub(crate) fn for_new_database(self, settings: Self) -> Self {
         let is_shared = (settings.uid, settings.gid, settings.mode & 0o006) != (0, 0, 0);
         if is_shared && self.mode & 0o7777 == 0o644 { settings } else { self }
     }
 
-    /// Whether a user other than root may remove or rename an entry with these permissions in the root directory, if it
-    /// is not the directory's owner. That is the rule of a sticky directory, except for files that others may overwrite
-    /// anyway. The bit itself would make the kernel refuse SQLite's `O_CREAT` on each database of another user
-    /// (`protected_regular` in `proc_sys_fs(5)`).
-    pub(crate) fn let_remove(self, uid: u32) -> bool {
+    /// Whether the user `uid`, who is neither root nor the directory's owner, may remove or rename an entry with these
+    /// permissions in the root directory.
+    ///
+    /// That is the rule of a sticky directory, except for files that others may overwrite anyway. The sticky bit itself
+    /// would make the kernel refuse SQLite's `O_CREAT` on each database of another user (`protected_regular` in
+    /// `proc_sys_fs(5)`).
+    pub(crate) fn allows_removal_by(self, uid: u32) -> bool {
         self.uid == uid || (self.mode & libc::S_IFMT == libc::S_IFREG && self.mode & 0o022 != 0)
     }
 }
 
+/// The name and the attributes of one file, directory, symbolic link, socket or pipe.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Entry {
     pub id: FileId,
@@ -64,19 +73,22 @@ pub struct Entry {
     pub size: u64,
     pub mtime_ns: i64,
     pub ctime_ns: i64,
-    /// It rises with each new content.
+    /// A number that rises with each new content.
     pub version: i64,
-    /// The request or the draft that made this version recognises it by this number.
+    /// A number that the last writer has chosen, by which it recognises its own change when it retries. Special values
+    /// mark a [`TOMBSTONE`] and a version that has replaced the whole file. The entry of a database has the time of a
+    /// commit here.
     pub stamp: i64,
     /// How many further names the file has.
     #[serde(skip)]
     pub hard_links: u32,
-    /// The row of the name, if the file was found by one of these. `parent` and `name` are then those of that row.
+    /// The row of the hard link by which the file was found, if any. `parent` and `name` are then those of that row.
     #[serde(skip)]
     pub link_row: Option<FileId>,
 }
 
 impl Entry {
+    /// Returns the kind of file, such as `S_IFREG`.
     pub fn kind(&self) -> u32 {
         self.permissions.mode & libc::S_IFMT
     }
@@ -103,8 +115,10 @@ impl Entry {
     }
 }
 
-/// The kind of entry that a removal is for. Its kernel may have cached another entry of that name. Records store it.
+/// The kind of entry that a removal is for: `unlink` expects a file, and `rmdir` a directory. The kernel's own check is
+/// not enough, because it may have cached an entry that another node has replaced.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+// RENAME Expected -> ExpectedKind
 pub enum Expected {
     /// Anything but a directory.
     File,
@@ -112,7 +126,7 @@ pub enum Expected {
 }
 
 impl Expected {
-    pub fn of(entry: &Entry) -> Self {
+    pub fn for_entry(entry: &Entry) -> Self {
         if entry.is_directory() { Self::Directory } else { Self::File }
     }
 }
@@ -129,21 +143,25 @@ impl Name {
         Self { parent, name: name.to_vec() }
     }
 
-    pub fn of(entry: &Entry) -> Self {
+    pub fn from_entry(entry: &Entry) -> Self {
         Self::new(entry.parent, &entry.name)
     }
 }
 
-/// What a program may ask for, and a transaction may change.
+/// Something that a program can read and a transaction can change. A node announces the subjects of its changes to the
+/// others, whose reads of them then wait for the change.
 #[derive(Clone, Copy)]
 pub enum Subject<'a> {
+    /// The attributes and the content of an entry.
     Entry(FileId),
+    /// One name in a directory.
     Name(FileId, &'a [u8]),
+    /// The set of names in a directory.
     Listing(FileId),
 }
 
 impl Subject<'_> {
-    /// The number by which nodes announce it to each other.
+    /// Returns the number that stands for the subject in an announcement.
     pub fn key(self) -> u64 {
         match self {
             Self::Entry(id) => id.cast_unsigned(),
@@ -155,7 +173,7 @@ impl Subject<'_> {
     }
 }
 
-/// The path of a name in a directory. That of the root directory is empty.
+/// Returns the path of a name in a directory. The path of the root directory is empty.
 pub fn join(directory: &[u8], name: &[u8]) -> Vec<u8> {
     if directory.is_empty() { name.to_vec() } else { [directory, b"/", name].concat() }
 }

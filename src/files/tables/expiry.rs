@@ -1,11 +1,20 @@
-//! Deletes the rows that nothing uses any more.
+//! Finds, times and deletes the rows of the tree that nothing uses any more. [`crate::expiry`] drives this
+//! periodically.
 //!
-//! Rule 74: a row expires when one node has seen it unused and unchanged for long enough, by its own monotonic clock. So
-//! a wrong clock deletes no block of a running upload. The time in the row comes from the writer's clock, and serves only
-//! as a *stamp* that shows a renewal.
+//! The *tree* is the replicated SQLite database of all ordinary files. Three kinds of its rows can be unused: removed
+//! entries, *pieces* (64 KiB of content), and *blocks* (up to 4 MiB of content, in a file outside the tree). They stay
+//! for a while, because a program may still read them, or an upload may be about to use them.
 //!
-//! The stamp of *replaced* content is odd: it has lost its last use, and nobody has asked for it since. Only such content can
-//! be [released](crate::expiring) sooner.
+//! Each row has a time from its writer's clock, which serves only as a *stamp*: a new value shows that the row was
+//! renewed. The stamp of *replaced* content is odd: it has lost its last use, and nobody has asked for it since. Only
+//! such content can be deleted sooner, once all members have released it.
+//!
+//! # Rules
+//!
+//! - **Expiry uses one monotonic clock.** A removed entry, a piece or a block expires only when the leader has seen it
+//!   unused and unrenewed for the whole time, by its own monotonic clock, or when all members have released it. Without
+//!   it, a leader whose clock is ahead deletes the blocks of a running upload, and one whose clock is behind frees no
+//!   space.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -22,6 +31,7 @@ use crate::error::Result;
 /// How many rows of each table a node watches. The others begin to wait when these are gone.
 const WATCHED_MAX: usize = 200_000;
 
+/// A table that can have unused rows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Table {
     Entries,
@@ -30,7 +40,7 @@ enum Table {
 }
 
 impl Table {
-    /// Selects the id and the stamp of each unused row.
+    /// Returns the query for the id and the stamp of each unused row.
     fn unused(self) -> String {
         match self {
             Self::Entries => format!("SELECT id, ctime_ns FROM entries WHERE parent = {REMOVED}"),
@@ -49,7 +59,7 @@ pub struct UnusedRow {
 }
 
 impl UnusedRow {
-    /// The [id](super::row_of) and the stamp of a piece or a block.
+    /// Returns the [id](super::row_of) and the stamp of a piece or a block, or `None` for an entry.
     pub fn content(&self) -> Option<(PieceId, i64)> {
         match self.table {
             Table::Entries => None,
@@ -62,17 +72,19 @@ impl UnusedRow {
         self.table != Table::Entries && self.stamp & 1 == 1
     }
 
+    /// Returns how long the row must stay unused before it expires, given the node's `expiry` time for content.
     fn lifetime(&self, expiry: Duration) -> Duration {
         match self.table {
-            // For programs that have just looked it up.
+            // An entry stays only for programs that have just looked it up.
             Table::Entries => expiry / 12,
+            // The piece was uploaded ahead of the version that will use it.
             Table::Pieces if is_sent_ahead(self.stamp) => AHEAD,
             Table::Pieces | Table::Blocks => expiry,
         }
     }
 }
 
-/// When this node first saw each unused row.
+/// The time at which this node first saw each unused row. A renewed row has another stamp, and so starts anew.
 #[derive(Default)]
 pub struct ExpiryTimers(BTreeMap<UnusedRow, Instant>);
 
@@ -84,8 +96,8 @@ impl ExpiryTimers {
         expired.map(|(row, _)| *row).collect()
     }
 
-    /// The content that was seen replaced before this time. There is none while some pieces are not watched, because
-    /// a patch among those may need any of the others.
+    /// Returns the content that was first seen replaced before this time. There is none while some pieces are not
+    /// watched, because one of those may be a patch that is based on any of the others.
     pub fn replaced_before(&self, limit: Instant) -> Vec<UnusedRow> {
         if self.0.keys().filter(|row| row.table == Table::Pieces).count() >= WATCHED_MAX {
             return Vec::new();
@@ -113,6 +125,7 @@ impl<'a> UnusedRows<'a> {
         }
     }
 
+    /// Returns the unused rows, up to [`WATCHED_MAX`] of each table.
     pub fn all(&self) -> Result<Vec<UnusedRow>> {
         let mut all = Vec::new();
         for table in [Table::Entries, Table::Pieces, Table::Blocks] {
@@ -195,7 +208,7 @@ mod tests {
         assert_eq!(replaced(), (1, 30));
     }
 
-    /// Rule 74: a wrong clock must neither delete the blocks of a running upload nor keep space in use.
+    /// A wrong clock must neither delete the blocks of a running upload nor keep space in use.
     #[test]
     fn content_stays_equally_long_whatever_the_writers_clock_says() {
         for clock in [0, 86_400, 9_000_000] {

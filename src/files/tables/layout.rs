@@ -1,4 +1,16 @@
-//! Where each piece of a file is: in the table `pieces`, in a block, or nowhere because it is a hole.
+//! How a file's content is addressed: the meaning of a [`PieceId`], and the stored form of a file's list of them.
+//!
+//! A file consists of *ranges* of 4 MiB, and a range of 64 *pieces* of 64 KiB. The id of a piece says where it is:
+//!
+//! | Id | The piece is |
+//! |---|---|
+//! | 0 | A hole, which reads as zeros |
+//! | Below 2^61 | A row of the *tree*, the replicated SQLite database of all ordinary files |
+//! | With bit 61 | A *patch*: a row of the tree with the differences from another piece, its *base* |
+//! | With bit 62 | A part of a *block*, an immutable file with one range. The lowest 6 bits are its index there. |
+//!
+//! The module also has the thresholds for when a range is stored as a block. They work on the ids alone, without a
+//! query.
 
 use std::ops::Range;
 
@@ -13,30 +25,34 @@ pub const HOLE: PieceId = 0;
 /// A file consists of *ranges* of this many pieces. A block has the content of one range.
 pub const RANGE_PIECES: usize = (BLOCK_BYTES / PIECE_BYTES) as usize;
 
+/// The bit that marks a piece of a block.
 const IN_BLOCK: PieceId = 1 << 62;
 const INDEX_BITS: u32 = RANGE_PIECES.ilog2();
 
+/// Returns the id of the piece with this index in a block.
 pub fn in_block(block: BlockId, index: usize) -> PieceId {
     IN_BLOCK | block << INDEX_BITS | index.cast_signed() as i64
 }
 
-/// The block that has this piece, and the piece's index in it.
+/// Returns the block that has this piece, and the piece's index in it. `None` means that the piece is in no block.
 pub fn block_of(piece: PieceId) -> Option<(BlockId, usize)> {
     (piece >= IN_BLOCK)
         .then(|| ((piece - IN_BLOCK) >> INDEX_BITS, piece.cast_unsigned() as usize % RANGE_PIECES))
 }
 
-/// The id that stands for the row of a piece. All pieces of a block have that of its first one.
+/// Returns the id that stands for the row of a piece. All pieces of a block share one row, and the id of the first one.
 pub fn row_of(piece: PieceId) -> PieceId {
     block_of(piece).map_or(piece, |(block, _)| in_block(block, 0))
 }
 
+/// The bit that marks a patch.
 const PATCH: PieceId = 1 << 61;
 
-/// In the id of a patch: the piece beneath all patches is in a block, or a hole.
+/// The bit in the id of a patch which says that the piece beneath all its patches is in a block, or is a hole.
 const OUTSIDE_THE_TREE: PieceId = 1 << 6;
 
-/// The *weight* of a patch is the size of its chain in these units. Each patch adds at least one.
+/// The lowest 6 bits of a patch's id are its *weight*: the size of the whole chain of patches down to the unpatched
+/// piece, in these units. Each patch adds at least one.
 const WEIGHT_BYTES: usize = 2048;
 const WEIGHT_MAX: i64 = OUTSIDE_THE_TREE - 1;
 
@@ -48,6 +64,7 @@ fn weight_of(piece: PieceId) -> i64 {
     if is_patch(piece) { piece & WEIGHT_MAX } else { 0 }
 }
 
+/// Returns the weight of a new patch of this size on `base`.
 fn weight_with(base: PieceId, bytes: usize) -> i64 {
     weight_of(base) + bytes.div_ceil(WEIGHT_BYTES).max(1).cast_signed() as i64
 }
@@ -61,19 +78,20 @@ fn is_patch_outside_the_tree(piece: PieceId) -> bool {
     is_patch(piece) && piece & OUTSIDE_THE_TREE != 0
 }
 
-/// The id of a patch has what [`is_loose`] needs to know of it. `number` makes it unique.
+/// Returns the id of a new patch of this size on `base`. It encodes what [`is_loose`] needs, and `number` makes it
+/// unique.
 pub fn patch_id(number: i64, base: PieceId, bytes: usize) -> PieceId {
     let is_outside = base == HOLE || block_of(base).is_some() || is_patch_outside_the_tree(base);
     let place = if is_outside { OUTSIDE_THE_TREE } else { 0 };
     PATCH | number << 7 | place | weight_with(base, bytes).min(WEIGHT_MAX)
 }
 
-/// The indices of the pieces in one range, of a file with this many pieces.
+/// Returns the indices of the pieces in one range, of a file with this many pieces.
 pub fn pieces_of_range(range: usize, pieces: usize) -> Range<usize> {
     (range * RANGE_PIECES).min(pieces)..((range + 1) * RANGE_PIECES).min(pieces)
 }
 
-/// The indices at which two versions have other pieces. Holes follow the end of each. It passes equal ranges quickly.
+/// Returns the indices at which two versions have different pieces. The shorter one counts as padded with holes.
 pub fn differences<'a>(
     one: &'a [PieceId],
     other: &'a [PieceId],
@@ -92,8 +110,9 @@ pub fn is_worth_a_block(changed: usize, pieces: usize) -> bool {
     changed > 1 && changed * 4 > pieces
 }
 
-/// Whether so much of a range lies outside of its main block that it should become a new one. Patches count by their
-/// size, so a block never costs more than the patches that it replaces.
+/// Whether a range is *loose*: so much of it lies outside of its main block, the one with most of its pieces, that it
+/// should become a new block. Patches count by their size, so a block never costs more than the patches that it
+/// replaces.
 pub fn is_loose(range: &[PieceId]) -> bool {
     let patch_bytes = range
         .iter()
@@ -106,6 +125,7 @@ pub fn is_loose(range: &[PieceId]) -> bool {
     let stored =
         || range.iter().filter(|piece| **piece != HOLE && !is_patch_outside_the_tree(**piece));
     let first = stored().next().and_then(block);
+    // This is a shortcut for the common case that all lies in one block.
     if first.is_some() && stored().all(|piece| block(piece) == first) {
         return false;
     }
@@ -114,7 +134,7 @@ pub fn is_loose(range: &[PieceId]) -> bool {
     is_worth_a_block(stored().count() - in_main.unwrap_or(0), range.len())
 }
 
-/// Numbers of 8 bytes each, big-endian.
+/// Encodes numbers with 8 bytes each, big-endian.
 pub fn to_bytes(numbers: &[i64]) -> Vec<u8> {
     numbers.iter().flat_map(|number| number.to_be_bytes()).collect()
 }
@@ -123,8 +143,9 @@ pub fn from_bytes(bytes: &[u8]) -> Vec<i64> {
     bytes.as_chunks().0.iter().map(|number| i64::from_be_bytes(*number)).collect()
 }
 
-/// The column `content` of a file. A negative number `-n` repeats the step of the piece before it `n`
-/// times: a hole is followed by holes, and a piece of a block by the next ones. So a range takes 16 bytes.
+/// Encodes a list of pieces for the column `content`, with run lengths. A negative number `-n` continues the id before
+/// it `n` times: a hole with holes, and a piece of a block with the next pieces. So a range in one block takes 16
+/// bytes.
 pub fn encode(pieces: &[PieceId]) -> Vec<u8> {
     let mut numbers = Vec::new();
     let mut rest = pieces;
@@ -139,7 +160,7 @@ pub fn encode(pieces: &[PieceId]) -> Vec<u8> {
     to_bytes(&numbers)
 }
 
-/// It gives at most `pieces_max` pieces, whatever a damaged tree says.
+/// The reverse of [`encode`]. Runs end at `pieces_max` pieces, whatever a damaged tree says.
 pub fn decode(content: &[u8], pieces_max: usize) -> Vec<PieceId> {
     let mut pieces = Vec::new();
     for number in from_bytes(content) {
@@ -155,6 +176,7 @@ pub fn decode(content: &[u8], pieces_max: usize) -> Vec<PieceId> {
     pieces
 }
 
+/// Returns the difference between the ids in a run that begins with this piece, or `None` if no run can begin with it.
 fn step_of(piece: PieceId) -> Option<i64> {
     if piece == HOLE { Some(0) } else { block_of(piece).map(|_| 1) }
 }

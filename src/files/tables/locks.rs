@@ -1,23 +1,34 @@
-//! The locks of `flock` and `fcntl` on ordinary files.
+//! The tables that make `flock` and `fcntl` locks on ordinary files hold across the cluster.
+//!
+//! They belong to the *tree*, the replicated SQLite database of all ordinary files, so each change is ordered by Raft.
+//!
+//! - [`LockRows`] has a row for each locked range. To decide on a request, it loads a file's rows into a [`LockTable`],
+//!   which implements the POSIX rules.
+//! - [`LockWaiters`] queues the nodes that wait for an exclusive lock.
+//! - [`LeaseTable`] has each node's *lease*. A node keeps renewing it, and loses its locks if it stops.
+
+use std::collections::BTreeSet;
 
 use rusqlite::params;
 use serde::{Deserialize, Serialize};
 
+use super::entries::Entries;
 use super::entry::FileId;
 use super::transaction::Transaction;
 use crate::error::{FileError, Result};
 use litefs_py_base::ports::{ByteRange, LockKind};
 use litefs_py_logic::locks::{Lock, LockTable};
 
-/// One owner of locks on one file, on this node. The two kinds of locks do not see each other.
+/// One owner of locks on one file, on this node. `flock` locks and `fcntl` locks do not conflict with each other.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Locker {
     pub file: FileId,
     pub is_flock: bool,
+    /// The kernel's id of the lock owner.
     pub owner: i64,
 }
 
-/// Its owner is a node, and an owner on it.
+/// A lock of any node. Its owner is the pair of a node's id and a lock owner on that node.
 pub type FileLock = Lock<(i64, i64)>;
 
 /// The table `locks`.
@@ -30,6 +41,7 @@ impl<'a> LockRows<'a> {
         Self { transaction }
     }
 
+    /// Loads the locks of all nodes that are of the locker's file and kind.
     fn lock_table(&self, locker: Locker) -> Result<LockTable<(i64, i64)>> {
         let mut table = LockTable::new();
         let query = "SELECT node, owner, pid, first_byte, last_byte, is_exclusive FROM locks WHERE file = ? AND is_flock = ?";
@@ -46,7 +58,7 @@ impl<'a> LockRows<'a> {
         Ok(table)
     }
 
-    /// The conflicting lock. Its pid is 0 if its holder runs on another node.
+    /// Returns a lock that conflicts with this request, if any. Its pid is 0 if its holder runs on another node.
     pub fn conflict(
         &self,
         locker: Locker,
@@ -81,7 +93,8 @@ impl<'a> LockRows<'a> {
         }
     }
 
-    /// Returns whether the locker has any lock afterwards.
+    /// Sets or releases a range for the locker, and fails with EAGAIN in a conflict. Returns whether the locker has any
+    /// lock afterwards.
     pub fn lock(&self, locker: Locker, pid: u32, range: ByteRange, kind: LockKind) -> Result<bool> {
         let mut table = self.lock_table(locker)?;
         let owner = (self.transaction.node(), locker.owner);
@@ -109,6 +122,7 @@ impl<'a> LockRows<'a> {
         Ok(rows > 0)
     }
 
+    /// Removes all locks of the locker.
     pub fn unlock(&self, locker: Locker) -> Result<()> {
         let values = params![locker.file, locker.is_flock, self.transaction.node(), locker.owner];
         self.transaction
@@ -138,7 +152,7 @@ impl<'a> LockRows<'a> {
         Ok(table.locks().any(|lock| lock.owner == owner))
     }
 
-    /// Whether a program on another node has a record lock on this byte.
+    /// Whether a program on another node has an `fcntl` lock on this byte.
     pub fn is_locked_elsewhere(&self, file: FileId, byte: u64) -> Result<bool> {
         let table = self.lock_table(Locker { file, is_flock: false, owner: 0 })?;
         Ok(table.locks().any(|lock| {
@@ -166,7 +180,7 @@ impl<'a> LockRows<'a> {
         Ok(own(LockKind::Shared).next().is_some() && !own(LockKind::Exclusive).any(has_byte))
     }
 
-    /// The ranges of a file that have record locks, on any node.
+    /// Returns the ranges of a file that have `fcntl` locks, on any node.
     pub fn locked_ranges(&self, file: FileId) -> Result<Vec<ByteRange>> {
         let table = self.lock_table(Locker { file, is_flock: false, owner: 0 })?;
         Ok(table.locks().map(|lock| lock.range).collect())
@@ -191,13 +205,141 @@ impl<'a> LockRows<'a> {
     }
 }
 
+/// A lock that programs wait for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub struct WantedLock {
+    pub file: FileId,
+    pub is_flock: bool,
+    pub first_byte: u64,
+    pub last_byte: u64,
+    pub is_exclusive: bool,
+}
+
+/// The SQL condition for the rows of `lock_waiters` that belong to one lock.
+const OF_WANTED: &str = "file = ?1 AND is_flock = ?2 AND first_byte = ?3 AND last_byte = ?4";
+
+/// The table `lock_waiters`, which has the order in which nodes get an exclusive lock that they wait for.
+pub struct LockWaiters<'a> {
+    transaction: &'a Transaction<'a>,
+}
+
+impl<'a> LockWaiters<'a> {
+    pub(super) fn new(transaction: &'a Transaction<'a>) -> Self {
+        Self { transaction }
+    }
+
+    /// Returns the parameters `?1` to `?5` of the statements: the lock, and this node.
+    fn waiter(&self, wanted: WantedLock) -> [i64; 5] {
+        let WantedLock { file, is_flock, first_byte, last_byte, .. } = wanted;
+        [
+            file,
+            is_flock.into(),
+            first_byte.cast_signed(),
+            last_byte.cast_signed(),
+            self.transaction.node(),
+        ]
+    }
+
+    /// Gives this node the last place among those that wait, unless it has a place.
+    pub fn join(&self, wanted: WantedLock) -> Result<()> {
+        let insert = format!(
+            "INSERT OR IGNORE INTO lock_waiters
+             SELECT ?1, ?2, ?3, ?4, ?5, coalesce(max(number), 0) + 1 FROM lock_waiters WHERE {OF_WANTED}"
+        );
+        self.transaction.run(&insert, self.waiter(wanted)).map(drop)
+    }
+
+    /// Whether another node is the first in the queue.
+    pub fn has_earlier(&self, wanted: WantedLock) -> Result<bool> {
+        let first = format!(
+            "SELECT node <> ?5 FROM lock_waiters WHERE {OF_WANTED} ORDER BY number LIMIT 1"
+        );
+        Ok(self.transaction.value(&first, self.waiter(wanted))?.unwrap_or(false))
+    }
+
+    /// Gives up this node's place.
+    pub fn leave(&self, wanted: WantedLock) -> Result<()> {
+        let delete = format!("DELETE FROM lock_waiters WHERE {OF_WANTED} AND node = ?5");
+        self.transaction.run(&delete, self.waiter(wanted)).map(drop)
+    }
+
+    /// Like [`Self::leave`], but it also removes the first node, which has not taken the lock when it was free.
+    pub fn overtake(&self, wanted: WantedLock) -> Result<()> {
+        let first = format!("number = (SELECT min(number) FROM lock_waiters WHERE {OF_WANTED})");
+        let delete =
+            format!("DELETE FROM lock_waiters WHERE {OF_WANTED} AND (node = ?5 OR {first})");
+        self.transaction.run(&delete, self.waiter(wanted)).map(drop)
+    }
+}
+
+/// The table `leases`, with a row for each node that has to keep renewing its locks.
+pub struct LeaseTable<'a> {
+    transaction: &'a Transaction<'a>,
+    entries: Entries<'a>,
+}
+
+impl<'a> LeaseTable<'a> {
+    pub(super) fn new(transaction: &'a Transaction<'a>) -> Self {
+        Self { transaction, entries: Entries::new(transaction) }
+    }
+
+    /// Gives a node a lease, or renews it.
+    pub fn renew(&self, node: i64) -> Result<()> {
+        self.transaction
+            .run("REPLACE INTO leases VALUES (?, ?)", [node, self.transaction.next_number()?])
+            .map(drop)
+    }
+
+    /// Removes this node's lease, and leaves its locks as they are.
+    pub fn drop_own(&self) -> Result<()> {
+        self.transaction
+            .run("DELETE FROM leases WHERE node = ?", [self.transaction.node()])
+            .map(drop)
+    }
+
+    /// Returns the nodes that need a lease: those with a lock outside the directories of the applications that they
+    /// run. `holder_of` returns the node that runs the application at a path.
+    pub fn nodes_in_need(&self, holder_of: impl Fn(&[u8]) -> Option<i64>) -> Result<BTreeSet<i64>> {
+        let mut nodes = BTreeSet::new();
+        let query = "SELECT DISTINCT node, file FROM locks";
+        for (node, file) in
+            self.transaction.rows(query, [], |row| <(i64, FileId)>::try_from(row))?
+        {
+            if !nodes.contains(&node)
+                && (self.entries.named(file)?.is_none()
+                    || holder_of(&self.entries.path(file)?) != Some(node))
+            {
+                cov_mark::hit!(lock_needs_a_lease);
+                nodes.insert(node);
+            }
+        }
+        Ok(nodes)
+    }
+
+    /// Returns each node that has a lease, with the number of its last renewal.
+    pub fn all(&self) -> Result<Vec<(i64, i64)>> {
+        self.transaction.rows("SELECT node, renewal FROM leases", [], |row| row.try_into())
+    }
+
+    /// Ends a node's lease and frees its locks, unless it has renewed since this `renewal`. Returns whether locks were
+    /// freed.
+    pub fn end(&self, node: i64, renewal: i64) -> Result<bool> {
+        Ok(self
+            .transaction
+            .run("DELETE FROM leases WHERE node = ? AND renewal = ?", [node, renewal])?
+            > 0
+            && self.transaction.run("DELETE FROM locks WHERE node = ?", [node])? > 0)
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::tables::ROOT;
-    use crate::tables::fixtures::{FILE, on, tree};
+    use crate::tables::fixtures::{DIRECTORY, FILE, on, tree};
+    use crate::tables::{Entry, Expected, Locker, ROOT, Tables};
+    use litefs_py_base::ports::{ByteRange, LockKind};
 
-    /// Rule 127: a program that has closed a file must not keep the next one from locking it.
+    /// A program that has closed a file must not keep the next one from locking it.
     #[test]
     fn a_lock_that_this_node_has_released_is_no_conflict_before_its_commit() {
         let sql = tree();
@@ -212,5 +354,68 @@ mod tests {
         assert_eq!([conflict(4), conflict(5)].map(|lock| lock.map(|it| it.pid)), [Some(55), None]);
         on(&sql, 2, 0).locks().lock(locker(5), 66, range, LockKind::Shared).unwrap();
         assert_eq!(conflict(5).map(|it| it.pid), Some(0), "the same owner on another node");
+    }
+
+    #[test]
+    fn nodes_keep_their_order_unless_the_first_is_overtaken() {
+        let sql = tree();
+        let wanted =
+            WantedLock { file: 2, is_flock: true, first_byte: 0, last_byte: 9, is_exclusive: true };
+        for node in [3, 1, 2, 3] {
+            on(&sql, node, 0).lock_waiters().join(wanted).unwrap();
+        }
+        let has_earlier = |node| on(&sql, node, 0).lock_waiters().has_earlier(wanted).unwrap();
+        assert_eq!([1, 2, 3].map(has_earlier), [true, true, false]);
+        on(&sql, 1, 0).lock_waiters().overtake(wanted).unwrap();
+        assert_eq!([1, 2, 3].map(has_earlier), [true, false, true]);
+    }
+
+    /// A node that still trusts its locks must not lose them.
+    #[test]
+    fn a_lease_that_was_renewed_meanwhile_is_not_ended() {
+        let sql = tree();
+        let first = on(&sql, 1, 0);
+        let second = on(&sql, 2, 0);
+        let locker = Locker { file: 5, is_flock: true, owner: 9 };
+        let lock = |tables: &Tables<'_>| {
+            tables
+                .locks()
+                .lock(locker, 1, ByteRange { start: 0, end: 9 }, LockKind::Exclusive)
+                .is_ok()
+        };
+        assert!(lock(&first));
+        let [old, new] = [(); 2]
+            .map(|()| first.leases().renew(1).and_then(|()| second.leases().all()).unwrap()[0].1);
+        assert!(!second.leases().end(1, old).unwrap() && !lock(&second));
+        assert!(second.leases().end(1, new).unwrap() && lock(&second));
+    }
+
+    /// A lock that the next start of an application does not free needs a lease, or it would outlive a dead machine.
+    #[test]
+    fn only_locks_outside_a_nodes_own_grants_need_a_lease() {
+        cov_mark::check!(lock_needs_a_lease);
+        let sql = tree();
+        let tables = on(&sql, 1, 0);
+        let guarded = tables.entries().insert(ROOT, b"app", DIRECTORY, b"").unwrap();
+        let [inside, outside] = [guarded.id, ROOT]
+            .map(|directory| tables.entries().insert(directory, b"lock", FILE, b"").unwrap());
+        let lock = |node, file: &Entry| {
+            let locker = Locker { file: file.id, is_flock: true, owner: 9 };
+            on(&sql, node, 0)
+                .locks()
+                .lock(locker, 1, ByteRange { start: 0, end: 9 }, LockKind::Shared)
+                .unwrap();
+        };
+        let in_need = |holder: Option<i64>| {
+            let holder_of = |path: &[u8]| if path.starts_with(b"app/") { holder } else { None };
+            Vec::from_iter(tables.leases().nodes_in_need(holder_of).unwrap())
+        };
+        lock(1, &inside);
+        lock(2, &inside);
+        assert_eq!([Some(1), Some(2), None].map(in_need), [vec![2], vec![1], vec![1, 2]]);
+        lock(1, &outside);
+        assert_eq!(in_need(Some(1)), [1, 2]);
+        tables.entries().remove(&inside, Expected::File).unwrap();
+        assert_eq!(in_need(Some(2)), [1, 2], "no epoch frees the lock of a removed file");
     }
 }

@@ -1,4 +1,5 @@
-//! The files whose content should be in blocks.
+//! The list of the *loose* files, which have so much content in the tree itself that the leader should move it into
+//! blocks ([`crate::packing`]). Trees of format 1 had no blocks, so all their large files are added to it.
 
 use super::entries::Entries;
 use super::entry::FileId;
@@ -21,7 +22,8 @@ impl<'a> LooseFiles<'a> {
         Self { transaction, entries: Entries::new(transaction) }
     }
 
-    /// Lists a file in `loose_files`, or takes it off. A range that keeps changing is not packed at once.
+    /// Lists a file if these pieces have a loose range, and otherwise takes it off the list. It is due only after a
+    /// quarter of the expiry time, so that a range that keeps changing is not packed at once.
     pub(super) fn note(&self, file: FileId, pieces: &[PieceId]) -> Result<()> {
         if pieces.chunks(RANGE_PIECES).any(is_loose) {
             let due_ns = self.transaction.now_ns() + self.transaction.expiry_ns() / 4;
@@ -73,7 +75,7 @@ impl<'a> LooseFiles<'a> {
         Ok(count.unwrap_or(0).cast_unsigned())
     }
 
-    /// The file's old ranges are packed. If it is loose again, that is from later changes.
+    /// Notes that the file was packed. If it is still listed, that is from later changes, so it is due later.
     pub fn note_packed(&self, file: FileId) -> Result<()> {
         let later = "UPDATE loose_files SET due_ns = ? WHERE file = ?";
         self.transaction

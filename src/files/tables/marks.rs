@@ -1,4 +1,4 @@
-//! Stores how far the tree has the [records](crate::records) of each node and directory.
+//! Stores the *marks*: up to which number the tree has the [records](crate::records) of each node and directory.
 
 use rusqlite::params;
 

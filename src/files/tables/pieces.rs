@@ -1,33 +1,48 @@
-//! The content of files. Equal pieces are stored once, so of a large file only what changed travels.
+//! Stores and reads the content of files in *pieces* of 64 KiB, and counts how often files use each.
+//!
+//! Pieces are rows of the *tree*, the replicated SQLite database of all ordinary files, or parts of *blocks*, the files
+//! beside it that hold large content. A piece never changes. Equal pieces are found by their hash and stored once, so
+//! only what has changed of a file is replicated. A piece without a use *expires*: it is deleted after a while
+//! ([`super::expiry`]).
+//!
+//! A *patch* is a piece that is stored as its differences from another piece, its *base*. The base may be a patch too,
+//! which makes a *chain*.
+//!
+//! # Rules
+//!
+//! - **A used patch keeps its base.** A patch counts as a use of its base for exactly as long as something uses the
+//!   patch, so a chain expires as a whole. Without it, the base expires beneath a file, or each level of a chain keeps
+//!   the next one for another two minutes.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use rusqlite::params;
+use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
 use super::blocks::BlockTable;
 use super::layout::{HOLE, PieceId, block_of, is_patch, patch_id, row_of};
-use super::patches::Patch;
 use super::transaction::Transaction;
 use crate::error::{FileError, Result};
 use litefs_py_blocks::PIECE_BYTES;
 use litefs_py_store::OwnTransaction;
 
-/// A chain is never this long, because each patch has a weight ([`super::layout::patch_id`]).
+/// A longer chain of patches means that the tree is damaged. Writers stop far earlier ([`super::can_be_patched`]).
 const CHAIN_MAX: usize = 256;
 
-/// How long a piece stays that was sent ahead of its file.
+/// How long an unused piece stays that was uploaded ahead of the version that will use it.
 pub(super) const AHEAD: Duration = Duration::from_hours(1);
 
 const SECOND_NS: i64 = 1_000_000_000;
 
-/// The `expires_ns` of a piece that was sent ahead is a whole second, and that of any other piece is odd. So a node can
-/// tell them apart without knowing the writer's clock.
+/// Whether a piece with this `expires_ns` was uploaded ahead of its version. The value is a whole second then, and odd
+/// for any other piece. So a node can tell them apart without knowing the writer's clock.
 pub(super) fn is_sent_ahead(expires_ns: i64) -> bool {
     expires_ns % SECOND_NS == 0
 }
 
+/// The bytes of a new piece, with their hash.
 pub struct Piece {
     bytes: Vec<u8>,
     sha256: [u8; 32],
@@ -43,8 +58,9 @@ impl Piece {
     }
 }
 
-/// The hash by which equal files share a piece of a record. Each hash changes another page of a large index, which a piece
-/// below the size of a page could never make up for.
+/// Returns the hash by which a piece from a [record](crate::records) is shared with equal ones, or `None` if it is
+/// smaller than a page. Each hash changes another page of a large index, which sharing so small a piece could never
+/// make up for.
 fn shared_hash(bytes: &[u8]) -> Option<[u8; 32]> {
     (bytes.len() >= OwnTransaction::PAGE_SIZE as usize).then(|| Sha256::digest(bytes).into())
 }
@@ -56,7 +72,7 @@ fn damaged(id: PieceId) -> FileError {
     )
 }
 
-/// The tables `pieces`, `piece_bytes` and `patches`. It passes on what concerns a piece of a block.
+/// The tables `pieces`, `piece_bytes` and `patches`. Calls for a piece of a block are passed on to the table of blocks.
 pub struct Pieces<'a> {
     transaction: &'a Transaction<'a>,
     blocks: BlockTable<'a>,
@@ -67,7 +83,8 @@ impl<'a> Pieces<'a> {
         Self { transaction, blocks: BlockTable::new(transaction) }
     }
 
-    /// Zeros follow these bytes, up to the end of the piece or of the file.
+    /// Returns the bytes of a piece, which may be short: zeros follow them, up to the end of the piece or of the file.
+    /// It fails with [`FileError::PieceGone`] if the piece has expired.
     pub fn read(&self, id: PieceId) -> Result<Vec<u8>> {
         if id == HOLE {
             return Ok(Vec::new());
@@ -89,7 +106,7 @@ impl<'a> Pieces<'a> {
             .ok_or(FileError::PieceGone)
     }
 
-    /// How often files use it, or its block. `None`: it has expired.
+    /// Returns how often files use the piece, or its block. `None` means that it has expired.
     pub fn uses(&self, id: PieceId) -> Result<Option<i64>> {
         match block_of(id) {
             Some((block, _)) => self.blocks.uses(block),
@@ -97,6 +114,7 @@ impl<'a> Pieces<'a> {
         }
     }
 
+    /// Stores a piece that no file uses yet, or finds and renews an equal one. Returns its id.
     pub fn store(&self, piece: &Piece) -> Result<PieceId> {
         let expires_ns =
             (self.transaction.now_ns() / SECOND_NS + AHEAD.as_secs().cast_signed()) * SECOND_NS;
@@ -111,7 +129,7 @@ impl<'a> Pieces<'a> {
         self.insert_piece(id, Some(piece.sha256), &piece.bytes, expires_ns).map(|()| id)
     }
 
-    /// The id of the piece that has these bytes, or else a new one.
+    /// Returns the id of the piece that has these bytes, or else allocates a new id. It stores nothing.
     pub fn id_for(&self, bytes: &[u8]) -> Result<PieceId> {
         let equal = shared_hash(bytes).map(|sha256| self.with_hash(sha256)).transpose()?.flatten();
         equal.map_or_else(|| self.transaction.next_number(), Ok)
@@ -121,8 +139,8 @@ impl<'a> Pieces<'a> {
         self.transaction.value("SELECT id FROM pieces WHERE sha256 = ?", [sha256])
     }
 
-    /// Stores a piece under the id from [`Self::id_for`]. Since then, that piece may have expired, or an equal one may have
-    /// been stored.
+    /// Stores a piece under the id from [`Self::id_for`]. Since then, that piece may have expired, or an equal one may
+    /// have been stored.
     pub(super) fn store_as(&self, id: PieceId, bytes: &[u8]) -> Result<()> {
         if self.uses(id)?.is_some() {
             return Ok(());
@@ -150,8 +168,8 @@ impl<'a> Pieces<'a> {
         self.transaction.replaced_stamp()
     }
 
-    /// Rule 33: fails if the piece has expired, because nobody has its content. Rule 85: the first and the last use of a
-    /// patch count for its base, so that the base does not expire beneath a file.
+    /// Adds `change` to the uses of a piece, and fails if the piece has expired. The first use of a patch adds one to
+    /// its base, and the end of its last use takes that away.
     pub(super) fn add_uses(&self, id: PieceId, change: i64) -> Result<()> {
         if let Some((block, _)) = block_of(id) {
             return self.blocks.add_uses(block, change);
@@ -171,16 +189,17 @@ impl<'a> Pieces<'a> {
         Ok(())
     }
 
-    /// Gives a new patch the use that its base had in a file, so that the base's row stays as it is. Returns false if this
-    /// is no such patch.
+    /// Handles the common case that a new patch replaces its own base in a file: the patch gets its first use, and the
+    /// base's count stays as it is. Returns false, without any change, if `id` is not an unused patch on `base`.
     pub(super) fn take_over_use(&self, id: PieceId, base: PieceId) -> Result<bool> {
         let take = "UPDATE pieces SET uses = 1
             WHERE id = ?1 AND uses = 0 AND (SELECT base FROM patches WHERE id = ?1) = ?2";
         Ok(is_patch(id) && self.transaction.run(take, [id, base])? > 0)
     }
 
-    /// The piece `id`, made of `new_base` in place of `base`, which has the same content. `None`: it is neither `base` nor a
-    /// chain of patches on that.
+    /// Returns a piece with the content of `id` that is built on `new_base` in place of `base`, which has the same
+    /// content. It copies the patches in between. `None` means that `id` is neither `base` nor a chain of patches on
+    /// that.
     pub fn moved(&self, id: PieceId, base: PieceId, new_base: PieceId) -> Result<Option<PieceId>> {
         let (found, patches) = self.patches_above(id, base)?;
         if found != base {
@@ -193,7 +212,7 @@ impl<'a> Pieces<'a> {
         patches.iter().try_fold(new_base, add).map(Some)
     }
 
-    /// These [rows](row_of), and all that lie beneath the patches among them.
+    /// Returns these [rows](row_of), and the rows of the whole chain beneath each patch among them.
     pub fn with_bases(&self, rows: &BTreeSet<PieceId>) -> Result<BTreeSet<PieceId>> {
         let mut all = BTreeSet::new();
         for mut id in rows.iter().copied() {
@@ -253,12 +272,61 @@ impl<'a> Pieces<'a> {
     }
 }
 
+/// Pieces are compared in units of this size.
+const UNIT_BYTES: usize = 64;
+
+/// The differences of a piece from its base. With it, a small write into a large file takes about its own size.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Patch {
+    /// The base is cut to this length, or filled with zeros.
+    len: usize,
+    /// The changed bytes, each stretch with its offset in the piece.
+    ranges: Vec<(usize, bytes::Bytes)>,
+}
+
+impl Patch {
+    /// Returns the patch that turns `base` into `new`.
+    pub fn between(base: &[u8], new: &[u8]) -> Self {
+        let mut base = base.to_vec();
+        base.resize(new.len(), 0);
+        let mut ranges: Vec<std::ops::Range<usize>> = Vec::new();
+        for start in (0..new.len()).step_by(UNIT_BYTES) {
+            let unit = start..new.len().min(start + UNIT_BYTES);
+            if base[unit.clone()] != new[unit.clone()] {
+                match ranges.last_mut() {
+                    Some(last) if last.end == start => last.end = unit.end,
+                    _ => ranges.push(unit),
+                }
+            }
+        }
+        let with_bytes = |range: std::ops::Range<usize>| (range.start, new[range].to_vec().into());
+        Self { len: new.len(), ranges: ranges.into_iter().map(with_bytes).collect() }
+    }
+
+    /// How many bytes it changes.
+    pub fn bytes(&self) -> usize {
+        self.ranges.iter().map(|(_, bytes)| bytes.len()).sum()
+    }
+
+    /// Turns the bytes of the base into those of the patched piece. Whatever a damaged tree says, the result is no
+    /// longer than a piece.
+    pub fn apply_to(&self, piece: &mut Vec<u8>) {
+        piece.resize(self.len.min(PIECE_BYTES as usize), 0);
+        for (offset, bytes) in &self.ranges {
+            if let Some(place) = piece.get_mut(*offset..offset.saturating_add(bytes.len())) {
+                place.copy_from_slice(bytes);
+            }
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
+    use proptest::prelude::*;
+
     use super::*;
-    use crate::tables::Expected;
     use crate::tables::fixtures::{FILE, leader, on, tree};
-    use crate::tables::{EXPIRY, ROOT};
+    use crate::tables::{EXPIRY, Expected, ROOT};
 
     #[test]
     fn only_a_piece_that_fills_a_page_gets_into_the_index_of_hashes_by_a_record() {
@@ -274,7 +342,7 @@ mod tests {
         assert_eq!(hashes, Some(1));
     }
 
-    /// Rule 33: no version may refer to content that nobody has.
+    /// No version may refer to content that nobody has.
     #[test]
     fn a_piece_expires_after_its_last_file_and_is_not_used_again() {
         cov_mark::check!(expired_piece_is_refused);
@@ -301,7 +369,7 @@ mod tests {
         assert_eq!(tables.unused_rows().all().unwrap(), []);
     }
 
-    /// Rule 85: the base must not expire beneath a file.
+    /// The base of a patch must not expire beneath a file.
     #[test]
     fn a_chain_of_patches_keeps_its_base_and_expires_as_a_whole() {
         cov_mark::check!(patch_uses_its_base);
@@ -342,5 +410,23 @@ mod tests {
             tables.transaction().value::<i64>("SELECT count(*) FROM patches", []).unwrap(),
             Some(0)
         );
+    }
+
+    proptest! {
+        #[test]
+        fn a_patch_makes_the_new_piece_and_has_little_else(
+            base in proptest::collection::vec(0..3_u8, 0..900),
+            len in 0..900_usize,
+            writes in proptest::collection::vec(0..900_usize, 0..4),
+        ) {
+            let mut new = base.clone();
+            new.resize(len, 0);
+            writes.iter().filter(|at| **at < len).for_each(|at| new[*at] = 9);
+            let patch = Patch::between(&base, &new);
+            prop_assert!(patch.bytes() <= writes.len() * UNIT_BYTES);
+            let mut patched = base;
+            patch.apply_to(&mut patched);
+            prop_assert_eq!(patched, new);
+        }
     }
 }

@@ -1,4 +1,6 @@
-//! The definitions of the tables, and the largest file that they allow.
+//! The SQL definitions of the tree, the database of all directories and ordinary files, and the largest file that it
+//! allows. They are in groups, because [`crate::old_formats::tree`] adds the later groups to the trees of earlier
+//! releases.
 
 use rusqlite::Connection;
 

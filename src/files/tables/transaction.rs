@@ -1,4 +1,9 @@
-//! What all tables share during one transaction of SQLite.
+//! [`Transaction`], through which all tables run their SQL during one transaction of the *tree*, the replicated SQLite
+//! database of all ordinary files.
+//!
+//! Besides the connection, it has what the tables share: the acting node and its time, the counter from which all ids
+//! and versions are allocated, a reader for *blocks* (the files outside the tree that hold large content), and the list
+//! of what has changed.
 
 use std::cell::RefCell;
 use std::ops::Range;
@@ -10,17 +15,18 @@ use rusqlite::{Connection, OptionalExtension, Params, Row};
 use crate::error::{FileError, Result};
 use litefs_py_blocks::{Block, BlockError};
 
-/// How long content stays after its last use, unless all members release it sooner.
+/// How long content stays after its last use, unless all members report sooner that they do not need it.
 pub const EXPIRY: Duration = Duration::from_mins(2);
 
+/// Returns the wall-clock time in nanoseconds since 1970.
 pub fn now_ns() -> i64 {
     SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_nanos() as i64)
 }
 
-/// Reads one piece of a block.
+/// Reads the piece (64 KiB) with this index from a block.
 pub type BlockReader<'a> = &'a dyn Fn(&Block, usize) -> std::result::Result<Vec<u8>, BlockError>;
 
-/// Runs statements on behalf of one node at one time, draws numbers, and collects what has changed.
+/// Runs statements on behalf of one node at one time, allocates numbers, and collects what has changed.
 pub struct Transaction<'a> {
     sql: &'a Connection,
     /// The node that reads or writes, and its time.
@@ -28,9 +34,11 @@ pub struct Transaction<'a> {
     now_ns: i64,
     expiry_ns: i64,
     read_block: BlockReader<'a>,
-    /// The keys of what the transaction has changed. Rule 49: they are announced, so that no other node shows the old state.
+    /// The keys of the names and entries that have changed. They are announced, so that no other node shows the old
+    /// state.
     changed: RefCell<Vec<u64>>,
-    /// If it is set, numbers are taken from here. An earlier transaction has drawn them.
+    /// The numbers that an earlier transaction has reserved. If this is set, they are used in place of the tree's
+    /// counter, which a [record](crate::records) cannot raise.
     reserved: RefCell<Option<Range<i64>>>,
 }
 
@@ -47,7 +55,7 @@ impl<'a> Transaction<'a> {
         }
     }
 
-    /// The same transaction, for a change that this node has made at this time.
+    /// Returns the same SQLite transaction, for replaying a change that `node` has made at this time.
     pub(super) fn as_of(&self, node: i64, now_ns: i64) -> Self {
         Self { expiry_ns: self.expiry_ns, ..Self::new(self.sql, node, now_ns) }
     }
@@ -56,7 +64,7 @@ impl<'a> Transaction<'a> {
         Self { expiry_ns: expiry.as_nanos() as i64, ..self }
     }
 
-    /// Without a reader, all blocks are missing.
+    /// Sets the reader of blocks. Without one, all blocks count as missing.
     pub fn with_block_reader(self, read_block: BlockReader<'a>) -> Self {
         Self { read_block, ..self }
     }
@@ -77,7 +85,8 @@ impl<'a> Transaction<'a> {
         self.expiry_ns
     }
 
-    /// The `expires_ns` of content whose last use ends now. It is [odd](super::expiry).
+    /// Returns the `expires_ns` of content whose last use ends now. It is odd, which [marks](super::expiry) it as
+    /// replaced.
     pub(super) fn replaced_stamp(&self) -> i64 {
         (self.now_ns + self.expiry_ns) | 1
     }
@@ -108,16 +117,17 @@ impl<'a> Transaction<'a> {
         self.changed.borrow_mut().extend(keys);
     }
 
-    /// The keys of what has changed since the last call.
+    /// Returns the keys of what has changed since the last call.
     pub fn take_changed(&self) -> Vec<u64> {
         self.changed.take()
     }
 
-    /// From now on, numbers come from this range, which an earlier transaction has drawn.
+    /// From now on, takes numbers from this range, which an earlier transaction has reserved.
     pub fn use_reserved(&self, numbers: Range<i64>) {
         self.reserved.replace(Some(numbers));
     }
 
+    /// Returns the highest number that the tree has allocated.
     pub fn last_number(&self) -> Result<i64> {
         Ok(self.value("SELECT last_number FROM totals", [])?.unwrap_or_default())
     }
@@ -126,28 +136,31 @@ impl<'a> Transaction<'a> {
         Ok(self.next_numbers(1)?.start)
     }
 
+    /// Allocates `count` consecutive numbers that were never used before.
     pub fn next_numbers(&self, count: i64) -> Result<Range<i64>> {
         if let Some(reserved) = &mut *self.reserved.borrow_mut() {
             let numbers = reserved.start..reserved.start + count;
             reserved.start = numbers.end.min(reserved.end);
             let too_many =
                 || FileError::refused(libc::EIO, "a change needs more numbers than were reserved");
-            return (numbers.end <= reserved.end).then_some(numbers).ok_or_else(too_many);
+            return if numbers.end <= reserved.end { Ok(numbers) } else { Err(too_many()) };
         }
         self.run("UPDATE totals SET last_number = last_number + ?", [count])?;
         let end = self.last_number()? + 1;
         Ok(end - count..end)
     }
 
-    /// Returns how many rows it changed.
+    /// Runs a statement, and returns how many rows it changed.
     pub(super) fn run(&self, statement: &str, values: impl Params) -> Result<usize> {
         Ok(self.sql.prepare_cached(statement)?.execute(values)?)
     }
 
+    /// Returns the first column of a query's first row, or `None` if there is no row.
     pub(super) fn value<T: FromSql>(&self, query: &str, values: impl Params) -> Result<Option<T>> {
         Ok(self.sql.prepare_cached(query)?.query_row(values, |row| row.get(0)).optional()?)
     }
 
+    /// Returns all rows of a query, each converted by `read`.
     pub(super) fn rows<T>(
         &self,
         query: &str,

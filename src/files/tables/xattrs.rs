@@ -8,8 +8,9 @@ use super::transaction::Transaction;
 use crate::error::FileError::{self, Errno};
 use crate::error::Result;
 
-/// The names and values of one entry together. The kernel lists no more names than this (`XATTR_LIST_MAX`).
+/// The limit for all names and values of one entry together.
 const BYTES_MAX: i64 = 128 << 10;
+/// The limit for the names alone, because the kernel lists no more than this (`XATTR_LIST_MAX`).
 const NAMES_BYTES_MAX: i64 = 64 << 10;
 
 /// The table `xattrs`.
@@ -28,14 +29,14 @@ impl<'a> Xattrs<'a> {
             .value("SELECT value FROM xattrs WHERE file = ? AND name = ?", params![file, name])
     }
 
-    /// Each name with its value.
+    /// Returns the attributes of an entry, each as its name and its value.
     pub fn all(&self, file: FileId) -> Result<Vec<(Vec<u8>, Vec<u8>)>> {
         self.transaction
             .rows("SELECT name, value FROM xattrs WHERE file = ?", [file], |row| row.try_into())
     }
 
-    /// Without a value it removes the attribute. `must_exist`: it fails unless the attribute is there, or unless it is
-    /// not.
+    /// Sets an attribute, or removes it if `value` is `None`. With `must_exist`, it fails unless the attribute exists
+    /// (`Some(true)`), or unless it does not (`Some(false)`).
     pub fn set(
         &self,
         entry: &mut Entry,

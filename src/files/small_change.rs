@@ -1,4 +1,9 @@
-//! What a draft has changed, if it differs little from its version. A [record](crate::records) or a transaction can hold that.
+//! Describes a small change of a file compactly, so that it can be committed in one step, without an upload.
+//!
+//! A *draft* holds the writes to an open file that only this node has. Its content is a list of *pieces* of 64 KiB.
+//! When it is committed, [`crate::publish`] first tries to make a [`SmallChange`] of it: the pieces that differ from
+//! the opened version, each either whole or as a *patch*, its differences from the old piece. That fits into one
+//! [record](crate::records) or one transaction. Larger changes are uploaded as *blocks* of 4 MiB instead.
 
 use std::collections::BTreeMap;
 
@@ -11,15 +16,17 @@ use super::tables::{
 };
 use super::tree::Tree;
 
-/// A record has at most this many changed pieces. It has at most this much of whole pieces, because blocks suit those
-/// better, and this much in all.
+/// A small change has at most this many changed pieces.
 const PIECES_MAX: usize = 256;
+/// A change of more pieces than fit into this size must be sparse, because blocks suit whole pieces better.
 const WHOLE_BYTES_MAX: usize = 256 << 10;
+/// A small change has at most this many bytes in all.
 const BYTES_MAX: usize = 1 << 20;
 
 /// A smaller piece is stored whole, because a patch would save little.
 const PATCHED_BYTES_MIN: usize = 512;
 
+/// The new content of one piece.
 enum ChangedPiece {
     Hole,
     Whole(Bytes),
@@ -29,7 +36,8 @@ enum ChangedPiece {
 /// The pieces in which a draft differs from the version that it began with, each with its index.
 pub struct SmallChange(Vec<(usize, ChangedPiece)>);
 
-/// Whether programs have written so little of the pieces which they have touched that patches suit it better than blocks.
+/// Whether programs have written so little of the pieces that they have touched, at most a quarter, that patches suit
+/// the draft better than blocks.
 pub fn is_sparse(draft: &mut Draft) -> bool {
     let copied = draft.pieces.iter().filter(|id| **id == LOCAL).count();
     let touched = copied + draft.overwrites.indices().len();
@@ -42,11 +50,13 @@ pub fn is_sparse(draft: &mut Draft) -> bool {
 }
 
 impl SmallChange {
-    /// Returns `None` if the change is too large for a record.
-    pub fn of(tree: &Tree, draft: &mut Draft) -> Result<Option<Self>> {
-        let Some(base) = draft.base.as_ref().filter(|_| draft.sent.is_empty()) else {
+    /// Compares a draft with the version that it began with. Returns `None` if the change is too large, if that version
+    /// is unknown, or if a part of the draft was uploaded already.
+    pub fn from_draft(tree: &Tree, draft: &mut Draft) -> Result<Option<Self>> {
+        let Some(base) = &draft.base else { return Ok(None) };
+        if !draft.sent.is_empty() {
             return Ok(None);
-        };
+        }
         let base_at = |index: usize| base.get(index).copied().unwrap_or(HOLE);
         let replaced = differences(base, &draft.pieces).filter(|index| *index < draft.pieces.len());
         let differing: BTreeMap<_, _> = replaced
@@ -63,7 +73,7 @@ impl SmallChange {
             let piece = if draft.pieces[index] == HOLE {
                 ChangedPiece::Hole
             } else {
-                ChangedPiece::of(
+                ChangedPiece::new(
                     tree,
                     base,
                     draft.read(tree, index as u64 * PIECE_BYTES, PIECE_BYTES)?,
@@ -88,8 +98,11 @@ impl SmallChange {
         self.0.iter().any(|(_, piece)| matches!(piece, ChangedPiece::Patch(_)))
     }
 
-    /// Gives each piece its id, and puts that among `pieces`. Those are the ones that the tree has now, and they may have been
-    /// packed since the draft began.
+    /// Allocates an id for each changed piece, puts it into `pieces`, and returns the changed pieces with their
+    /// indices.
+    ///
+    /// `pieces` are the file's present ids in the transaction. They can differ from those that the draft began with,
+    /// because the leader may have moved the same content into blocks.
     pub fn with_ids(
         &self,
         tables: &Tables<'_>,
@@ -118,9 +131,10 @@ impl SmallChange {
 }
 
 impl ChangedPiece {
-    fn of(tree: &Tree, base: PieceId, bytes: Vec<u8>) -> Self {
+    /// Returns `bytes` as a patch on the piece `base` if that saves more than half, and otherwise whole.
+    fn new(tree: &Tree, base: PieceId, bytes: Vec<u8>) -> Self {
         let may_patch = bytes.len() >= PATCHED_BYTES_MIN;
-        // A base that cannot be read is not needed.
+        // If the base cannot be read, the piece is stored whole.
         let old = may_patch.then(|| tree.read(|tables| tables.pieces().read(base)).ok()).flatten();
         match old.map(|old| Patch::between(&old, &bytes)) {
             Some(patch)
