@@ -349,7 +349,7 @@ impl Tree {
         if !Arc::ptr_eq(&shown.applications, &self.databases.cluster().applications()) {
             return Ok(false);
         }
-        // The outer `None` means that nothing was written, and the inner one that no transaction could be made of it.
+        // The outer `None` means that nothing was written, and the inner one that the tree has changed meanwhile.
         let Some(transaction) = written else { return Ok(true) };
         let Some(transaction) = transaction else { return Ok(false) };
         if transaction.grows {
