@@ -1,5 +1,12 @@
-//! The directory beneath the mount. It is protected, so that a program that runs while nothing is mounted gets an
-//! error instead of saving data that is never replicated. What is found in it all the same is set aside.
+//! Empties and protects the *bare* directory, which is the mount point while nothing is mounted on it.
+//!
+//! A program that runs while the node is stopped would write into that directory. Its data would never be replicated,
+//! and the next mount would hide it. So before each mount, with the built-in engine or with LiteFS, the node calls
+//! [`BareDirectory::prepare`], which makes the directory unwritable. Files that have got in nevertheless are *set
+//! aside*: they are moved to `MOUNT_POINT.aside/TIME`. Only empty databases are deleted.
+//!
+//! The node changes the directory only if it has once found it empty. Otherwise the directory is *foreign*: it may
+//! hold a user's data, and `mount.path` may be wrong. A [`MountPointState`] in the data directory remembers which it is.
 
 use std::fs::{self, DirBuilder, File, Permissions};
 use std::io;
@@ -16,10 +23,11 @@ use litefs_py_base::clock::unix_seconds;
 use litefs_py_base::durable;
 use litefs_py_store::bare::{self, Left};
 
-/// The name of the [`BareRecord`] in the data directory.
+/// The name of the file in the data directory that holds the [`MountPointState`].
 const RECORD: &str = "mount-point";
 /// A message names at most this many files.
 const NAMES_SHOWN_MAX: usize = 5;
+/// The write permission bits of the owner, the group and others.
 const WRITABLE: u32 = 0o222;
 
 /// What keeps programs from writing into the directory. The node uses the first one that works.
@@ -35,7 +43,8 @@ pub enum Protection {
 }
 
 impl Protection {
-    /// Inspects a mount point on which the node is not mounted.
+    /// Finds out how a mount point is protected. The node must not be mounted on it.
+    // RENAME of -> detect
     pub fn of(path: &Path) -> Self {
         let flags = File::open(path).ok().and_then(|directory| ioctl_getflags(directory).ok());
         if flags.is_some_and(|flags| flags.contains(IFlags::IMMUTABLE)) {
@@ -50,44 +59,50 @@ impl Protection {
     }
 }
 
-/// The directory as the node last left it. Nobody can look at it while it is mounted on.
+/// The state in which the node last left the bare directory. It is stored because the directory cannot be inspected
+/// while the mount hides it.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+// RENAME BareRecord -> MountPointState
 pub struct BareRecord {
     path: PathBuf,
     pub protection: Protection,
-    /// The node has once found the directory empty, so whatever is in it was meant for the mount.
+    /// Whether the node has once found the directory empty. If so, whatever is in it was meant for the mount.
     pub was_empty: bool,
-    /// The names of what the mount hides.
+    /// The names of the files that the mount hides, formatted for a message. `None` means that there are none.
     pub hidden: Option<String>,
 }
 
 impl BareRecord {
-    /// Returns `None` unless the node of this data directory has used this mount point last.
+    /// Reads the state of the mount point `path` from the data directory `data`. Returns `None` if none can be read, or
+    /// if the node has last used another mount point.
     pub fn read(data: &Path, path: &Path) -> Option<Self> {
         let record: Self = serde_json::from_slice(&fs::read(data.join(RECORD)).ok()?).ok()?;
         (record.path == path).then_some(record)
     }
 }
 
-/// Where the content of a mount point is set aside. Moving it there is atomic and needs no space, and a program that
-/// still has one of the files open loses no write.
+/// Returns the directory into which stray files of the mount point `path` are moved. It is beside the mount point, so a
+/// move is atomic and needs no space, and a program that still has one of the files open loses no write.
+// RENAME aside_of -> aside_directory_of
 pub fn aside_of(path: &Path) -> PathBuf {
     let mut name = path.file_name().unwrap_or_default().to_owned();
     name.push(".aside");
     path.with_file_name(name)
 }
 
-/// What happens to a directory that has never been empty. It may be a user's data and a wrong `mount.path`, so it is
-/// never changed.
+/// What to do with a mount point that has files and has never been empty. They may be a user's data under a wrong
+/// `mount.path`, so they are never moved.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum IfForeign {
+    /// Fail, and do not mount.
     Refuse,
-    /// LiteFS mounts over anything.
+    /// Mount over the files with a warning, as LiteFS does.
     Hide,
 }
 
-/// A directory that is ready to be mounted on. Keep this until the mount is there: fusermount3 needs write permission
-/// until then, and the open directory keeps LiteFS, which begins with an unmount, from removing the cover.
+/// A directory that is ready to be mounted on. Keep this value until the mount exists, for two reasons.
+/// [`Protection::ReadOnly`] is applied only on drop, because fusermount3 needs write permission. And the open directory
+/// keeps LiteFS, which begins with an unmount, from removing the tmpfs of [`Protection::Covered`].
 #[derive(Debug)]
 pub struct BareDirectory {
     directory: File,
@@ -105,15 +120,15 @@ impl BareDirectory {
         protects: bool,
         if_foreign: IfForeign,
     ) -> Result<Self, MountError> {
-        let look = |source| MountError::Look { path: path.to_owned(), source };
+        let inspect_error = |source| MountError::Look { path: path.to_owned(), source };
         let last = BareRecord::read(data, path);
         let was_empty = last.as_ref().is_some_and(|last| last.was_empty);
         let hidden = if is_covered(path) {
             last.as_ref().and_then(|last| last.hidden.clone())
         } else if was_empty {
-            empty_own(path).map_err(look)?
+            empty_own(path).map_err(inspect_error)?
         } else {
-            empty_new(path, if_foreign)?
+            empty_foreign(path, if_foreign)?
         };
         if let Some(found) = &hidden {
             tracing::warn!(
@@ -134,7 +149,7 @@ impl BareDirectory {
                 tracing::warn!(?data, %error, "cannot record the state of the mount point");
             }
         }
-        Ok(Self { directory: File::open(path).map_err(look)?, protection })
+        Ok(Self { directory: File::open(path).map_err(inspect_error)?, protection })
     }
 }
 
@@ -148,6 +163,8 @@ impl Drop for BareDirectory {
     }
 }
 
+/// Applies the first protection that works, and returns it. [`Protection::ReadOnly`] is only chosen here, and is applied
+/// when the [`BareDirectory`] is dropped.
 fn protect(path: &Path) -> Protection {
     if is_covered(path) {
         return Protection::Covered;
@@ -169,7 +186,7 @@ fn protect(path: &Path) -> Protection {
     Protection::None
 }
 
-/// `wanted` is that flag, or none.
+/// Sets the immutable flag if `wanted` is [`IFlags::IMMUTABLE`], and clears it if `wanted` is empty.
 fn set_immutable(path: &Path, wanted: IFlags) -> io::Result<()> {
     let directory = File::open(path)?;
     let flags = ioctl_getflags(&directory)?;
@@ -190,24 +207,26 @@ fn change_mode(directory: &File, change: impl FnOnce(u32) -> u32) -> io::Result<
     directory.set_permissions(Permissions::from_mode(change(directory.metadata()?.mode())))
 }
 
-/// Removes empty databases from a directory that the node has not used yet. Returns the names of what stays.
-fn empty_new(path: &Path, if_foreign: IfForeign) -> Result<Option<String>, MountError> {
+/// Removes empty databases from a directory that the node has never found empty. Returns the names of the files that
+/// stay, or an error if `if_foreign` refuses them.
+fn empty_foreign(path: &Path, if_foreign: IfForeign) -> Result<Option<String>, MountError> {
     let path = path.to_owned();
     match (bare::clear(&path), if_foreign) {
         (Ok(Left::Nothing), _) => Ok(None),
-        (Ok(Left::InUse(found)), IfForeign::Hide) => Ok(Some(shown(&[found]))),
-        (Ok(Left::Files(names)), IfForeign::Hide) => Ok(Some(shown(&names))),
+        (Ok(Left::InUse(found)), IfForeign::Hide) => Ok(Some(format_names(&[found]))),
+        (Ok(Left::Files(names)), IfForeign::Hide) => Ok(Some(format_names(&names))),
         (Ok(Left::InUse(found)), IfForeign::Refuse) => Err(MountError::BareInUse { path, found }),
         (Ok(Left::Files(names)), IfForeign::Refuse) => {
-            Err(MountError::NotEmpty { path, found: shown(&names) })
+            Err(MountError::NotEmpty { path, found: format_names(&names) })
         }
         (Err(source), _) => Err(MountError::Look { path, source }),
     }
 }
 
-/// Removes empty databases, and sets everything else aside (nothing-discarded). Returns the names of what stays.
+/// Empties a directory that the node has found empty before. It removes empty databases, and sets everything else aside
+/// (nothing-discarded: no data is lost). Returns the names of the files that could not be moved.
 fn empty_own(path: &Path) -> io::Result<Option<String>> {
-    let Some(found) = content(path)? else { return Ok(None) };
+    let Some(found) = names_in(path)? else { return Ok(None) };
     // If this fails and matters, the move fails too.
     let _ = set_immutable(path, IFlags::empty());
     allow_owner(path);
@@ -225,9 +244,10 @@ fn empty_own(path: &Path) -> io::Result<Option<String>> {
             }
         }
     }
-    content(path)
+    names_in(path)
 }
 
+/// Moves all entries of `path` into a new directory that is named after the present time, and returns that directory.
 fn set_aside(path: &Path) -> io::Result<PathBuf> {
     let aside = aside_of(path);
     // The mount point's own permissions may have kept the files private.
@@ -237,7 +257,7 @@ fn set_aside(path: &Path) -> io::Result<PathBuf> {
     durable::make_directory(&kept)?;
     for entry in fs::read_dir(path)?.collect::<io::Result<Vec<_>>>()? {
         if let Err(error) = fs::rename(entry.path(), kept.join(entry.file_name())) {
-            // This removes them only if they are empty.
+            // These calls remove the two directories only if they are empty.
             let _ = fs::remove_dir(&kept).and_then(|()| fs::remove_dir(&aside));
             return Err(error);
         }
@@ -247,15 +267,16 @@ fn set_aside(path: &Path) -> io::Result<PathBuf> {
     Ok(kept)
 }
 
-fn content(path: &Path) -> io::Result<Option<String>> {
+/// Returns the names in a directory, formatted for a message, or `None` if it is empty.
+fn names_in(path: &Path) -> io::Result<Option<String>> {
     let names =
         fs::read_dir(path)?.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned()));
     let mut names = names.collect::<io::Result<Vec<_>>>()?;
     names.sort_unstable();
-    Ok((!names.is_empty()).then(|| shown(&names)))
+    Ok((!names.is_empty()).then(|| format_names(&names)))
 }
 
-fn shown(names: &[String]) -> String {
+fn format_names(names: &[String]) -> String {
     let mut found: Vec<String> =
         names.iter().take(NAMES_SHOWN_MAX).map(|name| format!("{name:?}")).collect();
     if names.len() > NAMES_SHOWN_MAX {
@@ -282,7 +303,7 @@ mod tests {
         for count in 1..=2 {
             fs::write(own.join("upload"), "stray").unwrap();
             prepare(&own, IfForeign::Refuse).unwrap();
-            assert_eq!(content(&own).unwrap(), None);
+            assert_eq!(names_in(&own).unwrap(), None);
             assert_eq!(fs::read_dir(aside_of(&own)).unwrap().count(), count);
         }
         fs::create_dir_all(other.join("photos")).unwrap();

@@ -1,13 +1,18 @@
-//! Reading, writing and truncating.
+//! Answers reads, writes, syncs and truncations of the files of a database, and of the generated text files.
 //!
-//! The write path decides when a write or a truncate is answered. At the commit point, that is when the transaction has
-//! been committed or refused.
+//! [`SharedState::answer`] calls these handlers. They translate each request into a call of the *write path* (crate
+//! `commit`), which stores and replicates the databases, and which decides when a write or a truncation is answered. If
+//! the request completes a transaction, that is only when the cluster has committed or refused the transaction.
+//!
+//! An [`Inode::Part`] is one file (*part*) of the database that has the number `slot`: the main file, `-journal`, `-wal`,
+//! `-shm`, or the generated `-pos`. An [`Inode::Special`] is one of the generated files `.primary` and `.lag`. An `inode`
+//! of `None` stands for a number that the mount never assigns.
 
 use std::sync::Arc;
 
 use super::nodes::special;
 use super::process;
-use super::shared::Shared;
+use super::shared::SharedState;
 use crate::nodes::caching::{DIRECTORY_TTL, NO_CACHING};
 use crate::nodes::inodes::Inode;
 use litefs_py_commit::file_api::{self, FileKind, Handle, Owner, WalRead, Writer};
@@ -20,6 +25,7 @@ pub(super) struct WriteOrigin {
     pub(super) thread: u32,
 }
 
+/// Wraps the kernel's reply in a callback that the write path calls with the result of a read.
 fn data_or_error(reply: Reply) -> file_api::Reply<Vec<u8>> {
     Box::new(move |read| match read {
         Ok(bytes) => reply.data(&bytes),
@@ -27,7 +33,8 @@ fn data_or_error(reply: Reply) -> file_api::Reply<Vec<u8>> {
     })
 }
 
-impl Shared {
+impl SharedState {
+    /// Answers READ. The write path may delay a read of the WAL until the cluster has decided on the frames in it.
     pub(super) fn read(
         &self,
         inode: Option<Inode>,
@@ -48,7 +55,8 @@ impl Shared {
         }
     }
 
-    /// The page on the disk is corrupt. Another thread waits for its repair, and then answers.
+    /// Answers a read that has failed with EUCLEAN, which means that a page on the disk is corrupt. Another thread waits
+    /// for the repair of the page, and then answers.
     fn read_repaired(&self, inode: Option<Inode>, offset: u64, len: u32, reply: Reply) {
         let Some((known, _)) = self.file(inode) else { return reply.error(Errno::EIO) };
         known.files.read_repaired(offset, len, data_or_error(reply));
@@ -67,7 +75,7 @@ impl Shared {
                 special::content(which, self.inodes.databases.as_ref()).unwrap_or_default()
             })),
             Inode::Part { slot, part } => {
-                let known = self.inodes.of(slot).ok_or(Errno::ESTALE)?;
+                let known = self.inodes.by_slot(slot).ok_or(Errno::ESTALE)?;
                 match part.file() {
                     Some(kind) => known
                         .files
@@ -79,6 +87,7 @@ impl Shared {
         }
     }
 
+    /// Answers WRITE when the write path has accepted or refused the bytes.
     pub(super) fn write(
         self: &Arc<Self>,
         inode: INodeNo,
@@ -88,13 +97,15 @@ impl Shared {
         origin: WriteOrigin,
         reply: Reply,
     ) {
-        let Some((known, kind)) = self.file(Inode::of(inode)) else {
+        let Some((known, kind)) = self.file(Inode::from_number(inode)) else {
             return reply.error(Errno::EBADF);
         };
+        // The kernel keeps this inode locked until the answer, so lookups get the WAL's other inode meanwhile.
         let wal = (kind == FileKind::Wal).then(|| known.clone());
         if let Some(wal) = &wal {
             wal.wal_write_begins(inode);
         }
+        // Writes to the main file go through the page cache, which has to drop the bytes if the write is refused.
         let cached = (kind == FileKind::Database).then(|| (self.clone(), known.clone()));
         let len = data.len() as u64;
         known.files.write(
@@ -124,8 +135,8 @@ impl Shared {
         );
     }
 
-    /// Rule 12: durability depends only on the daemon's own syncs, so that no pragma weakens it. The write path may
-    /// delay or refuse the call for other reasons.
+    /// Answers FSYNC. Durability depends only on the daemon's own syncs, so that no pragma such as `synchronous=OFF`
+    /// weakens it. The write path may still delay or refuse the call for other reasons.
     pub(super) fn sync(&self, inode: Option<Inode>, handle: FileHandle, reply: Reply) {
         let Some((known, kind)) = self.file(inode) else { return reply.ok() };
         let answer = move |result: Result<(), file_api::Errno>| match result {
@@ -135,8 +146,8 @@ impl Shared {
         known.files.sync(kind, Handle(handle.0), Box::new(answer));
     }
 
-    /// Handles `truncate`. `directories` answers all other changes of attributes.
-    pub(super) fn change(
+    /// Answers a SETATTR that truncates a file. The module `directories` answers all other changes of attributes.
+    pub(super) fn truncate(
         self: &Arc<Self>,
         inode: Option<Inode>,
         wanted: &Attributes,
@@ -165,7 +176,8 @@ impl Shared {
         }
     }
 
-    /// The files of a database have no holes. After ENOSYS, the kernel would assume that of all files (`fuse_lseek`).
+    /// Answers `SEEK_DATA` and `SEEK_HOLE`. The files of a database have no holes. The answer must not be ENOSYS, after
+    /// which the kernel would assume that no file of the mount has any (`fuse_lseek`).
     pub(super) fn seek(&self, inode: Option<Inode>, offset: u64, wants_hole: bool, reply: Reply) {
         match self.attributes(inode) {
             Ok((file, _)) if offset >= file.size => reply.error(Errno::from_i32(libc::ENXIO)),
@@ -174,6 +186,7 @@ impl Shared {
         }
     }
 
+    /// Returns the attributes of an inode, and the time for which the kernel may cache them.
     fn attributes(&self, inode: Option<Inode>) -> Result<(FileAttr, std::time::Duration), Errno> {
         match inode.ok_or(Errno::ESTALE)? {
             Inode::Directory => Ok((self.ownership.directory(), DIRECTORY_TTL)),
@@ -182,18 +195,19 @@ impl Shared {
                 .special(which, &self.inodes)
                 .map(|attributes| (attributes, NO_CACHING)),
             Inode::Part { slot, part } => {
-                let known = self.inodes.of(slot).ok_or(Errno::ESTALE)?;
+                let known = self.inodes.by_slot(slot).ok_or(Errno::ESTALE)?;
                 Ok((self.ownership.part(&known, part, &self.inodes)?, NO_CACHING))
             }
         }
     }
 
-    /// The database file that an inode refers to. Returns `None` for generated files.
+    /// Returns the database that an inode belongs to, and which of its files it is. Returns `None` for the root
+    /// directory, for generated files, and for a database that is not in the inode table.
     pub(super) fn file(
         &self,
         inode: Option<Inode>,
     ) -> Option<(Arc<crate::nodes::table::KnownDatabase>, FileKind)> {
         let Inode::Part { slot, part } = inode? else { return None };
-        Some((self.inodes.of(slot)?, part.file()?))
+        Some((self.inodes.by_slot(slot)?, part.file()?))
     }
 }

@@ -1,9 +1,16 @@
-//! The directory listings that programs are reading.
+//! The state of the directory listings that programs are reading with `readdir`.
 //!
-//! A listing is read from its directory in batches, in the order of the names, and only as far as the program has asked.
-//! So each name that stays is in it once, whatever else changes. What was read is kept, because a program may come back to
-//! any offset (`seekdir(3)`), also when that name is gone. Unless it fits into one answer, it is kept in a file, where it
-//! takes no memory and where the next daemon finds it.
+//! Each open directory handle has a [`Listing`], from which the handlers of READDIR take their answers. A listing begins
+//! with a *head* (`.`, `..`, the files of databases, and generated files). The other names come from the *tree*, the
+//! replicated store of directories and ordinary files. They are read in batches, in the order of the names, and only as
+//! far as the program has asked. So each name that stays in the directory is listed exactly once, whatever else changes.
+//!
+//! All entries that were read are kept in an [`EntryStore`], because a program may return to any offset (`seekdir(3)`),
+//! even if that name is gone. Unless they fit into one answer, they are kept in a file. There they take no memory, and
+//! the next daemon finds them if this one restarts while the mount stays.
+//!
+//! The offset that a program gets with an entry has two halves. The lower one is the entry's position in the store. The
+//! upper one is a hash of its name, by which the entry can be found again if the store was lost.
 
 use std::collections::{HashMap, HashSet};
 use std::ffi::{OsStr, OsString};
@@ -21,58 +28,62 @@ use litefs_py_fuse::{FileHandle, FileType, INodeNo};
 
 type Result<T> = std::result::Result<T, FileError>;
 
-/// The offset behind the last name. The kernel takes offsets for signed numbers.
+/// The offset after the last name. It is the highest possible one, because the kernel treats offsets as signed.
 pub(super) const END: u64 = i64::MAX.cast_unsigned();
 
-/// A listing that is read far ahead goes to its file in parts of this size.
+/// When a listing has more than this many bytes in memory, it writes them to its file.
 const UNSTORED_BYTES_MAX: usize = 256 << 10;
 
-/// A record has the inode number, the kind of file, the section and the length of the name, and then the name.
-const RECORD_HEAD_BYTES: usize = 11;
-const RECORD_BYTES_MAX: u64 = RECORD_HEAD_BYTES as u64 + 255;
+/// A stored entry begins with the inode number (8 bytes), the kind of file, the section and the length of the name (one
+/// byte each). The name follows.
+const ENTRY_HEADER_BYTES: usize = 11;
+const ENTRY_BYTES_MAX: u64 = ENTRY_HEADER_BYTES as u64 + 255;
 
-pub(super) struct Entry {
+/// One name of a listing.
+pub(super) struct ListingEntry {
     pub inode: INodeNo,
     pub kind: FileType,
     pub name: OsString,
 }
 
-/// What a listing is read from. All calls block.
-pub(super) trait Directory {
-    /// The names that come first, in any order, whether the tree has them or not.
-    fn head(&self) -> Result<Vec<Entry>>;
+/// The directory that a listing is read from. All calls block.
+pub(super) trait ListingSource {
+    /// Returns the entries that come first, in any order. They replace the tree's entries of the same names.
+    fn head(&self) -> Result<Vec<ListingEntry>>;
 
-    /// The name that the tree sorts last.
+    /// Returns the name that sorts last among the directory's names in the tree.
     fn last_name(&self) -> Result<Vec<u8>>;
 
-    /// The tree's next names behind `after` and up to `last`, and where the next batch begins if there is one.
-    fn batch(&self, after: &[u8], last: &[u8]) -> Result<(Vec<Entry>, Option<Vec<u8>>)>;
+    /// Returns the tree's next entries whose names are above `after` and at most `last`. The second value is the `after`
+    /// for the next batch, or `None` if this batch is the last.
+    fn batch(&self, after: &[u8], last: &[u8]) -> Result<(Vec<ListingEntry>, Option<Vec<u8>>)>;
 }
 
+/// The part of a listing that an entry belongs to.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Section {
     Head,
     Tree,
 }
 
-/// An entry as it is kept, and the position of its first byte.
-struct Record {
+/// An entry that was read back from an [`EntryStore`], with the position of its first byte there.
+struct StoredEntry {
     position: u64,
     section: Section,
-    entry: Entry,
+    entry: ListingEntry,
 }
 
-impl Record {
-    fn append(entry: &Entry, section: Section, to: &mut Vec<u8>) {
+impl StoredEntry {
+    fn append(entry: &ListingEntry, section: Section, to: &mut Vec<u8>) {
         to.extend(entry.inode.0.to_le_bytes());
         to.extend([(entry.kind.mode() >> 12) as u8, section as u8, entry.name.len() as u8]);
         to.extend(entry.name.as_bytes());
     }
 
-    /// Returns `None` if no whole record begins here.
+    /// Decodes the next entry. Returns `None` if no whole entry begins here.
     fn read(from: &mut impl Read, position: u64) -> io::Result<Option<Self>> {
         let mut read = || -> io::Result<_> {
-            let mut head = [0; RECORD_HEAD_BYTES];
+            let mut head = [0; ENTRY_HEADER_BYTES];
             from.read_exact(&mut head)?;
             let [inode @ .., kind, section, len] = head;
             let mut name = vec![0; len.into()];
@@ -81,7 +92,7 @@ impl Record {
             let section =
                 if section == Section::Head as u8 { Section::Head } else { Section::Tree };
             Ok(FileType::of(u32::from(kind) << 12).map(|kind| {
-                let entry = Entry { inode, kind, name: OsString::from_vec(name) };
+                let entry = ListingEntry { inode, kind, name: OsString::from_vec(name) };
                 Self { position, section, entry }
             }))
         };
@@ -91,37 +102,43 @@ impl Record {
         }
     }
 
+    /// Returns the position of the next entry.
     fn end(&self) -> u64 {
-        self.position + (RECORD_HEAD_BYTES + self.entry.name.len()) as u64
+        self.position + (ENTRY_HEADER_BYTES + self.entry.name.len()) as u64
     }
 
-    /// The upper half of its offset, by which the name is recognised. With it, an offset is neither 0 nor [`END`].
-    fn mark(&self) -> u64 {
+    /// Returns the hash of the name that forms the upper half of the offset. Its range is chosen so that an offset is
+    /// neither 0 nor [`END`]. [`Subject::key`] only serves as a hash function here.
+    fn name_hash(&self) -> u64 {
         1 + Subject::Name(0, self.entry.name.as_bytes()).key() % ((END >> 32) - 1)
     }
 
-    /// The offset with which a program goes on behind this name. The names of a full tree take less than 4 GiB.
+    /// Returns the offset with which a program continues after this name. The position fits into the lower half,
+    /// because the names of a full tree take less than 4 GiB.
     fn offset(&self) -> u64 {
-        self.mark() << 32 | self.position
+        self.name_hash() << 32 | self.position
     }
 }
 
-/// The records of one listing: first those in its file, and then those in memory.
-struct Records {
+/// The encoded entries of one listing: first those in its file, and then those in memory.
+struct EntryStore {
     path: PathBuf,
+    /// The number of valid bytes in the file.
     stored_bytes: u64,
+    /// The bytes that follow those in the file.
     unstored: Vec<u8>,
 }
 
-impl Records {
+impl EntryStore {
     fn bytes(&self) -> u64 {
         self.stored_bytes + self.unstored.len() as u64
     }
 
+    /// Iterates over the entries from this byte position on.
     fn starting_at(
         &self,
         mut position: u64,
-    ) -> io::Result<impl Iterator<Item = io::Result<Record>>> {
+    ) -> io::Result<impl Iterator<Item = io::Result<StoredEntry>>> {
         let mut reader: Box<dyn Read + '_> = if position < self.stored_bytes {
             let mut file = File::open(&self.path)?;
             file.seek(SeekFrom::Start(position))?;
@@ -133,13 +150,14 @@ impl Records {
             )
         };
         Ok(std::iter::from_fn(move || {
-            let record = Record::read(&mut reader, position).transpose()?;
-            Some(record.inspect(|record| position = record.end()))
+            let stored = StoredEntry::read(&mut reader, position).transpose()?;
+            Some(stored.inspect(|stored| position = stored.end()))
         }))
     }
 
-    /// What cannot be written stays in memory, so that a full disk can be listed and cleared.
-    fn store(&mut self) {
+    /// Moves the entries in memory to the file. If the write fails they stay in memory, so that a full disk can still
+    /// be listed and cleared.
+    fn write_to_file(&mut self) {
         let write = || {
             self.path.parent().map(fs::create_dir_all).transpose()?;
             let file = File::options().write(true).create(true).truncate(false).open(&self.path)?;
@@ -154,106 +172,117 @@ impl Records {
     }
 }
 
+/// How far a listing has read its directory.
 enum Progress {
-    /// SQLite opens the directory for each journal only to sync it.
+    /// Nothing has been read. Reading starts only at the first READDIR, because SQLite opens the directory for each
+    /// journal only to sync it.
     Unread,
-    /// The previous daemon has opened it.
+    /// The previous daemon has opened the handle, and may have left a file with entries.
     Inherited,
-    /// It ends with the name that was the last one at the start, so that a program which adds names comes to an end.
+    /// The head is stored, and the tree is being read in batches.
     Reading {
+        /// The names of the head, which are skipped when the tree has them too.
         head: HashSet<OsString>,
+        /// The name after which the next batch begins.
         after: Vec<u8>,
+        /// The name that sorted last at the start. The listing ends there, so that a program which keeps adding names
+        /// comes to an end.
         last: Vec<u8>,
     },
     Complete,
 }
 
-/// The listing of one handle. All calls block.
+/// The listing of one open directory handle. Its methods block.
 pub(super) struct Listing {
-    records: Records,
+    entries: EntryStore,
     progress: Progress,
 }
 
 impl Listing {
-    /// The entries behind `offset` that fit into `len` bytes, each with the offset behind it. Offset 0 begins anew.
+    /// Returns the entries after `offset` that fit into an answer of `len` bytes, each with the offset at which to
+    /// continue after it. `len_of` gives the size of an entry in the answer. Offset 0 starts a new listing.
     pub fn read(
         &mut self,
-        directory: &impl Directory,
+        directory: &impl ListingSource,
         offset: u64,
         len: u32,
         len_of: fn(&OsStr) -> usize,
-    ) -> Result<Vec<(Entry, u64)>> {
+    ) -> Result<Vec<(ListingEntry, u64)>> {
         let start = if offset == 0 {
             self.rewind();
             0
         } else {
-            self.position_behind(directory, offset)?
+            self.position_after(directory, offset)?
         };
-        // A record is shorter than its entry in an answer.
+        // An entry is shorter in the store than in an answer, so this reads enough.
         self.read_ahead(directory, start + u64::from(len))?;
         let mut part = Vec::new();
         let mut used = 0;
-        for record in self.records.starting_at(start)? {
-            let record = record?;
-            used += len_of(&record.entry.name);
+        for stored in self.entries.starting_at(start)? {
+            let stored = stored?;
+            used += len_of(&stored.entry.name);
             if used > len as usize {
                 break;
             }
             let is_last =
-                matches!(self.progress, Progress::Complete) && record.end() == self.records.bytes();
-            let offset = if is_last { END } else { record.offset() };
-            part.push((record.entry, offset));
+                matches!(self.progress, Progress::Complete) && stored.end() == self.entries.bytes();
+            let offset = if is_last { END } else { stored.offset() };
+            part.push((stored.entry, offset));
         }
+        // Only a listing that fits into its first answer needs no file.
         if offset > 0 || part.last().is_none_or(|(_, offset)| *offset != END) {
-            self.records.store();
+            self.entries.write_to_file();
         }
         Ok(part)
     }
 
+    /// Whether the listing may have a file, which [`Self::rewind`] removes.
     pub fn has_file(&self) -> bool {
-        self.records.stored_bytes > 0 || matches!(self.progress, Progress::Inherited)
+        self.entries.stored_bytes > 0 || matches!(self.progress, Progress::Inherited)
     }
 
-    /// Drops all that was read.
+    /// Discards all entries that were read.
     pub fn rewind(&mut self) {
         if self.has_file() {
             // Best effort: the next new mount removes it.
-            let _ = fs::remove_file(&self.records.path);
+            let _ = fs::remove_file(&self.entries.path);
         }
-        self.records.stored_bytes = 0;
-        self.records.unstored.clear();
+        self.entries.stored_bytes = 0;
+        self.entries.unstored.clear();
         self.progress = Progress::Unread;
     }
 
-    /// An offset from a listing that is lost, or from another one, counts for as long as its name exists.
-    fn position_behind(&mut self, directory: &impl Directory, offset: u64) -> Result<u64> {
+    /// Returns the position in the store that follows the entry with this offset. If the offset comes from a listing
+    /// that was lost, or from another one, the entry is searched by the hash of its name. That fails with ESTALE if the
+    /// name is gone.
+    fn position_after(&mut self, directory: &impl ListingSource, offset: u64) -> Result<u64> {
         let position = offset & u64::from(u32::MAX);
-        self.read_ahead(directory, position + RECORD_BYTES_MAX)?;
-        let there = self.records.starting_at(position)?.next().transpose()?;
-        if let Some(record) = there.filter(|record| record.offset() == offset) {
-            return Ok(record.end());
+        self.read_ahead(directory, position + ENTRY_BYTES_MAX)?;
+        let found = self.entries.starting_at(position)?.next().transpose()?;
+        if let Some(stored) = found.filter(|stored| stored.offset() == offset) {
+            return Ok(stored.end());
         }
         self.read_ahead(directory, u64::MAX)?;
-        for record in self.records.starting_at(0)? {
-            let record = record?;
-            if record.mark() == offset >> 32 {
-                return Ok(record.end());
+        for stored in self.entries.starting_at(0)? {
+            let stored = stored?;
+            if stored.name_hash() == offset >> 32 {
+                return Ok(stored.end());
             }
         }
         let why = "the place in the listing of this directory is no longer known; list it again";
         Err(FileError::refused(libc::ESTALE, why))
     }
 
-    /// Reads the directory until the records have this many bytes, or all its names.
-    fn read_ahead(&mut self, directory: &impl Directory, bytes: u64) -> Result<()> {
-        while self.records.bytes() < bytes {
+    /// Reads the directory until the store has this many bytes, or all its names.
+    fn read_ahead(&mut self, directory: &impl ListingSource, bytes: u64) -> Result<()> {
+        while self.entries.bytes() < bytes {
             match &mut self.progress {
                 Progress::Unread => self.begin(directory)?,
                 Progress::Inherited => self.resume(directory)?,
                 Progress::Reading { head, after, last } => {
                     let (entries, next) = directory.batch(after, last)?;
                     for entry in entries.iter().filter(|entry| !head.contains(&entry.name)) {
-                        Record::append(entry, Section::Tree, &mut self.records.unstored);
+                        StoredEntry::append(entry, Section::Tree, &mut self.entries.unstored);
                     }
                     match next {
                         Some(next) => *after = next,
@@ -262,51 +291,52 @@ impl Listing {
                 }
                 Progress::Complete => break,
             }
-            if self.records.unstored.len() > UNSTORED_BYTES_MAX {
-                self.records.store();
+            if self.entries.unstored.len() > UNSTORED_BYTES_MAX {
+                self.entries.write_to_file();
             }
         }
         Ok(())
     }
 
-    fn begin(&mut self, directory: &impl Directory) -> Result<()> {
+    fn begin(&mut self, directory: &impl ListingSource) -> Result<()> {
         let last = directory.last_name()?;
         let mut head = HashSet::new();
         for entry in directory.head()? {
             if head.insert(entry.name.clone()) {
-                Record::append(&entry, Section::Head, &mut self.records.unstored);
+                StoredEntry::append(&entry, Section::Head, &mut self.entries.unstored);
             }
         }
         self.progress = Progress::Reading { head, after: Vec::new(), last };
         Ok(())
     }
 
-    /// Goes on behind the last whole record of the file.
-    fn resume(&mut self, directory: &impl Directory) -> Result<()> {
+    /// Takes over the file that the previous daemon has left, and continues after its last whole entry.
+    fn resume(&mut self, directory: &impl ListingSource) -> Result<()> {
         let last = directory.last_name()?;
-        let path = self.records.path.clone();
+        let path = self.entries.path.clone();
         let stored_bytes = fs::metadata(&path).map_or(0, |file| file.len());
         let (mut head, mut after, mut end) = (HashSet::new(), Vec::new(), 0);
-        for record in (Records { path, stored_bytes, unstored: Vec::new() }).starting_at(0)? {
-            let record = record?;
-            end = record.end();
-            match record.section {
-                Section::Head => drop(head.insert(record.entry.name)),
-                Section::Tree => after = record.entry.name.into_vec(),
+        for stored in (EntryStore { path, stored_bytes, unstored: Vec::new() }).starting_at(0)? {
+            let stored = stored?;
+            end = stored.end();
+            match stored.section {
+                Section::Head => drop(head.insert(stored.entry.name)),
+                Section::Tree => after = stored.entry.name.into_vec(),
             }
         }
         if end < stored_bytes {
-            File::options().write(true).open(&self.records.path)?.set_len(end)?;
+            File::options().write(true).open(&self.entries.path)?.set_len(end)?;
         }
-        self.records.stored_bytes = end;
+        self.entries.stored_bytes = end;
         self.progress =
             if end == 0 { Progress::Unread } else { Progress::Reading { head, after, last } };
         Ok(())
     }
 }
 
-/// The listings by their handles.
+/// The listings of all open directory handles.
 pub(super) struct Listings {
+    /// The directory that has the file of each listing, which is named after its handle.
     directory: PathBuf,
     open: Mutex<HashMap<u64, Arc<Mutex<Listing>>>>,
 }
@@ -323,20 +353,21 @@ impl Listings {
 
     fn listing(&self, handle: FileHandle, progress: Progress) -> Arc<Mutex<Listing>> {
         let path = self.directory.join(handle.0.to_string());
-        let records = Records { path, stored_bytes: 0, unstored: Vec::new() };
-        Arc::new(Mutex::new(Listing { records, progress }))
+        let entries = EntryStore { path, stored_bytes: 0, unstored: Vec::new() };
+        Arc::new(Mutex::new(Listing { entries, progress }))
     }
 
     pub fn open(&self, handle: FileHandle) {
         self.open.lock().insert(handle.0, self.listing(handle, Progress::Unread));
     }
 
-    pub fn of(&self, handle: FileHandle) -> Arc<Mutex<Listing>> {
+    /// Returns the listing of a handle. An unknown handle was opened under the previous daemon.
+    pub fn for_handle(&self, handle: FileHandle) -> Arc<Mutex<Listing>> {
         let inherited = || self.listing(handle, Progress::Inherited);
         Arc::clone(self.open.lock().entry(handle.0).or_insert_with(inherited))
     }
 
-    /// Forgets the handle. The caller [rewinds](Listing::rewind) the listing if that has a file.
+    /// Forgets the handle, and returns its listing. If that has a file, the caller removes it with [`Listing::rewind`].
     pub fn close(&self, handle: FileHandle) -> Arc<Mutex<Listing>> {
         let known = self.open.lock().remove(&handle.0);
         known.unwrap_or_else(|| self.listing(handle, Progress::Inherited))
@@ -353,7 +384,7 @@ mod tests {
     const HANDLE: FileHandle = FileHandle(7);
     const BATCH: usize = 10;
 
-    /// Its head is the name 0050.
+    /// A directory whose names are numbers. Its head is the name 0050.
     struct Numbers {
         names: RefCell<BTreeSet<String>>,
         rows_read: Cell<usize>,
@@ -364,12 +395,12 @@ mod tests {
         Numbers { names, rows_read: Cell::new(0) }
     }
 
-    fn entry(name: &str) -> Entry {
-        Entry { inode: INodeNo(9), kind: FileType::RegularFile, name: name.into() }
+    fn entry(name: &str) -> ListingEntry {
+        ListingEntry { inode: INodeNo(9), kind: FileType::RegularFile, name: name.into() }
     }
 
-    impl Directory for Numbers {
-        fn head(&self) -> Result<Vec<Entry>> {
+    impl ListingSource for Numbers {
+        fn head(&self) -> Result<Vec<ListingEntry>> {
             Ok(vec![entry("0050")])
         }
 
@@ -377,7 +408,7 @@ mod tests {
             Ok(self.names.borrow().last().cloned().unwrap_or_default().into())
         }
 
-        fn batch(&self, after: &[u8], last: &[u8]) -> Result<(Vec<Entry>, Option<Vec<u8>>)> {
+        fn batch(&self, after: &[u8], last: &[u8]) -> Result<(Vec<ListingEntry>, Option<Vec<u8>>)> {
             let all = self.names.borrow();
             let within =
                 all.iter().filter(|name| after < name.as_bytes() && name.as_bytes() <= last);
@@ -388,9 +419,9 @@ mod tests {
         }
     }
 
-    /// An answer has room for four names.
+    /// Reads one answer, which has room for four names.
     fn read(listings: &Listings, numbers: &Numbers, offset: u64) -> Result<Vec<(String, u64)>> {
-        let part = listings.of(HANDLE).lock().read(numbers, offset, 128, |_| 32)?;
+        let part = listings.for_handle(HANDLE).lock().read(numbers, offset, 128, |_| 32)?;
         Ok(part
             .into_iter()
             .map(|(entry, next)| (entry.name.into_string().unwrap(), next))

@@ -1,10 +1,14 @@
-//! Hands the native library its lock cache.
+//! Hands a lock cache to the native library, which runs inside an application to save it FUSE requests.
 //!
-//! The library asks with `F_GETLK` of [`ASK_BYTE`] on the wal-index. The answer has a random key. For a moment, every
-//! directory then has a file with the key in its name, which no listing shows. The library maps it, by passthrough.
+//! A *lock cache* is a small file that the application and the daemon both map. The library marks there which of its
+//! SQLite locks are idle, instead of releasing them and taking them again. It gets the file in three steps:
 //!
-//! inotify tells that name to others, so only the thread that asked finds the file. It has the owner and the mode of
-//! its database, because whoever may write it can fill the node's disk through it.
+//! 1. It sends `F_GETLK` for [`ASK_BYTE`] of the wal-index. The range in the answer is a random key.
+//! 2. For a moment, every directory has a file `.litefs-locks-KEY`, which no listing shows.
+//! 3. The library opens that file and maps it, through FUSE passthrough.
+//!
+//! inotify reveals the name to other programs, so only the thread that asked can find the file. It has the owner and the
+//! mode of its database, because whoever may write it can fill the node's disk through it.
 
 use std::collections::VecDeque;
 use std::ffi::OsStr;
@@ -18,31 +22,35 @@ use litefs_py_fuse::{
     BackingId, Errno, FileAttr, FileHandle, FopenFlags, INodeNo, Opened, Operation, Reply, Request,
 };
 
-/// The library of version 0.4 asks with the byte before, and must get no cache: it would skip the sync of a pending commit.
+/// The byte with which the library asks for a lock cache. The library of version 0.4 asks with the byte before, and must
+/// get no cache: it would skip the sync that waits for a commit which no quorum has yet.
 pub(super) const ASK_BYTE: u64 = (1 << 40) + 1;
 
 const PREFIX: &str = ".litefs-locks-";
 
-/// A program may never open what it was offered.
+/// The maximum number of offers that are kept, because a program may never open what it was offered.
 const OFFERS_MAX: usize = 256;
 
+/// A lock cache that waits to be opened.
 struct Offer {
-    /// It is also the inode number.
+    /// The random number in the file's name, which is also its inode number.
     key: u64,
     backing: BackingId,
-    /// The thread that asked, and its uid.
-    asker: (u32, u32),
+    /// The thread that asked for the cache, and its user. Nobody else finds the file.
+    thread: u32,
+    uid: u32,
     attributes: FileAttr,
 }
 
+/// The lock caches that were offered and not closed yet, with the newest first.
 #[derive(Default)]
-pub(super) struct Offers(Mutex<VecDeque<Offer>>);
+pub(super) struct LockCacheOffers(Mutex<VecDeque<Offer>>);
 
 fn key_in(name: &OsStr) -> Option<u64> {
     u64::from_str_radix(name.to_str()?.strip_prefix(PREFIX)?, 16).ok()
 }
 
-/// The key, if the request is about a lock cache.
+/// Returns the key of the lock cache that a request is about, or `None` if it is about another file.
 pub(super) fn key_of(request: &Request<'_>) -> Option<u64> {
     let key = match request.operation {
         Operation::Lookup { name } => key_in(name)?,
@@ -51,7 +59,8 @@ pub(super) fn key_of(request: &Request<'_>) -> Option<u64> {
     LOCK_CACHES.contains(&key).then_some(key)
 }
 
-impl Offers {
+impl LockCacheOffers {
+    /// Answers the library's `F_GETLK` with the key of a new offer, or with "unlocked" if there is no cache to offer.
     /// `index` has the attributes of the wal-index.
     pub(super) fn add(
         &self,
@@ -65,20 +74,22 @@ impl Offers {
         };
         let key = rand::random_range(LOCK_CACHES);
         let mut offers = self.0.lock();
-        // Without a link, the kernel forgets it with the last close.
+        // With a link count of 0, the kernel forgets the inode at the last close.
         let node = INodeNo(key);
         let size = index.blksize.into();
         let attributes = FileAttr { node, ino: node, size, nlink: 0, ..index };
-        offers.push_front(Offer { key, backing, asker: (request.thread, request.uid), attributes });
+        let Request { thread, uid, .. } = *request;
+        offers.push_front(Offer { key, backing, thread, uid, attributes });
         offers.truncate(OFFERS_MAX);
         reply.locked(key, key, libc::F_RDLCK, 0);
     }
 
+    /// Answers a request about the file of the offer with this key.
     pub(super) fn answer(&self, key: u64, request: &Request<'_>, reply: Reply) {
         let mut offers = self.0.lock();
-        let offer = offers
-            .iter()
-            .find(|offer| (offer.key, offer.asker) == (key, (request.thread, request.uid)));
+        let offer = offers.iter().find(|offer| {
+            offer.key == key && offer.thread == request.thread && offer.uid == request.uid
+        });
         match (&request.operation, offer) {
             (Operation::Flush { .. } | Operation::Release { .. }, _) => {
                 offers.retain(|offer| offer.key != key);

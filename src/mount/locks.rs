@@ -1,11 +1,14 @@
-//! POSIX locks: `F_GETLK`, `F_SETLK`, `F_SETLKW`.
+//! Answers POSIX lock requests (`F_GETLK`, `F_SETLK`, `F_SETLKW`) on the files of a database.
 //!
-//! The kernel forwards the locks on the database and on the shm to the daemon (`FUSE_POSIX_LOCKS`). It handles flock(2)
-//! itself, or that goes to [`super::directories`]. A FLUSH releases the locks of its owner, and a RELEASE those of the open
-//! file description. The module `open` passes both on.
+//! The kernel forwards SQLite's locks on the main file and on the `-shm` file to the daemon (`FUSE_POSIX_LOCKS`). These
+//! handlers convert them for the *write path* (crate `commit`), which keeps the lock table and lets only one program in
+//! the cluster write. A [`Part`] says which of the database's files is meant.
+//!
+//! Locks also end with a close: FLUSH releases those of its owner, and RELEASE those of the open file description. The
+//! module `open` passes both on. flock(2) and the locks on ordinary files go to [`super::directories`].
 
 use super::lock_caches::ASK_BYTE;
-use super::shared::Shared;
+use super::shared::SharedState;
 use crate::nodes::inodes::Inode;
 use crate::nodes::names::Part;
 use crate::nodes::table::KnownDatabase;
@@ -34,9 +37,9 @@ fn request_for(asked: &Lock, part: Part) -> Result<LockRequest, Errno> {
     })
 }
 
-impl Shared {
-    /// The answer has to be exact. A program that opens a shm asks whether byte 128 is free, and truncates the file if
-    /// it is.
+impl SharedState {
+    /// Answers `F_GETLK`. The answer has to be exact: when SQLite opens a `-shm` file, it asks whether byte 128 is free,
+    /// and truncates the file if it is.
     pub(super) fn get_lock(
         &self,
         inode: Option<Inode>,
@@ -48,6 +51,7 @@ impl Shared {
             Ok(found) => found,
             Err(error) => return reply.error(error),
         };
+        // The project's native library uses this byte to ask for shared memory in which it can cache its locks.
         if request.file == LockFile::Shm
             && asked.start == ASK_BYTE
             && self.passthrough()
@@ -63,13 +67,13 @@ impl Shared {
         }
     }
 
-    /// Answers when the lock is granted or refused (bounded-answer). That takes at most `lock_wait`, or
-    /// `Settings::stall_timeout` for a blocking request. The end of a WAL also waits for the daemon's checkpoint.
+    /// Answers `F_SETLK` and `F_SETLKW` when the lock is granted or refused. That takes at most the setting `lock_wait`,
+    /// or `Settings::stall_timeout` for a blocking request. A lock that ends a WAL also waits for the daemon's checkpoint.
     pub(super) fn set_lock(&self, inode: Option<Inode>, asked: &Lock, reply: Reply) {
         match self.lockable(inode, asked) {
             Ok((known, request)) => {
                 if request.is_to_read() && is_of_sqlite(request.range) {
-                    // It reads with SQLite, and makes no copy.
+                    // The process reads the database with SQLite, so stop suspecting it of copying the file.
                     known.copies.take(request.pid);
                 }
                 known.files.set_lock(request, Box::new(|r| done(r, reply)));
@@ -80,6 +84,7 @@ impl Shared {
         }
     }
 
+    /// Returns the database that the inode belongs to, and the lock request in the write path's form.
     fn lockable(
         &self,
         inode: Option<Inode>,
@@ -87,7 +92,7 @@ impl Shared {
     ) -> Result<(std::sync::Arc<KnownDatabase>, LockRequest), Errno> {
         match inode {
             Some(Inode::Part { slot, part }) => {
-                let known = self.inodes.of(slot).ok_or(Errno::ESTALE)?;
+                let known = self.inodes.by_slot(slot).ok_or(Errno::ESTALE)?;
                 Ok((known, request_for(asked, part)?))
             }
             Some(_) => Err(Errno::ENOLCK),
@@ -111,6 +116,7 @@ pub(super) fn kind_and_range(asked: &Lock) -> Result<(LockKind, ByteRange), Errn
     Ok((kind_of(asked.kind)?, ByteRange { start: asked.start, end: asked.end }))
 }
 
+/// Converts the `l_type` of a `struct flock`.
 pub(super) fn kind_of(kind: i32) -> Result<LockKind, Errno> {
     match kind {
         libc::F_RDLCK => Ok(LockKind::Shared),
@@ -120,6 +126,7 @@ pub(super) fn kind_of(kind: i32) -> Result<LockKind, Errno> {
     }
 }
 
+/// Returns the `l_type` of a `struct flock` for this kind of lock.
 pub(super) fn type_of(kind: LockKind) -> i32 {
     match kind {
         LockKind::Shared => libc::F_RDLCK,

@@ -1,4 +1,12 @@
-//! Checks that the mount point can be used, and clears stale mounts that a dead daemon has left on it.
+//! Checks that the mount point can be used, and removes mounts from it.
+//!
+//! A daemon that has died or hangs leaves a *stale* mount, on which every call fails or blocks. [`prepare`] clears such
+//! mounts before a new one is made. [`detach`] and [`end_by_force`] end a mount when the node stops or fails. To avoid
+//! blocking on a stale mount, these functions read the kernel's mount table wherever they can.
+//!
+//! Three kinds of mounts can be on the path: that of the built-in engine ("ours"), that of LiteFS if the node uses LiteFS
+//! as its engine, and the *cover*. The cover is an empty read-only tmpfs beneath the others, which keeps programs from
+//! writing into the directory while the node is stopped.
 
 use std::io;
 use std::os::fd::AsRawFd;
@@ -75,7 +83,8 @@ pub(super) fn prepare(path: &Path) -> Result<(), MountError> {
     let deadline = Instant::now() + EXIT_TIMEOUT;
     let mut cleared = 0;
     while cleared < STALE_MOUNTS_MAX {
-        let left = match stat(path)? {
+        // The flags with which the stale mount is removed. Without a stale mount, the function returns.
+        let flags = match stat(path)? {
             Some(Ok(true)) => match check_unused(path) {
                 Err(MountError::InUse { .. }) if Instant::now() < deadline => {
                     std::thread::sleep(POLL_INTERVAL);
@@ -100,15 +109,16 @@ pub(super) fn prepare(path: &Path) -> Result<(), MountError> {
             None => return Err(MountError::Unresponsive { path: path.to_owned() }),
         };
         tracing::warn!(?path, "clearing the mount that a dead daemon left");
-        detach(path, left).map_err(|source| MountError::Stale { path: path.to_owned(), source })?;
+        detach(path, flags)
+            .map_err(|source| MountError::Stale { path: path.to_owned(), source })?;
         cleared += 1;
     }
     let source = io::Error::other("too many stale mounts are stacked on it");
     Err(MountError::Stale { path: path.to_owned(), source })
 }
 
-/// Whether the path is a directory. Returns `None` after a timeout. The `stat` runs on its own thread, because a daemon
-/// that hangs never answers it (bounded-answer).
+/// Returns whether the path is a directory, or `None` after a timeout. The `stat` runs on its own thread, because a
+/// daemon that hangs never answers it.
 fn stat(path: &Path) -> Result<Option<io::Result<bool>>, MountError> {
     let (answer, answered) = mpsc::channel();
     let asked = path.to_owned();
@@ -124,6 +134,7 @@ fn mounts(path: &Path) -> Result<Vec<Mount>, MountError> {
     procfs::mounts().map_err(|source| MountError::Look { path: path.to_owned(), source })
 }
 
+/// Fails if a mount of litefs-py is on the path.
 fn check_unused(path: &Path) -> Result<(), MountError> {
     if is_ours(&mounts(path)?, &resolve(path)) {
         return Err(MountError::InUse { path: path.to_owned() });
@@ -131,7 +142,8 @@ fn check_unused(path: &Path) -> Result<(), MountError> {
     Ok(())
 }
 
-/// The path as the kernel's table has it. With `O_PATH`, a mount on it gets no request (open(2)).
+/// Returns the path without symbolic links, as the kernel's mount table has it. Because of `O_PATH`, a mount on the path
+/// gets no request (open(2)).
 pub(super) fn resolve(path: &Path) -> PathBuf {
     let opened = rustix::fs::open(path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty()).ok();
     let link =
@@ -139,12 +151,12 @@ pub(super) fn resolve(path: &Path) -> PathBuf {
     link.unwrap_or_else(|| path.to_owned())
 }
 
-/// Whether either engine has a mount on the path, which may be dead.
+/// Whether the path has a FUSE mount, of the built-in engine or of LiteFS. The mount may be stale.
 pub fn is_fuse_mounted(path: &Path) -> bool {
     mounts(path).is_ok_and(|table| is_fuse(&table, &resolve(path)))
 }
 
-/// Whether the path has a cover, and nothing of a node on top of it.
+/// Whether the path has the cover, and no FUSE mount on top of it.
 pub(super) fn is_covered(path: &Path) -> bool {
     let path = &resolve(path);
     mounts(path).is_ok_and(|table| {
@@ -192,15 +204,15 @@ pub fn clear_litefs(path: &Path) -> Result<bool, MountError> {
     clear_if(path, is_fuse(&mounts(path)?, path))
 }
 
-fn clear_if(path: &Path, there: bool) -> Result<bool, MountError> {
-    if there {
+fn clear_if(path: &Path, is_mounted: bool) -> Result<bool, MountError> {
+    if is_mounted {
         let stale = |source| MountError::Stale { path: path.to_owned(), source };
         end_by_force(path).map_err(stale)?;
     }
-    Ok(there)
+    Ok(is_mounted)
 }
 
-/// Unmounts with umount(2), or with fusermount3 if that is not permitted.
+/// Unmounts with umount(2), or with fusermount3 if that is not permitted. It never removes the cover.
 pub(super) fn detach(path: &Path, flags: UnmountFlags) -> io::Result<()> {
     if is_covered(path) {
         // This is the error for a directory on which nothing is mounted.
@@ -210,7 +222,7 @@ pub(super) fn detach(path: &Path, flags: UnmountFlags) -> io::Result<()> {
         Err(rustix::io::Errno::PERM) => {
             // fusermount3 cannot unmount by force.
             if flags.contains(UnmountFlags::FORCE)
-                && let Err(error) = end_connection(path)
+                && let Err(error) = abort_connection(path)
             {
                 tracing::debug!(?path, %error, "cannot abort the mount's connection; it ends with its daemon");
             }
@@ -220,9 +232,9 @@ pub(super) fn detach(path: &Path, flags: UnmountFlags) -> io::Result<()> {
     }
 }
 
-/// The kernel's "FUSE control filesystem" has a directory for each connection, named after the minor number of the
-/// mount's device. Its files belong to the user who mounted.
-fn end_connection(path: &Path) -> io::Result<()> {
+/// Aborts the mount's connection. The kernel's "FUSE control filesystem" has a directory for each connection, named
+/// after the minor number of the mount's device. Its files belong to the user who mounted, so this needs no root.
+fn abort_connection(path: &Path) -> io::Result<()> {
     let minor = device_of(path)?.ok_or_else(|| io::Error::other("it is not mounted"))?;
     std::fs::write(format!("{CONNECTIONS}/{minor}/abort"), "1")
 }
@@ -236,6 +248,7 @@ pub(super) fn device_of(path: &Path) -> io::Result<Option<u32>> {
     Ok(minor_of(&procfs::mounts()?, path))
 }
 
+/// Unmounts with fusermount3. `lazily` detaches the mount even if it is busy.
 fn fusermount(path: &Path, lazily: bool) -> io::Result<()> {
     let mut command = Command::new("fusermount3");
     command.arg("-u").args(lazily.then_some("-z")).arg("--").arg(path);
@@ -243,14 +256,14 @@ fn fusermount(path: &Path, lazily: bool) -> io::Result<()> {
     if output.status.success() {
         return Ok(());
     }
-    let said = String::from_utf8_lossy(&output.stderr).trim().to_owned();
+    let message = String::from_utf8_lossy(&output.stderr).trim().to_owned();
     // Its exit status does not say why it has failed. A mount that is still there may be busy.
     let kind = if !lazily && device_of(path)?.is_some() {
         io::ErrorKind::ResourceBusy
     } else {
         io::ErrorKind::PermissionDenied
     };
-    Err(io::Error::new(kind, said))
+    Err(io::Error::new(kind, message))
 }
 
 #[cfg(test)]

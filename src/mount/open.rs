@@ -1,4 +1,13 @@
-//! Opening, creating and closing files.
+//! Answers OPEN, CREATE, FLUSH and RELEASE for the files of a database, and for the generated text files.
+//!
+//! [`SharedState::answer`] calls these handlers. They assign file handles and report them to the *write path* (crate
+//! `commit`), which stores and replicates the databases. A [`Part`] is one of a database's files: the main file,
+//! `-journal`, `-wal`, `-shm`, or the generated `-pos`. A `slot` identifies one *incarnation* of a database, from its
+//! creation to its deletion. An [`Inode::Special`] is one of the generated files `.primary` and `.lag`.
+//!
+//! The `-shm` file needs special care, because the daemon and the applications have to map the same memory. With FUSE
+//! passthrough, the kernel is given a backing file. Without it, the daemon opens the file on its own mount before it
+//! answers the first application ([`crate::nodes::shm`]).
 
 use std::ffi::OsStr;
 use std::fs::File;
@@ -6,18 +15,20 @@ use std::io;
 use std::sync::Arc;
 
 use super::nodes::special;
-use super::shared::Shared;
-use super::{directory, process, shm_opener};
+use super::shared::SharedState;
+use super::{lookup, process};
 use crate::nodes::caching::{GENERATED_FILE, NO_CACHING, OWN_SHM, open_flags};
 use crate::nodes::inodes::{GENERATION, Inode};
 use crate::nodes::names::{self, Name, Part};
+use crate::nodes::shm;
 use crate::nodes::table::KnownDatabase;
 use litefs_py_commit::file_api::{Access, FileKind, Handle, Owner};
 use litefs_py_fuse::{
     BackingId, Errno, FileHandle, FopenFlags, LockOwner, OpenFlags, Opened, Reply, Request,
 };
 
-/// SQLite opens all files with `O_NOFOLLOW` (`unixOpen`, `os_unix.c`). So do rsync and other programs that copy files.
+/// Whether these flags may come from SQLite, which opens all files with `O_NOFOLLOW` (`unixOpen`, `os_unix.c`). So do
+/// rsync and other programs that copy files.
 pub(super) fn is_like_sqlite(flags: OpenFlags) -> bool {
     flags.has(libc::O_NOFOLLOW) && !flags.has(libc::O_NONBLOCK)
 }
@@ -29,8 +40,8 @@ struct Created {
     kind: FileKind,
 }
 
-impl Shared {
-    /// `thread` is the calling thread.
+impl SharedState {
+    /// Answers OPEN. `thread` is the calling thread.
     pub(super) fn open(
         self: &Arc<Self>,
         thread: u32,
@@ -45,7 +56,8 @@ impl Shared {
         let Some((known, FileKind::Database)) = self.file(inode) else {
             return self.answer_open(thread, inode, write, reply);
         };
-        // database-is-a-file: any program that opens the file may be about to copy it.
+        // Any program that opens the main file may be about to copy it. So the file first has to show the commits that
+        // are only in the WAL, as a closed database on a local disk would.
         let shared = Arc::clone(self);
         known.files.complete_main_file(Box::new(move |completed| match completed {
             Ok(()) => shared.answer_open(thread, inode, write, reply),
@@ -60,6 +72,7 @@ impl Shared {
         }
     }
 
+    /// Opens any file but a `-shm`, and returns its handle and the caching flags for the kernel.
     fn open_other(
         &self,
         thread: u32,
@@ -79,6 +92,7 @@ impl Shared {
                     return Err(Errno::ESTALE);
                 }
                 let handle = self.open_file(&known, kind, write)?;
+                // A reader may be copying the database in order to move it, which is checked when it removes the original.
                 if !write {
                     let process = process::of_thread(thread);
                     known.copies.note_open(process, (kind, handle), &*known.files);
@@ -92,10 +106,11 @@ impl Shared {
         if write { Err(Errno::EACCES) } else { Ok((self.next_handle(), GENERATED_FILE)) }
     }
 
-    /// After ESTALE the kernel resolves the path again and retries. It then finds the incarnation that has the name
-    /// now, or creates a journal that has been removed.
+    /// Returns the database in this slot, or ESTALE if its name no longer refers to it. After ESTALE the kernel resolves
+    /// the path again and retries. It then finds the incarnation that has the name, or creates a journal that has been
+    /// removed.
     fn current(&self, slot: u64) -> Result<Arc<KnownDatabase>, Errno> {
-        let known = self.inodes.of(slot).ok_or(Errno::ESTALE)?;
+        let known = self.inodes.by_slot(slot).ok_or(Errno::ESTALE)?;
         if self.inodes.is_current(&known) { Ok(known) } else { Err(Errno::ESTALE) }
     }
 
@@ -113,6 +128,7 @@ impl Shared {
         Ok(handle)
     }
 
+    /// Answers the OPEN of a `-shm` file, by an application or by the daemon itself.
     fn open_shm(self: &Arc<Self>, thread: u32, slot: u64, write: bool, reply: Reply) {
         let known = match self.current(slot) {
             Ok(known) => known,
@@ -142,14 +158,14 @@ impl Shared {
                 Err(error) => reply.error(error),
             }
         };
-        shm_opener::when_opened(self, &known, Box::new(then));
+        shm::when_opened(self, &known, Box::new(then));
     }
 
     fn pass_shm_through(&self, known: &KnownDatabase, write: bool, reply: Reply) {
         if !known.files.exists(FileKind::Shm) {
             return reply.error(Errno::ESTALE);
         }
-        match self.back_shm(known, write, |file| reply.open_backing(file)) {
+        match self.open_backed_shm(known, write, |file| reply.open_backing(file)) {
             Ok((handle, backing)) => {
                 let flags = FopenFlags::empty();
                 reply.opened(&Opened { handle, flags, backing: Some(&backing) });
@@ -158,7 +174,8 @@ impl Shared {
         }
     }
 
-    fn back_shm(
+    /// Opens a `-shm` file for passthrough. `register` makes the backing file known to the kernel if that is needed.
+    fn open_backed_shm(
         &self,
         known: &KnownDatabase,
         write: bool,
@@ -181,7 +198,7 @@ impl Shared {
         reply: Reply,
     ) {
         let write = flags.writes();
-        let made = match self.make(request, name, flags) {
+        let made = match self.create_file(request, name, flags) {
             Ok(made) => made,
             Err(error) => return reply.error(error),
         };
@@ -192,7 +209,7 @@ impl Shared {
         };
         let ttl = NO_CACHING;
         if part == Part::Shm {
-            match self.back_shm(&known, write, |file| reply.open_backing(file)) {
+            match self.open_backed_shm(&known, write, |file| reply.open_backing(file)) {
                 Ok((handle, backing)) => {
                     known.add_reference();
                     let flags = FopenFlags::empty();
@@ -213,7 +230,8 @@ impl Shared {
         }
     }
 
-    fn make(
+    /// Checks that the caller may create this file beside a database, and creates it in the write path.
+    fn create_file(
         &self,
         request: &Request<'_>,
         name: &OsStr,
@@ -224,7 +242,7 @@ impl Shared {
             Ok(Name::Special(_)) => return Err(Errno::EACCES),
             Err(why) => {
                 self.refusals.log("create", &name, &why);
-                return Err(directory::refusal(&why));
+                return Err(lookup::refusal(&why));
             }
         };
         let Some(kind) = part.file() else { return Err(Errno::EACCES) };
@@ -233,7 +251,8 @@ impl Shared {
             self.refusals.log("create beside no database", &name, &why);
             return Err(Errno::ENOENT);
         };
-        // Rule 3: the program would write into the daemon's wal-index, which exists in every journal mode.
+        // Another program than SQLite would write into the daemon's wal-index, which exists in every journal mode, and
+        // which only the daemon may initialise.
         if part == Part::Shm && !known.files.exists(kind) && !is_like_sqlite(flags) {
             let why = "only SQLite writes the files beside a database that is open; close the database first";
             self.refusals.log("create", &name, &why);
@@ -244,8 +263,9 @@ impl Shared {
             // name and sends OPEN.
             return Err(Errno::ESTALE);
         }
-        // The previous daemon may have created the file and been killed before it answered. Only this node knows a
-        // journal, and the kernel has kept the directory locked since it found the name free.
+        // The kernel resends a request if the previous daemon was killed before it answered, perhaps after creating the
+        // file. Nobody else can have created it: a journal exists only on this node, and the kernel has kept the
+        // directory locked since it found the name free.
         if flags.is_exclusive() && known.files.exists(kind) && !request.is_resent() {
             return Err(Errno::EEXIST);
         }

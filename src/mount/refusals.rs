@@ -7,19 +7,22 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-/// It is long enough to keep the log readable, and short enough to show that the refusals continue.
+/// The minimum time between two lines about one operation. It is long enough to keep the log readable, and short enough
+/// to show that the refusals continue.
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
+/// The rate-limited log of refused operations. It remembers the last line for each operation.
 #[derive(Default)]
-pub(super) struct Refusals(Mutex<HashMap<&'static str, LastLine>>);
+pub(super) struct RefusalLog(Mutex<HashMap<&'static str, LastLine>>);
 
 struct LastLine {
     at: Instant,
+    /// The number of lines that were suppressed since then.
     kept_back: u64,
 }
 
-impl Refusals {
-    /// `what` names the operation. Each operation has its own rate limit.
+impl RefusalLog {
+    /// Logs that the operation `what` on the file `on` was refused. Each operation has its own rate limit.
     pub(super) fn log(&self, what: &'static str, on: &dyn fmt::Debug, why: &dyn fmt::Display) {
         if let Some(kept_back) = self.due(what, Instant::now()) {
             tracing::warn!(operation = what, on = ?on, kept_back, "refused: {why}");
@@ -52,7 +55,7 @@ mod tests {
 
     #[test]
     fn a_refusal_is_logged_once_per_interval_with_the_suppressed_count() {
-        let refusals = Refusals::default();
+        let refusals = RefusalLog::default();
         let start = Instant::now();
         assert_eq!(refusals.due("mkdir", start), Some(0));
         assert_eq!(refusals.due("mkdir", start + Duration::from_secs(1)), None);

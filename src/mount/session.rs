@@ -1,4 +1,12 @@
-//! Mounting and unmounting.
+//! Mounts the file system, runs its worker threads, and unmounts it.
+//!
+//! The node calls [`Mount::start`] with a [`MountConfig`] when it starts, and [`Mount::stop`] when it stops. The module
+//! `restart` has the other way to begin and to end, in which one daemon takes the mount over from another.
+//!
+//! Mounting settles two things with the kernel. The first is whether requests arrive through `/dev/fuse` or io_uring. The
+//! second is whether SQLite's `-shm` files use FUSE *passthrough*, with which the kernel maps a file of the data
+//! directory in their place. Otherwise the daemon has to open them on its own mount. A daemon that is killed could then
+//! wait for its own answer, so a *helper* process answers the kernel in its place.
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -14,15 +22,49 @@ use rustix::process::geteuid;
 use tokio::sync::watch;
 
 use super::bare::{BareDirectory, IfForeign};
-use super::config::MountConfig;
 use super::dispatcher::Dispatcher;
 use super::mountpoint::{self, MountError, SOURCE};
-use super::record;
-use super::shared::{Shared, ShmSharing};
-use super::waiting::WAIT_MAX;
+use super::restart::{self, WAIT_MAX};
+use super::shared::{SharedState, ShmSharing};
 use litefs_py_commit::file_api::Databases;
 use litefs_py_files::Files;
 use litefs_py_fuse::{self as fuse, Connection, Features, Limits, MountOptions};
+
+/// The settings of a mount.
+#[derive(Debug, Clone)]
+#[expect(clippy::struct_excessive_bools, reason = "each is a setting of its own")]
+pub struct MountConfig {
+    /// The mount point, which must be an empty directory.
+    pub path: PathBuf,
+    /// The user and the group that own the files.
+    pub owner: u32,
+    pub group: u32,
+    /// The permission bits of database files, such as 0o660. Whoever may read them may also enter the directory.
+    pub mode: u16,
+    /// Whether users other than the daemon's may use the mount, as `mode` says.
+    pub allow_other: bool,
+    /// Whether programs on the mount may be executed.
+    pub exec: bool,
+    /// Whether to use passthrough for the shm, if the kernel supports it.
+    pub passthrough: bool,
+    /// Whether to protect the mount point, so that no program creates files in it while nothing is mounted.
+    pub immutable: bool,
+    /// The data directory. The mount reports the space of its file system, and tests passthrough with a file in it.
+    pub data: PathBuf,
+    /// The first file handle. It is higher than any that an earlier daemon of this node has used.
+    pub first_handle: u64,
+    pub files: Arc<Files>,
+    /// How to start the helper process, which keeps a killed daemon from hanging on its own mount. It is `None` in a
+    /// program other than `litefs-py`, such as a test, which cannot run the helper.
+    pub helper: Option<HelperConfig>,
+}
+
+/// The settings of the mount's helper process.
+#[derive(Debug, Clone, Copy)]
+pub struct HelperConfig {
+    /// Whether a file descriptor store, such as systemd's, keeps the mount alive for the next daemon.
+    pub has_fd_store: bool,
+}
 
 /// The number of threads that read requests. One handles 8,300 transactions a second and two handle 14,300. A third
 /// adds nothing.
@@ -48,10 +90,14 @@ pub struct Mount {
     /// The data directory.
     pub(super) data: PathBuf,
     passthrough: bool,
+    /// The directories and ordinary files that the mount serves.
     pub files: Arc<Files>,
     pub(super) connection: Arc<Connection>,
+    /// Becomes true when the workers have exited because the mount has ended.
     ended: watch::Receiver<bool>,
+    /// Gets a message at the same moment, for the blocking wait in [`Self::stop`].
     finished: mpsc::Receiver<()>,
+    /// The thread that joins the workers. It is `None` once the mount was stopped or left to the next daemon.
     pub(super) session: Option<JoinHandle<()>>,
 }
 
@@ -69,11 +115,12 @@ impl Mount {
             config.immutable,
             IfForeign::Refuse,
         )?;
-        let shared = Shared::of(&config, databases);
+        let shared = SharedState::new(&config, databases);
         // Without passthrough, the helper has to answer for a killed daemon, which it can only do through `/dev/fuse`.
         let may_use_rings = config.passthrough && config.helper.is_some() && geteuid().is_root();
         let transport = if may_use_rings { Transport::IoUring } else { Transport::Device };
         let mut connection = mount(&config, &shared, transport)?;
+        // Whether passthrough works is known only after mounting. Without it, mount again without io_uring.
         if connection.uses_io_uring() && !shared.passthrough() {
             mountpoint::clear(&config.path)?;
             connection = mount(&config, &shared, Transport::Device)?;
@@ -87,7 +134,7 @@ impl Mount {
     /// Starts answering requests.
     pub(super) fn run(
         connection: Arc<Connection>,
-        shared: Arc<Shared>,
+        shared: Arc<SharedState>,
         config: MountConfig,
     ) -> Result<Self, MountError> {
         let MountConfig { path, data, files, .. } = config;
@@ -143,8 +190,8 @@ impl Mount {
         self.ended.clone()
     }
 
-    /// Unmounts and joins the threads within a few seconds (bounded-answer). It first retries a normal unmount while
-    /// programs close their files. Then it aborts the connection, and programs with open files get ENOTCONN. It blocks.
+    /// Unmounts and joins the threads, which blocks for a few seconds at most. It first retries a normal unmount while
+    /// programs close their files. Then it aborts the connection, and programs with open files get ENOTCONN.
     ///
     /// # Errors
     /// The unmount fails, or the daemon is not root and programs still have files open.
@@ -163,7 +210,7 @@ impl Mount {
         if session.join().is_err() {
             tracing::error!(path = ?self.path, "the mount's thread panicked");
         }
-        record::forget(&self.data);
+        restart::remove_record(&self.data);
         Ok(())
     }
 
@@ -198,10 +245,11 @@ impl Drop for Mount {
     }
 }
 
-/// Starts the process that lets this daemon die at once if it is killed (Rule 75).
-pub(super) fn start_helper(connection: &Connection, config: &MountConfig, shared: &Shared) {
+/// Starts the helper process. Without it, a killed daemon may wait for an answer from its own mount, and never release
+/// the mount or the data directory.
+pub(super) fn start_helper(connection: &Connection, config: &MountConfig, shared: &SharedState) {
     let Some(helper) = config.helper else { return };
-    // The wait of the programs is counted only from the next daemon's start.
+    // The next daemon counts `WAIT_MAX` only from its own start, so the helper has to allow more time.
     let resume_timeout = if helper.has_fd_store { WAIT_MAX * 2 } else { Duration::ZERO };
     if let Err(error) = connection.start_helper(&config.path, resume_timeout, !shared.passthrough())
     {
@@ -216,16 +264,18 @@ enum Transport {
     IoUring,
 }
 
+/// Makes a new mount, and records in `shared` whether passthrough works on it.
 fn mount(
     config: &MountConfig,
-    shared: &Shared,
+    shared: &SharedState,
     transport: Transport,
 ) -> Result<Arc<Connection>, MountError> {
     let failed = |source| MountError::Mount { path: config.path.clone(), source };
     let passthrough = if config.passthrough { Features::PASSTHROUGH } else { Features(0) };
     shared.inodes.bindings.clear().map_err(failed)?;
     shared.listings.clear().map_err(failed)?;
-    // Otherwise `> file` would empty the file on all nodes first, and a `flock` would succeed on each.
+    // Ordinary files need these features. Without the first two, `> file` would empty the file on all nodes before the
+    // new content is written, and a `flock` would succeed on each node.
     let for_files = Features::ATOMIC_O_TRUNC
         .union(Features::FLOCK_LOCKS)
         .union(Features::READDIRPLUS)
@@ -236,8 +286,8 @@ fn mount(
         exec: config.exec,
         workers: WORKERS,
         io_uring: transport == Transport::IoUring,
-        // With explicit invalidation only `notify` drops pages, and a change of time or size does not. With parallel
-        // directory operations, an unanswered unlink blocks as little as the kernel allows.
+        // With explicit invalidation, only the daemon's notifications drop cached pages, and a change of time or size
+        // does not. With parallel directory operations, an unanswered unlink blocks as little as the kernel allows.
         wanted: Features::POSIX_LOCKS
             .union(Features::EXPLICIT_INVAL_DATA)
             .union(Features::PARALLEL_DIROPS)

@@ -1,5 +1,12 @@
-//! The state that all request handlers share.
+//! The state that all request handlers share, and the routing of the requests about the files of databases.
+//!
+//! There is one [`SharedState`] for each mount. The dispatcher calls [`SharedState::answer`] on a FUSE worker for a
+//! request that concerns only a database's main file, `-journal`, `-wal` or `-shm`, or one of the generated text files
+//! (`DB-pos`, `.primary`, `.lag`). The module `directories`, which serves directories and ordinary files, calls it too
+//! when a name turns out to belong to a database. The handlers are further methods of [`SharedState`], in the modules
+//! `lookup`, `open`, `content` and `locks`.
 
+use std::ffi::OsStr;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -7,15 +14,17 @@ use std::time::SystemTime;
 
 use parking_lot::Mutex;
 
-use super::config::MountConfig;
+use super::content::WriteOrigin;
 use super::listings::Listings;
-use super::lock_caches::Offers;
-use super::refusals::Refusals;
+use super::lock_caches::{LockCacheOffers, key_of};
+use super::refusals::RefusalLog;
+use super::session::MountConfig;
 use crate::nodes::attributes::Ownership;
-use crate::nodes::special::Texts;
+use crate::nodes::inodes::Inode;
+use crate::nodes::special::GeneratedTexts;
 use crate::nodes::table::InodeTable;
 use litefs_py_commit::file_api::Databases;
-use litefs_py_fuse::{Errno, FileAttr, FileHandle, Reply};
+use litefs_py_fuse::{Errno, FileAttr, FileHandle, INodeNo, Operation, Reply, Request};
 
 /// The maximum length of a name in bytes, as for any file on Linux.
 const NAME_MAX: u32 = 255;
@@ -23,31 +32,38 @@ const NAME_MAX: u32 = 255;
 /// How applications and the daemon come to map the same wal-index.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum ShmSharing {
+    /// With FUSE passthrough, the kernel maps a file in the data directory in place of the `-shm` file.
     Passthrough,
     /// The daemon opens the shm on its own mount.
     Mount,
 }
 
-pub(super) struct Shared {
+/// The state of one mount that all request handlers share.
+pub(super) struct SharedState {
+    /// The databases whose inodes the kernel may hold.
     pub(super) inodes: InodeTable,
+    /// The owner and the mode from the settings.
     pub(super) ownership: Ownership,
     /// The attributes of the root directory as they were last read.
-    pub(super) top_directory: Mutex<FileAttr>,
-    pub(super) texts: Texts,
+    pub(super) root_attributes: Mutex<FileAttr>,
+    pub(super) texts: GeneratedTexts,
+    /// The directory listings that programs are reading.
     pub(super) listings: Listings,
-    pub(super) lock_caches: Offers,
-    pub(super) refusals: Refusals,
+    pub(super) lock_caches: LockCacheOffers,
+    pub(super) refusals: RefusalLog,
     /// The mount point, through which the daemon opens shm files.
     pub(super) path: PathBuf,
     /// The data directory. statfs(2) reports the space of its file system.
     pub(super) data: PathBuf,
+    /// The next file handle to give out.
     handles: AtomicU64,
-    /// It starts as the setting, and is turned off if the kernel lacks passthrough or refuses a test file.
+    /// Whether FUSE passthrough is used. It starts as the setting, and is turned off if the kernel lacks passthrough or
+    /// refuses a test file.
     passthrough: AtomicBool,
 }
 
-impl Shared {
-    pub(super) fn of(config: &MountConfig, databases: Arc<dyn Databases>) -> Arc<Self> {
+impl SharedState {
+    pub(super) fn new(config: &MountConfig, databases: Arc<dyn Databases>) -> Arc<Self> {
         let ownership = Ownership {
             owner: config.owner,
             group: config.group,
@@ -61,11 +77,11 @@ impl Shared {
                 config.data.join("files/inodes"),
             ),
             ownership,
-            top_directory: Mutex::new(ownership.directory()),
-            texts: Texts::default(),
+            root_attributes: Mutex::new(ownership.directory()),
+            texts: GeneratedTexts::default(),
             listings: Listings::new(config.data.join("files/listings")),
-            lock_caches: Offers::default(),
-            refusals: Refusals::default(),
+            lock_caches: LockCacheOffers::default(),
+            refusals: RefusalLog::default(),
             path: config.path.clone(),
             data: config.data.clone(),
             handles: AtomicU64::new(config.first_handle),
@@ -73,7 +89,7 @@ impl Shared {
         })
     }
 
-    /// This does not change after the first request.
+    /// Whether `-shm` files use FUSE passthrough. This does not change after the first request.
     pub(super) fn passthrough(&self) -> bool {
         self.passthrough.load(Ordering::Acquire)
     }
@@ -82,7 +98,7 @@ impl Shared {
         self.passthrough.store(sharing == ShmSharing::Passthrough, Ordering::Release);
     }
 
-    /// A handle is unique for the life of the mount.
+    /// Returns a file handle that is unique for the life of the mount.
     pub(super) fn next_handle(&self) -> FileHandle {
         FileHandle(self.handles.fetch_add(1, Ordering::Relaxed))
     }
@@ -91,6 +107,83 @@ impl Shared {
         match rustix::fs::statvfs(&self.data) {
             Ok(disk) => reply.file_system(&disk, NAME_MAX),
             Err(error) => reply.error(Errno::from_i32(error.raw_os_error())),
+        }
+    }
+}
+
+impl SharedState {
+    /// Passes a request about a file of a database, or about a generated file, to its handler.
+    ///
+    /// `node` replaces the inode in the request. `path`, if given, replaces the name in the request with the file's
+    /// path from the root of the mount, because databases are named by their whole paths.
+    pub(super) fn answer(
+        self: &Arc<Self>,
+        node: INodeNo,
+        path: Option<&OsStr>,
+        request: &Request<'_>,
+        reply: Reply,
+    ) {
+        if let Some(key) = key_of(request) {
+            return self.lock_caches.answer(key, request, reply);
+        }
+        let thread = request.thread;
+        let inode = Inode::from_number(node);
+        match &request.operation {
+            Operation::Lookup { .. } if node != INodeNo::ROOT => {
+                reply.error(Errno::ENOTDIR);
+            }
+            Operation::Lookup { name } => self.lookup(thread, path.unwrap_or(name), reply),
+            Operation::GetAttributes => self.get_attributes(thread, inode, reply),
+            Operation::SetAttributes(wanted) => self.truncate(inode, wanted, reply),
+            Operation::Unlink { name } => self.unlink(request, path.unwrap_or(name), reply),
+            Operation::Open { flags } => self.open(thread, inode, *flags, reply),
+            Operation::Create { name, flags, .. } => {
+                self.create(request, path.unwrap_or(name), *flags, reply);
+            }
+            Operation::Read { handle, offset, len } => {
+                self.read(inode, *handle, *offset, *len, reply);
+            }
+            Operation::Write { handle, offset, owner, data, .. } => {
+                let origin = WriteOrigin { owner: *owner, thread };
+                self.write(node, *handle, *offset, data, origin, reply);
+            }
+            Operation::Seek { offset, wants_hole } => self.seek(inode, *offset, *wants_hole, reply),
+            Operation::Flush { handle, owner } => self.flush(inode, *handle, *owner, reply),
+            Operation::Sync { handle } => self.sync(inode, *handle, reply),
+            Operation::Release { handle, owner } => self.release(inode, *handle, *owner, reply),
+            Operation::GetLock(asked) => self.get_lock(inode, asked, request, reply),
+            Operation::SetLock(asked) => self.set_lock(inode, asked, reply),
+            Operation::FileSystem => self.statfs(reply),
+            // After ENOSYS, the kernel would stop sending this request for all files.
+            Operation::Allocate { .. } => reply.error(Errno::EOPNOTSUPP),
+            // The module `directories` answers these requests, or the kernel handles them itself after ENOSYS.
+            Operation::Other(_)
+            | Operation::Make { .. }
+            | Operation::Link { .. }
+            | Operation::Rename { .. }
+            | Operation::OpenDirectory
+            | Operation::ReadDirectory { .. }
+            | Operation::ReleaseDirectory { .. }
+            | Operation::GetXattr { .. }
+            | Operation::ListXattrs { .. }
+            | Operation::SetXattr { .. }
+            | Operation::CreateUnnamed { .. }
+            | Operation::SyncDirectory
+            | Operation::SyncAll
+            | Operation::Interrupt(_)
+            | Operation::ReadLink
+            | Operation::RemoveDirectory { .. }
+            | Operation::Forget(_)
+            | Operation::Destroy => {
+                reply.error(Errno::ENOSYS);
+            }
+        }
+    }
+
+    /// Handles FORGET, with which the kernel gives back `count` references to an inode.
+    pub(super) fn forget(&self, inode: INodeNo, count: u64) {
+        if let Some(Inode::Part { slot, .. }) = Inode::from_number(inode) {
+            self.inodes.forget(slot, count);
         }
     }
 }

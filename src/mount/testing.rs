@@ -49,7 +49,7 @@ pub fn config(node: &TestNode, path: &Path) -> MountConfig {
     }
 }
 
-/// The order of the fields unmounts before the node ends.
+/// A test node with a mount. The fields are in the order that unmounts before the node ends.
 pub struct MountedNode {
     pub mount: Option<Mount>,
     pub path: PathBuf,
@@ -58,7 +58,7 @@ pub struct MountedNode {
 }
 
 impl MountedNode {
-    /// `databases` are those of the node, or stand in for them.
+    /// Mounts `databases`, which are those of the node or stand in for them. `change` may adjust the settings.
     pub fn start(
         node: TestNode,
         databases: Arc<dyn Databases>,

@@ -1,5 +1,6 @@
-//! Notices that programs can no longer use the mount. It sends the mount no request, because a daemon that waits for its
-//! own mount cannot be killed (Rule 75).
+//! Lets the node notice that programs can no longer use the mount, because it was detached or its workers are stuck.
+//!
+//! It sends the mount no request, because a daemon that waits for its own mount cannot be killed.
 
 use std::fs::File;
 use std::io;
@@ -16,6 +17,7 @@ use litefs_py_fuse::Connection;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
+/// Observes a running mount without keeping it alive.
 #[derive(Debug, Clone)]
 pub struct MountWatch {
     path: PathBuf,
@@ -23,7 +25,8 @@ pub struct MountWatch {
 }
 
 impl MountWatch {
-    /// Blocks.
+    /// Creates the watch. It blocks while it resolves the mount's path.
+    // RENAME of -> new
     pub fn of(mount: &Mount) -> Self {
         Self { path: resolve(&mount.path), connection: Arc::downgrade(&mount.connection) }
     }
@@ -42,7 +45,8 @@ impl MountWatch {
         }
     }
 
-    /// `proc_pid_mounts(5)`: the table has a priority event after each change.
+    /// Returns when the mount has left the mount table. The table has a priority event after each change
+    /// (`proc_pid_mounts(5)`), so it is only read again then.
     async fn follow_mount_table(&self) -> io::Result<()> {
         let table = File::open(MOUNT_TABLE)?;
         let device = device_of(&self.path)?.ok_or(io::ErrorKind::NotFound)?;

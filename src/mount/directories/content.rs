@@ -1,17 +1,31 @@
-//! Requests about the content and the attributes of one entry.
+//! Answers the requests about the content, the attributes and the extended attributes of one file or directory.
+//!
+//! The module `routing` calls these handlers for an entry of the *tree*, the replicated store of directories and ordinary
+//! files (`self.files`). An [`Instance`] is one version of an entry that is open on this node, and has its own inode.
+//!
+//! A write first stays on this node. It is *published*, which means committed to a quorum, when the file is closed or
+//! synced, or after a short time. A node *announces* each change to the others before its caller is answered. Handlers
+//! that show state wait for the announced changes (`await_announced`), so that a program on another node sees them.
+//!
+//! A database that has become an ordinary file keeps the inode number that it had. For such an *alias*,
+//! `self.request.node` differs from `node_of(instance)`, and the kernel is not allowed to keep anything cached.
 
-use rustix::fs::FallocateFlags;
+use std::os::unix::ffi::OsStrExt;
+
+use rustix::fs::{FallocateFlags, XattrFlags};
 
 use super::call::{Answer, Call, Result, errno};
-use crate::nodes::attributes::of_entry;
+use crate::nodes::attributes::entry_attributes;
 use crate::nodes::inodes::node_of;
 use crate::open::is_like_sqlite;
 use crate::process;
 use litefs_py_commit::file_api::Access;
-use litefs_py_files::{Asked, Instance, NewAttributes, Opener, ROOT, Subject, Writing};
+use litefs_py_files::{
+    Asked, FileId, Instance, NewAttributes, Opener, ROOT, Subject, Writing, is_stored_xattr,
+};
 use litefs_py_fuse::{Attributes, FileHandle, OpenFlags, Operation};
 
-/// Whether the kernel would look the name of an `open` up once more.
+/// Which attempt of an `open` a request is. After ESTALE the kernel looks the name up again, but only once.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Attempt {
     First,
@@ -19,6 +33,7 @@ pub enum Attempt {
 }
 
 impl Call<'_> {
+    /// Handles the requests about an open file for which `routing` has no handler of its own.
     pub async fn on_content(&self, instance: Instance) -> Result<Answer> {
         let files = self.files;
         let thread = self.request.thread;
@@ -27,7 +42,7 @@ impl Call<'_> {
             Operation::Open { flags } => {
                 let attempt = if self.is_retry() { Attempt::Last } else { Attempt::First };
                 let handle = self.open_instance(instance, flags, attempt).await?;
-                // An inode that was made for a database has its own pages.
+                // The pages that the kernel has cached of an alias are not those of the instance.
                 let keeps =
                     files.cache.keeps_cache(instance) && self.request.node == node_of(instance);
                 return Ok(Answer::Opened { handle, keeps_cache: keeps });
@@ -50,11 +65,13 @@ impl Call<'_> {
             Operation::Seek { offset, wants_hole } => {
                 return files.content.seek(instance, offset, wants_hole).await.map(Answer::Offset);
             }
+            // `until_decided` repeats the call while there is no quorum. An error would not be true, because the changes
+            // are published later.
             Operation::Sync { .. } => {
                 files.until_decided(|| files.content.sync(instance, thread)).await
             }
             // This does not wait for a quorum to return, because the kernel keeps the directory locked (`fuse_dir_fsync`,
-            // fs/fuse/dir.c). It makes no change of its own, so its error is true.
+            // fs/fuse/dir.c). It may fail instead, since it makes no change of its own that could still be committed.
             Operation::SyncDirectory => files.names.sync_directory(instance.file).await,
             Operation::SyncAll => self.sync_all().await,
             Operation::Flush { handle, owner } => {
@@ -68,7 +85,7 @@ impl Call<'_> {
             }
             Operation::Release { handle, .. } => {
                 self.note_opened(instance);
-                self.directories.executed.lock().remove(&handle.0);
+                self.context.executed.lock().remove(&handle.0);
                 let released = files.content.release(instance, handle.0).await;
                 released.and(self.unlock_handle(handle).await)
             }
@@ -79,11 +96,14 @@ impl Call<'_> {
         done.map(|()| Answer::Done)
     }
 
-    /// The daemon itself calls `syncfs` every second while a file is mapped, only to get the changed pages.
+    /// Answers SYNCFS. The daemon itself calls `syncfs` every second while a file is mapped, only to make the kernel
+    /// write the changed pages back. Those calls succeed at once.
     async fn sync_all(&self) -> Result<()> {
         let thread = self.request.thread;
-        let connection = self.directories.connection.upgrade();
-        if connection.is_some_and(|it| it.is_own_process(process::of_thread(thread))) {
+        let connection = self.context.connection.upgrade();
+        if connection
+            .is_some_and(|connection| connection.is_own_process(process::of_thread(thread)))
+        {
             return Ok(());
         }
         self.files.syncer.sync_all(thread).await
@@ -98,7 +118,7 @@ impl Call<'_> {
         let stat = self.files.attributes.stat(instance)?;
         let times =
             self.files.cache.allow_caching(instance, &stat.entry, revision, Asked::Attributes);
-        Ok(Answer::CachedAttributes(of_entry(instance, &stat), times.attributes))
+        Ok(Answer::CachedAttributes(entry_attributes(instance, &stat), times.attributes))
     }
 
     pub async fn read(&self, instance: Instance, offset: u64, len: u32) -> Result<Answer> {
@@ -106,12 +126,15 @@ impl Call<'_> {
         self.files.content.read(instance, offset, len).await.map(Answer::Data)
     }
 
+    /// Tells the cache that the kernel has finished an open, and has dropped the pages that it was not allowed to keep.
     fn note_opened(&self, instance: Instance) {
         if self.request.node == node_of(instance) {
             self.files.cache.note_opened(instance);
         }
     }
 
+    /// Opens a file and returns the new handle. On the first attempt it may fail with ESTALE, so that the kernel looks
+    /// the name up again and finds a newer version.
     pub async fn open_instance(
         &self,
         instance: Instance,
@@ -120,26 +143,29 @@ impl Call<'_> {
     ) -> Result<FileHandle> {
         let files = self.files;
         let writes = flags.writes() || flags.truncates();
-        // With `O_RDONLY`, the kernel would refuse `O_TRUNC` only after the file is empty (`handle_truncate`, fs/namei.c).
-        let executed = &self.directories.executed;
+        // A program that is being executed must not be truncated. With `O_RDONLY | O_TRUNC`, the kernel would refuse that
+        // only after the file is empty (`handle_truncate`, fs/namei.c).
+        let executed = &self.context.executed;
         if writes && !flags.writes() && executed.lock().values().any(|it| *it == instance) {
             return errno(libc::ETXTBSY);
         }
+        // Some readers need no FLUSH, which saves each `close` a request.
         let is_unflushed =
             !writes && files.content.may_skip_flush(instance.file, is_like_sqlite(flags));
         let (handle, opener) = if is_unflushed {
-            // Nothing changes beneath this reader, so it is not worth reading `/proc` for its process.
+            // The file does not change beneath this reader, so it is not worth reading `/proc` to find its process.
             (self.new_unflushed_handle(), Opener { pid: self.request.thread, ..Opener::default() })
         } else {
             (self.new_handle(), self.opener(flags))
         };
-        // Rule 43: a writer starts from the newest version, so that it does not undo another node's changes. Appends and
+        // A writer starts from the newest version, so that it does not undo another node's changes. Appends and
         // `O_TRUNC` do not depend on what the file holds.
         let needs_newest = flags.writes() && !flags.truncates() && !flags.appends();
         if needs_newest {
             files.catch_up_with(instance.file).await;
         }
-        // file-before-row: a node that catches up has missed the announcements that end cached names.
+        // The kernel may have found an outdated version by a cached name, because a node that catches up has missed the
+        // announcements. A program that has read a row about the new version must not get the old one (file-before-row).
         let checks_name = flags.writes() || files.cache.has_older_name_cached(instance.file);
         if checks_name && attempt != Attempt::Last && files.content.is_superseded(instance)? {
             return self.retry_open();
@@ -175,6 +201,7 @@ impl Call<'_> {
         Ok(())
     }
 
+    /// Empties a file for `O_TRUNC`.
     async fn empty(&self, instance: Instance) -> Result<()> {
         if self.request.uid != 0 {
             self.clear_set_id(instance).await?;
@@ -182,6 +209,7 @@ impl Call<'_> {
         self.files.content.empty(instance, self.request.thread).await
     }
 
+    /// Handles fallocate(2).
     async fn allocate(&self, instance: Instance, offset: u64, len: u64, mode: u32) -> Result<()> {
         let mode = FallocateFlags::from_bits_retain(mode);
         let zeroing = FallocateFlags::PUNCH_HOLE | FallocateFlags::ZERO_RANGE;
@@ -227,5 +255,68 @@ impl Call<'_> {
             .set_attributes(instance, NewAttributes { mode, uid, gid, mtime_ns })
             .await?;
         self.attributes(instance).map(Answer::Attributes)
+    }
+}
+
+pub fn is_about_xattrs(operation: &Operation<'_>) -> bool {
+    matches!(
+        operation,
+        Operation::GetXattr { .. } | Operation::ListXattrs { .. } | Operation::SetXattr { .. }
+    )
+}
+
+/// Whether the request names an extended attribute that the mount never stores, so that the answer is EOPNOTSUPP for
+/// every file. The kernel asks for `security.capability` before each write that goes through its cache
+/// (`file_remove_privs`), so this has to be quick.
+pub fn is_unsupported_xattr(operation: &Operation<'_>) -> bool {
+    match operation {
+        Operation::GetXattr { name, .. } | Operation::SetXattr { name, .. } => {
+            !is_stored_xattr(name.as_bytes())
+        }
+        _ => false,
+    }
+}
+
+impl Call<'_> {
+    /// Answers a request about extended attributes. `file` is `None` for a file without an entry in the tree, which has
+    /// no attributes.
+    pub async fn on_xattrs(&self, file: Option<FileId>) -> Result<Answer> {
+        let Some(file) = file else {
+            return match self.request.operation {
+                Operation::ListXattrs { len } => Ok(Answer::Xattr(Vec::new(), len)),
+                Operation::GetXattr { .. } => errno(libc::ENODATA),
+                _ => errno(libc::EOPNOTSUPP),
+            };
+        };
+        self.files.await_announced(Subject::Entry(file)).await;
+        match self.request.operation {
+            Operation::GetXattr { name, len } => {
+                Ok(Answer::Xattr(self.files.xattrs.xattr(file, name.as_bytes())?, len))
+            }
+            Operation::ListXattrs { len } => {
+                let mut names = self.files.xattrs.xattr_names(file)?;
+                // xattr(7): only privileged processes see these.
+                names.retain(|name| self.request.uid == 0 || !name.starts_with(b"trusted."));
+                let ended = names.into_iter().flat_map(|name| name.into_iter().chain([0]));
+                Ok(Answer::Xattr(ended.collect(), len))
+            }
+            Operation::SetXattr { name, value, flags } => {
+                let flags = XattrFlags::from_bits_retain(flags);
+                // `Some` demands that the attribute exists, or that it does not. No value means a removal.
+                let must_exist = if self.request.is_resent() {
+                    // The previous daemon may have made the change already.
+                    None
+                } else if value.is_none() || flags.contains(XattrFlags::REPLACE) {
+                    Some(true)
+                } else if flags.contains(XattrFlags::CREATE) {
+                    Some(false)
+                } else {
+                    None
+                };
+                let set = self.files.xattrs.set_xattr(file, name.as_bytes(), value, must_exist);
+                set.await.map(|()| Answer::Done)
+            }
+            _ => errno(libc::EINVAL),
+        }
     }
 }

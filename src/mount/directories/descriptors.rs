@@ -1,11 +1,15 @@
-//! Which directories of the mount each process has open, and which of them it has locked.
+//! Finds out from `/proc` on which directories of the mount a process or its ancestors hold a `flock`.
 //!
-//! The kernel keeps a `flock` on a directory to itself (`fuse_dir_operations`, fs/fuse/dir.c), so only `/proc` shows it.
-//! The descriptors of a process are listed at its first request, and again when it has opened a directory. After that,
-//! a request reads one small file for each directory that its process and the ancestors have open, and usually none.
+//! The kernel does not pass a `flock` on a directory to FUSE (`fuse_dir_operations`, fs/fuse/dir.c), so only `/proc` shows
+//! it. The module `directory_locks` has to know these locks before most requests, in order to take them in the cluster. A
+//! process *works under* a lock if it or one of its ancestors holds it, as with `flock DIR command`.
+//!
+//! Reading all descriptors for each request would be slow. So the descriptors of a process are *scanned* at its first
+//! request, and again when it has opened a directory ([`Descriptors::scan`]). After that, [`Descriptors::survey`] reads
+//! one small file for each directory that the process and its ancestors have open, and usually none.
 //!
 //! `/proc` shows nothing of the processes outside the daemon's PID namespace, not even their locks (`locks_show`,
-//! fs/locks.c). So each directory that one of them has open may be locked.
+//! fs/locks.c). FUSE reports their thread id as 0. So each directory that one of them has open may be locked.
 
 use std::collections::{BTreeSet, HashMap};
 use std::time::{Duration, Instant};
@@ -15,109 +19,129 @@ use parking_lot::Mutex;
 use litefs_py_base::procfs::{Descriptor, Flock, process_and_parent};
 use litefs_py_fuse::FileHandle;
 
-/// For how long the id of a thread is trusted. A later thread can get the same one.
+/// For how long the process of a thread is remembered. A later thread can get the same id.
 const THREAD_TIME: Duration = Duration::from_secs(1);
 
-/// A process gets its descriptor only after OPENDIR is answered. One that is not found within this time went elsewhere.
+/// A process gets its descriptor only after OPENDIR is answered, so a scan may come too early. If no scan finds the
+/// descriptor within this time, the process is assumed not to have it any more.
 const INSTALL_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// With more threads than this, all that can be read again is forgotten.
+/// When this many threads are remembered, everything that can be read from `/proc` again is forgotten.
 const THREADS_MAX: usize = 8192;
 
 /// A chain of parents is not followed further than this.
 const ANCESTORS_MAX: usize = 64;
 
+/// The result of the last scan of a process's descriptors.
 #[derive(Default)]
-enum Listing {
+enum Scan {
+    /// The process has not been scanned.
     #[default]
     Missing,
     /// The descriptors that may be directories of the mount.
     Known(Vec<Descriptor>),
-    /// The daemon may not see them.
+    /// The daemon is not allowed to see the descriptors.
     Hidden,
 }
 
 /// A directory that a process has opened itself.
-struct Opened {
+struct OpenDirectory {
     inode: u64,
-    /// When it was opened, until a listing has its descriptor.
-    unlisted_since: Option<Instant>,
+    /// When the directory was opened. It becomes `None` once a scan has found its descriptor, or has given up.
+    unscanned_since: Option<Instant>,
 }
 
+/// What is remembered of one process.
 #[derive(Default)]
 struct Process {
     parent: u32,
-    opened: HashMap<FileHandle, Opened>,
-    listing: Listing,
+    opened: HashMap<FileHandle, OpenDirectory>,
+    scan: Scan,
 }
 
+/// The process that a thread belongs to, and when that was read.
+struct CachedThread {
+    pid: u32,
+    read_at: Instant,
+}
+
+/// The state behind [`Descriptors`].
 #[derive(Default)]
 struct Processes {
+    /// The processes by their ids.
     all: HashMap<u32, Process>,
-    /// The process of each thread, and when that was read.
-    threads: HashMap<u32, (u32, Instant)>,
+    threads: HashMap<u32, CachedThread>,
+    /// The process that has opened each directory handle.
     openers: HashMap<FileHandle, u32>,
     /// The inodes of the directories that processes outside the daemon's PID namespace have open.
-    unseen: HashMap<FileHandle, u64>,
+    outside_namespace: HashMap<FileHandle, u64>,
 }
 
 impl Processes {
+    /// Returns the id and the state of a thread's process, or `None` if `/proc` does not show the thread.
     fn process_of(&mut self, thread: u32) -> Option<(u32, &mut Process)> {
-        let known = self.threads.get(&thread).filter(|(_, at)| at.elapsed() < THREAD_TIME);
-        if let Some((pid, _)) = known {
-            return self.all.get_mut(pid).map(|process| (*pid, process));
+        if let Some(cached) = self.threads.get(&thread)
+            && cached.read_at.elapsed() < THREAD_TIME
+        {
+            return self.all.get_mut(&cached.pid).map(|process| (cached.pid, process));
         }
         let (pid, parent) = process_and_parent(thread)?;
         if self.threads.len() >= THREADS_MAX {
             self.threads.clear();
             self.all.retain(|_, process| !process.opened.is_empty());
         }
-        self.threads.insert(thread, (pid, Instant::now()));
+        self.threads.insert(thread, CachedThread { pid, read_at: Instant::now() });
         let process = self.all.entry(pid).or_default();
         if std::mem::replace(&mut process.parent, parent) != parent {
-            // It may be a later process with the same id.
-            process.listing = Listing::Missing;
+            // With another parent, this may be a later process that has got the same id.
+            process.scan = Scan::Missing;
         }
         Some((pid, process))
     }
 }
 
-/// A lock that a process works under.
+/// A lock on a directory that a process works under.
 #[derive(Clone, Copy)]
-pub struct Seen {
+pub struct ObservedLock {
     pub flock: Flock,
     /// The process that has the locked directory open.
     pub pid: u32,
+    /// The number of that process's descriptor, or `None` if the daemon cannot see it.
     pub descriptor: Option<u32>,
 }
 
-/// What is known of a thread's process and its ancestors. The oldest one comes first.
+/// What is known about the locks of a thread's process and its ancestors.
 #[derive(Default)]
-pub struct Survey {
-    pub locks: Vec<Seen>,
-    /// The processes that may have further ones, and have to be [listed](Descriptors::list).
-    pub unlisted: Vec<u32>,
+pub struct LockSurvey {
+    /// The locks that were found, with those of the oldest ancestor first.
+    pub locks: Vec<ObservedLock>,
+    /// The processes that may hold further locks, and have to be [scanned](Descriptors::scan).
+    pub unscanned: Vec<u32>,
     /// The processes whose descriptors are hidden, each with the inode of a directory that it has opened.
     pub hidden: Vec<(u32, u64)>,
 }
 
+/// Tracks which directories of the mount each process has open.
 #[derive(Default)]
 pub struct Descriptors(Mutex<Processes>);
 
 impl Descriptors {
+    /// Records that a thread has opened a directory, so that its process is scanned again.
     pub fn note_opened(&self, handle: FileHandle, inode: u64, thread: u32) {
         let mut processes = self.0.lock();
         if thread == 0 {
-            processes.unseen.insert(handle, inode);
+            processes.outside_namespace.insert(handle, inode);
         }
         let Some((pid, process)) = processes.process_of(thread) else { return };
-        process.opened.insert(handle, Opened { inode, unlisted_since: Some(Instant::now()) });
+        process
+            .opened
+            .insert(handle, OpenDirectory { inode, unscanned_since: Some(Instant::now()) });
         processes.openers.insert(handle, pid);
     }
 
     pub fn note_closed(&self, handle: FileHandle) {
         let mut processes = self.0.lock();
-        processes.unseen.remove(&handle);
+        processes.outside_namespace.remove(&handle);
         let opener = processes.openers.remove(&handle);
         if let Some(process) = opener.and_then(|pid| processes.all.get_mut(&pid)) {
             process.opened.remove(&handle);
@@ -125,56 +149,65 @@ impl Descriptors {
     }
 
     /// The inodes of the directories that processes outside the daemon's PID namespace have open.
-    pub fn opened_unseen(&self) -> BTreeSet<u64> {
-        self.0.lock().unseen.values().copied().collect()
+    pub fn opened_outside_namespace(&self) -> BTreeSet<u64> {
+        self.0.lock().outside_namespace.values().copied().collect()
     }
 
-    pub fn survey(&self, thread: u32) -> Survey {
-        let mut survey = Survey::default();
-        for (pid, listed) in self.listed_for(thread, &mut survey).into_iter().rev() {
-            match Descriptor::of(pid, listed.number) {
-                Ok(Descriptor { number, inode, flock, .. }) if inode == listed.inode => {
-                    let seen = |flock| Seen { flock, pid, descriptor: Some(number) };
+    /// Returns the locks that a thread works under. It reads the present state of the descriptors that earlier scans
+    /// have found, but scans no process.
+    pub fn survey(&self, thread: u32) -> LockSurvey {
+        let mut survey = LockSurvey::default();
+        for (pid, scanned) in self.scanned_for(thread, &mut survey).into_iter().rev() {
+            match Descriptor::of(pid, scanned.number) {
+                Ok(Descriptor { number, inode, flock, .. }) if inode == scanned.inode => {
+                    let seen = |flock| ObservedLock { flock, pid, descriptor: Some(number) };
                     survey.locks.extend(flock.map(seen));
                 }
-                // The process may have it under another number now.
-                _ => survey.unlisted.push(pid),
+                // The descriptor was closed or reused. The process may have the directory under another number.
+                _ => survey.unscanned.push(pid),
             }
         }
-        survey.unlisted.sort_unstable();
-        survey.unlisted.dedup();
+        survey.unscanned.sort_unstable();
+        survey.unscanned.dedup();
         survey
     }
 
-    /// The listed descriptors of a thread's process and its ancestors. What they may lack goes into `survey`.
-    fn listed_for(&self, thread: u32, survey: &mut Survey) -> Vec<(u32, Descriptor)> {
+    /// Returns the scanned descriptors of a thread's process and its ancestors, each with its process. The processes
+    /// whose scans are missing, outdated or hidden are added to `survey`.
+    fn scanned_for(&self, thread: u32, survey: &mut LockSurvey) -> Vec<(u32, Descriptor)> {
         let mut processes = self.0.lock();
-        let mut listed = Vec::new();
+        let mut scanned = Vec::new();
         let mut next = thread;
         for _ in 0..ANCESTORS_MAX {
             let Some((pid, process)) = processes.process_of(next) else { break };
-            let has_opened = process.opened.values().any(|it| it.unlisted_since.is_some());
-            match &process.listing {
-                Listing::Missing => survey.unlisted.push(pid),
-                Listing::Known(descriptors) => {
-                    survey.unlisted.extend(has_opened.then_some(pid));
-                    listed.extend(descriptors.iter().map(|descriptor| (pid, *descriptor)));
+            let has_opened =
+                process.opened.values().any(|directory| directory.unscanned_since.is_some());
+            match &process.scan {
+                Scan::Missing => survey.unscanned.push(pid),
+                Scan::Known(descriptors) => {
+                    if has_opened {
+                        survey.unscanned.push(pid);
+                    }
+                    scanned.extend(descriptors.iter().map(|descriptor| (pid, *descriptor)));
                 }
-                Listing::Hidden => {
-                    survey.hidden.splice(..0, process.opened.values().map(|it| (pid, it.inode)));
+                Scan::Hidden => {
+                    survey.hidden.splice(
+                        ..0,
+                        process.opened.values().map(|directory| (pid, directory.inode)),
+                    );
                 }
             }
             next = process.parent;
-            // The first process is everybody's ancestor.
+            // Process 1 is everybody's ancestor, and is left out.
             if next <= 1 {
                 break;
             }
         }
-        listed
+        scanned
     }
 
-    /// Reads all descriptors of a process, and keeps those for whose inode `may_be_directory` holds. Blocks.
-    pub fn list(&self, pid: u32, may_be_directory: impl Fn(u64) -> bool) {
+    /// Reads all descriptors of a process, and keeps those for whose inode `may_be_directory` holds. It blocks.
+    pub fn scan(&self, pid: u32, may_be_directory: impl Fn(u64) -> bool) {
         let began = Instant::now();
         let mut found = Descriptor::all_of(pid);
         if let Ok(found) = &mut found {
@@ -182,7 +215,7 @@ impl Descriptors {
         }
         let mut processes = self.0.lock();
         let Some(process) = processes.all.get_mut(&pid) else { return };
-        // A directory may be open several times.
+        // Count for each directory how many of the process's opens have no descriptor yet. It may be open several times.
         let mut missing: HashMap<u64, isize> = HashMap::new();
         for opened in process.opened.values() {
             *missing.entry(opened.inode).or_default() += 1;
@@ -190,12 +223,13 @@ impl Descriptors {
         for descriptor in found.iter().flatten() {
             *missing.entry(descriptor.inode).or_default() -= 1;
         }
+        // An open needs no further scan if its descriptor was found, or if it had time enough to appear.
         for opened in process.opened.values_mut() {
             let is_found = missing.get(&opened.inode).is_none_or(|count| *count <= 0);
             let time = if is_found { Duration::ZERO } else { INSTALL_TIMEOUT };
-            opened.unlisted_since.take_if(|since| *since + time <= began);
+            opened.unscanned_since.take_if(|since| *since + time <= began);
         }
-        process.listing = found.map_or(Listing::Hidden, Listing::Known);
+        process.scan = found.map_or(Scan::Hidden, Scan::Known);
     }
 }
 
@@ -215,11 +249,11 @@ mod tests {
         let mut child = Command::new("cat").stdin(Stdio::piped()).spawn().unwrap();
         let descriptors = Descriptors::default();
         let lockers = || -> Vec<u32> {
-            for pid in descriptors.survey(child.id()).unlisted {
-                descriptors.list(pid, |other| other == inode);
+            for pid in descriptors.survey(child.id()).unscanned {
+                descriptors.scan(pid, |other| other == inode);
             }
             let survey = descriptors.survey(child.id());
-            assert_eq!(survey.unlisted, [0; 0]);
+            assert_eq!(survey.unscanned, [0; 0]);
             survey.locks.iter().map(|seen| seen.pid).collect()
         };
         assert_eq!(lockers(), [0; 0]);

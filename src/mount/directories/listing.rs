@@ -1,4 +1,9 @@
-//! Requests that list a directory.
+//! Answers OPENDIR, READDIR, READDIRPLUS and RELEASEDIR.
+//!
+//! A directory's names come from two places. Subdirectories and ordinary files are the entries of the *tree*, a
+//! replicated store (`files`). Databases are stored separately, and each is listed as several files (*parts*): the main
+//! file and its *companions* `-journal`, `-wal`, `-shm` and the generated `-pos`. [`TreeDirectory`] combines both as the
+//! source for [`crate::listings`], which keeps the state and the offsets of each open listing.
 
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
@@ -6,11 +11,11 @@ use std::sync::Arc;
 
 use super::call::{Answer, Call, Result};
 use super::databases::shows_wal;
-use crate::listings::{Directory, END, Entry};
+use crate::listings::{END, ListingEntry, ListingSource};
 use crate::nodes::inodes::{GENERATION, Inode, number_of};
 use crate::nodes::names::{Part, Special};
 use crate::nodes::special;
-use crate::shared::Shared;
+use crate::shared::SharedState;
 use litefs_py_commit::file_api::{DatabaseFiles, FileKind};
 use litefs_py_files::{Asked, FileId, Instance, ROOT, Subject};
 use litefs_py_fuse::{DirectoryListing, FileHandle, FileType, INodeNo};
@@ -19,22 +24,24 @@ use litefs_py_fuse::{DirectoryListing, FileHandle, FileType, INodeNo};
 const BATCH_NAMES: u32 = 512;
 
 /// A directory of the tree, with the databases in it.
-struct Listed {
+struct TreeDirectory {
     id: FileId,
-    shared: Arc<Shared>,
+    shared: Arc<SharedState>,
 }
 
-fn file(inode: Option<INodeNo>, name: String) -> Option<Entry> {
-    Some(Entry { inode: inode?, kind: FileType::RegularFile, name: name.into() })
+/// Returns the entry for a regular file, or `None` if it has no inode number.
+fn file(inode: Option<INodeNo>, name: String) -> Option<ListingEntry> {
+    Some(ListingEntry { inode: inode?, kind: FileType::RegularFile, name: name.into() })
 }
 
-impl Listed {
-    /// The files of a database. The companions that a copy needs come before the main file, which takes them along when it
-    /// is removed. The root directory lists all others too, as LiteFS does.
+impl TreeDirectory {
+    /// Returns the files of a database that are listed, in their order. The companions that a copy needs come before the
+    /// main file, because a program that moves the files one by one deletes them together with the main file. The root
+    /// directory lists the other companions too, as LiteFS does.
     fn parts_of(&self, database: &dyn DatabaseFiles) -> impl Iterator<Item = Part> {
         let is_wal_needed = database.is_used() && database.has_frames();
         let is_wal_shown = self.id == ROOT
-            && self.shared.inodes.of(database.slot()).is_none_or(|known| shows_wal(&known));
+            && self.shared.inodes.by_slot(database.slot()).is_none_or(|known| shows_wal(&known));
         let parts = [
             (Part::Journal, database.exists(FileKind::Journal)),
             (Part::Wal, is_wal_needed),
@@ -46,7 +53,8 @@ impl Listed {
         parts.into_iter().filter_map(|(part, is_listed)| is_listed.then_some(part))
     }
 
-    fn files_of_databases(&self) -> Result<Vec<Entry>> {
+    /// Returns the entries for all databases in this directory.
+    fn files_of_databases(&self) -> Result<Vec<ListingEntry>> {
         let inodes = &self.shared.inodes;
         let mut entries = Vec::new();
         for name in inodes.files.names.databases_in(self.id)? {
@@ -56,10 +64,11 @@ impl Listed {
                 file(inode, format!("{}{}", name.split().1, part.suffix()))
             }));
         }
-        // A main file has the number of the entry beneath it, and an ordinary file hides a position.
-        let is_of_tree = |entry: &&mut Entry| {
+        // If the tree has an entry of the same name, its inode number is listed. A main file shares the number of the
+        // file that it began as, and an ordinary file named `DB-pos` hides the generated one.
+        let is_of_tree = |entry: &&mut ListingEntry| {
             matches!(
-                Inode::of(entry.inode),
+                Inode::from_number(entry.inode),
                 Some(Inode::Part { part: Part::Database | Part::Position, .. })
             )
         };
@@ -76,20 +85,24 @@ impl Listed {
     }
 }
 
-impl Directory for Listed {
-    fn head(&self) -> Result<Vec<Entry>> {
+impl ListingSource for TreeDirectory {
+    fn head(&self) -> Result<Vec<ListingEntry>> {
         let inodes = &self.shared.inodes;
         let parent =
             inodes.files.attributes.stat(Instance { file: self.id, number: 0 })?.entry.parent;
         let mut head = Vec::from([(".", self.id), ("..", parent.max(ROOT))].map(|(name, id)| {
-            Entry { inode: number_of(id), kind: FileType::Directory, name: name.into() }
+            ListingEntry { inode: number_of(id), kind: FileType::Directory, name: name.into() }
         }));
         head.extend(self.files_of_databases()?);
         let is_there = |which: &Special| {
             self.id == ROOT && special::content(*which, inodes.databases.as_ref()).is_some()
         };
         let generated = Special::ALL.into_iter().filter(is_there);
-        head.extend(generated.filter_map(|it| file(Inode::Special(it).number(), it.name().into())));
+        head.extend(
+            generated.filter_map(|special| {
+                file(Inode::Special(special).number(), special.name().into())
+            }),
+        );
         Ok(head)
     }
 
@@ -97,12 +110,12 @@ impl Directory for Listed {
         self.shared.inodes.files.names.last_name(self.id)
     }
 
-    fn batch(&self, after: &[u8], last: &[u8]) -> Result<(Vec<Entry>, Option<Vec<u8>>)> {
+    fn batch(&self, after: &[u8], last: &[u8]) -> Result<(Vec<ListingEntry>, Option<Vec<u8>>)> {
         let names = &self.shared.inodes.files.names;
         let (listed, next) = names.list(self.id, (after, last), BATCH_NAMES)?;
         let entries = listed.into_iter().filter_map(|(name, id, mode)| {
             let name = OsString::from_vec(name);
-            Some(Entry { inode: number_of(id), kind: FileType::of(mode)?, name })
+            Some(ListingEntry { inode: number_of(id), kind: FileType::of(mode)?, name })
         });
         Ok((entries.collect(), next))
     }
@@ -113,12 +126,12 @@ impl Call<'_> {
         let handle = self.shared.next_handle();
         self.shared.listings.open(handle);
         let inode = number_of(directory).0;
-        self.directories.directory_locks.note_opened(handle, inode, self.request.thread);
+        self.context.directory_locks.note_opened(handle, inode, self.request.thread);
         Answer::Opened { handle, keeps_cache: false }
     }
 
     pub fn close_directory(&self, handle: FileHandle) -> Answer {
-        self.directories.directory_locks.note_closed(handle);
+        self.context.directory_locks.note_closed(handle);
         let listing = self.shared.listings.close(handle);
         if listing.lock().has_file() {
             self.files.listing_pool.start(move || listing.lock().rewind());
@@ -126,28 +139,31 @@ impl Call<'_> {
         Answer::Done
     }
 
+    /// Returns the entries after `offset` that fit into `len` bytes, each with the offset that follows it. `len_of` gives
+    /// the size of an entry in the answer.
     async fn next_entries(
         &self,
         directory: FileId,
         handle: FileHandle,
         (offset, len): (u64, u32),
         len_of: fn(&OsStr) -> usize,
-    ) -> Result<Vec<(Entry, u64)>> {
+    ) -> Result<Vec<(ListingEntry, u64)>> {
         match offset {
             END => return Ok(Vec::new()),
+            // A new listing first waits for the changes of this directory that other nodes have announced.
             0 => self.files.await_announced(Subject::Listing(directory)).await,
             _ => {}
         }
-        let listing = self.shared.listings.of(handle);
-        let listed = Listed { id: directory, shared: Arc::clone(&self.directories.shared) };
-        // The FUSE workers are needed for commits.
+        let listing = self.shared.listings.for_handle(handle);
+        let listed = TreeDirectory { id: directory, shared: Arc::clone(&self.context.shared) };
+        // Reading blocks, so it runs on another thread. The FUSE workers are needed for commits.
         self.files
             .listing_pool
             .try_run(move || listing.lock().read(&listed, offset, len, len_of))
             .await
     }
 
-    /// READDIR. `len` is the size of the kernel's buffer in bytes.
+    /// Answers READDIR. `len` is the size of the kernel's buffer in bytes.
     pub async fn list(
         &self,
         directory: FileId,
@@ -163,7 +179,8 @@ impl Call<'_> {
         Ok(Answer::Data(answer.bytes().to_vec()))
     }
 
-    /// READDIRPLUS. Names whose entries the kernel may not cache are only listed.
+    /// Answers READDIRPLUS, which also gives the attributes of each name. A name that the kernel may not cache is listed
+    /// without them.
     pub async fn list_plus(
         &self,
         directory: FileId,
@@ -187,7 +204,7 @@ impl Call<'_> {
             let entry =
                 entry.filter(|entry| number_of(entry.id) == listed.inode && !entry.is_tombstone());
             let shown =
-                entry.and_then(|entry| self.show_cached(entry, revision, Asked::Listing).ok());
+                entry.and_then(|entry| self.present_cached(entry, revision, Asked::Listing).ok());
             let cached = shown.as_ref().filter(|(_, times)| !times.name.is_zero());
             let lookup =
                 cached.map(|(attributes, times)| (attributes, times.name, times.attributes));

@@ -1,6 +1,21 @@
-//! `flock` on any file, and `fcntl` locks on ordinary ones.
+//! Answers `fcntl` locks on ordinary files, and `flock` on ordinary files and databases.
+//!
+//! These locks hold for the whole cluster, because they are kept in a replicated table (`self.files.locks`). A [`Locker`]
+//! there is one owner of locks on one file. A request that waits for a lock ends when its program gets a signal
+//! ([`Interrupts`]). SQLite's first lock on an ordinary file is also the moment at which that file becomes a database.
+//!
+//! # Rules
+//!
+//! - **A conflicting request waits for a late RELEASE.** In the directory of an application that only this node may write,
+//!   readers get *unflushed* handles, for which the kernel does not report `close` with FLUSH. Their record locks end only
+//!   with the RELEASE that follows a moment later. A request that conflicts with such a lock waits up to 100 ms for that.
+//!   Without the wait, a program closes a file, and the next one finds it locked.
 
+use std::collections::{HashMap, VecDeque};
 use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use tokio::sync::oneshot;
 
 use super::call::{Answer, Call, Result, is_unflushed};
 use crate::locks::{kind_of, type_of};
@@ -14,14 +29,15 @@ use litefs_py_fuse::{FileHandle, Lock, LockOwner};
 const RELEASE_TIMEOUT: Duration = Duration::from_millis(100);
 const RELEASE_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
-fn parts(file: FileId, asked: &Lock) -> Result<(Locker, ByteRange, LockKind)> {
+/// Converts the kernel's lock request into its owner, its range and its kind.
+fn decode_lock(file: FileId, asked: &Lock) -> Result<(Locker, ByteRange, LockKind)> {
     let locker = Locker { file, is_flock: asked.is_flock, owner: asked.owner.0.cast_signed() };
     let kind = kind_of(asked.kind).map_err(|error| FileError::Errno(error.code()))?;
     Ok((locker, ByteRange { start: asked.start, end: asked.end }, kind))
 }
 
 impl Call<'_> {
-    /// Rule 127: whether another process has locked the file through a handle that it may have closed already. Such a
+    /// Whether another owner has locked the file through an unflushed handle, which it may have closed already. Such a
     /// lock must not keep the next program out.
     fn may_await_release(&self, asking: Locker) -> bool {
         self.files.locks.has_lock(|locker, holder| {
@@ -31,8 +47,9 @@ impl Call<'_> {
         })
     }
 
+    /// Answers `F_GETLK`.
     pub async fn get_lock(&self, file: FileId, asked: &Lock) -> Result<Answer> {
-        let (locker, range, kind) = parts(file, asked)?;
+        let (locker, range, kind) = decode_lock(file, asked)?;
         let may_end = self.may_await_release(locker);
         let deadline = Instant::now() + RELEASE_TIMEOUT;
         let mut held = self.files.locks.conflict(locker, range, kind)?;
@@ -45,8 +62,10 @@ impl Call<'_> {
         Ok(Answer::Locked { start: range.start, end: range.end, kind: type_of(kind), pid })
     }
 
+    /// Answers a lock request on an ordinary file. If the file is or becomes a database, the result is
+    /// [`FileError::IsDatabase`], and the caller routes the request to that database.
     pub async fn lock_file(&self, instance: Instance, asked: &Lock) -> Result<Answer> {
-        let (_, range, kind) = parts(instance.file, asked)?;
+        let (_, range, kind) = decode_lock(instance.file, asked)?;
         if life_cycle::Call::of_lock(kind, range) == Some(life_cycle::Call::SqliteLock) {
             let caller = Caller {
                 uid: self.request.uid,
@@ -54,9 +73,10 @@ impl Call<'_> {
                 handle: asked.handle.0,
             };
             match self.files.to_database.turn_into_database(instance, caller).await {
+                // The file stays an ordinary one.
                 Ok(None) => {}
                 Ok(Some(name)) => return Err(FileError::IsDatabase(name)),
-                // SQLite's busy timeout waits for a quorum.
+                // The cluster is unavailable. After EAGAIN, SQLite retries for its busy timeout, and so waits for a quorum.
                 Err(FileError::Cluster(why)) => {
                     return Err(FileError::refused(libc::EAGAIN, why.to_string()));
                 }
@@ -64,7 +84,7 @@ impl Call<'_> {
             }
         }
         let answer = self.set_lock(instance.file, asked).await?;
-        // Rule 35: a lock that has waited for a conversion is on a file that nobody uses any more.
+        // The file may have become a database while this lock was waiting. A lock on the file would then exclude nobody.
         if kind != LockKind::Unlock
             && !asked.is_flock
             && let Some(name) = self.files.to_database.database_of(instance.file)?
@@ -75,8 +95,9 @@ impl Call<'_> {
         Ok(answer)
     }
 
+    /// Takes or releases a lock in the replicated table.
     pub async fn set_lock(&self, file: FileId, asked: &Lock) -> Result<Answer> {
-        let (locker, range, kind) = parts(file, asked)?;
+        let (locker, range, kind) = decode_lock(file, asked)?;
         let thread = self.request.thread;
         if kind == LockKind::Unlock {
             return self
@@ -87,9 +108,10 @@ impl Call<'_> {
                 .map(|()| Answer::Done);
         }
         let awaits_release = asked.is_flock || self.may_await_release(locker);
+        // This future ends the wait for the lock, and gives the error number.
         let give_up = async {
             if asked.wait {
-                self.directories.interrupts.until_raised(self.request.number()).await;
+                self.context.interrupts.until_raised(self.request.number()).await;
                 return libc::EINTR;
             }
             if awaits_release {
@@ -122,5 +144,56 @@ impl Call<'_> {
             .locks
             .unlock(|_, holder| holder.handle == Some(handle.0), self.request.thread)
             .await
+    }
+}
+
+/// The maximum number of remembered interrupts that no request waits for. An interrupt may arrive before its request
+/// has begun to wait.
+const EARLY_MAX: usize = 4096;
+
+/// Passes FUSE interrupts, which the kernel sends when a program gets a signal, to the requests that wait for a lock.
+#[derive(Default)]
+pub(crate) struct Interrupts(Mutex<InterruptState>);
+
+#[derive(Default)]
+struct InterruptState {
+    /// The waiting requests, by their numbers.
+    waiting: HashMap<u64, oneshot::Sender<()>>,
+    /// The numbers of interrupted requests that were not waiting, with the newest first.
+    early: VecDeque<u64>,
+}
+
+/// Removes the request with this number from the waiting ones when it is dropped.
+struct Registration<'a>(&'a Interrupts, u64);
+
+impl Drop for Registration<'_> {
+    fn drop(&mut self) {
+        self.0.0.lock().waiting.remove(&self.1);
+    }
+}
+
+impl Interrupts {
+    /// Handles the interrupt of the request with this number.
+    pub(crate) fn raise(&self, request: u64) {
+        let mut state = self.0.lock();
+        // The receiver wakes when its sender is dropped.
+        if state.waiting.remove(&request).is_none() {
+            state.early.push_front(request);
+            state.early.truncate(EARLY_MAX);
+        }
+    }
+
+    /// Returns when the request with this number is interrupted, or at once if it already was.
+    pub(super) async fn until_raised(&self, request: u64) {
+        let (sender, raised) = oneshot::channel();
+        {
+            let mut state = self.0.lock();
+            if state.early.contains(&request) {
+                return;
+            }
+            state.waiting.insert(request, sender);
+        }
+        let _registration = Registration(self, request);
+        let _ = raised.await;
     }
 }

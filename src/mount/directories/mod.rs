@@ -1,22 +1,27 @@
-//! Directories and ordinary files, and the databases among them.
+//! Serves directories and ordinary files, and the databases among them.
 //!
-//! Each request from the dispatcher becomes a [`call`]. [`routing`] finds out what it refers to, and sends the answer.
-//! SQLite's operations on the files of a database are passed on to the handlers in `database_requests`.
+//! Directories and ordinary files are stored in the *tree* (crate `files`), which is replicated, so a request about them
+//! may have to wait for the cluster. The dispatcher therefore runs each one as an async task. A name can also change
+//! from an ordinary file to a database and back, while programs have it open.
+//!
+//! - [`TreeContext`] is the state that all tasks share, and a [`Call`](call::Call) is one request ([`call`]).
+//! - [`routing`] finds out what a request refers to, calls its handler, and sends the answer.
+//! - [`names`], [`content`], [`listing`] and [`locks`] have the handlers for the entries of the tree.
+//! - [`databases`] makes a database behave like a file, and [`conversion`] turns it back into one. SQLite's own
+//!   operations are passed on to [`SharedState::answer`](crate::shared::SharedState::answer).
+//! - [`directory_locks`] makes `flock` on a directory hold for the whole cluster, with what [`descriptors`] finds in
+//!   `/proc`.
 
 mod call;
 mod content;
+mod conversion;
 mod databases;
 mod descriptors;
 mod directory_locks;
-mod forms;
-mod interrupts;
-mod kernel;
 mod listing;
 mod locks;
 mod names;
-mod operations;
 mod routing;
-mod xattrs;
 
-pub(super) use call::Directories;
-pub(super) use xattrs::is_unsupported_xattr;
+pub(super) use call::TreeContext;
+pub(super) use content::is_unsupported_xattr;

@@ -1,4 +1,14 @@
-//! Requests about the names in a directory.
+//! Answers the requests about the names in a directory: lookup, create, mkdir, symlink, link, unlink, rmdir and rename.
+//!
+//! The module `routing` calls these handlers. Directories and ordinary files are the *entries* of the *tree*, a replicated
+//! store (`self.files`), and an [`Instance`] is one open version of an entry. A name may also be a database, or the
+//! *companion* of one (`-journal`, `-wal`, `-shm` or `-pos`). Such a request is mostly passed on to the handlers for
+//! databases, with [`Answer::Database`] or [`Answer::DatabaseAt`].
+//!
+//! Other nodes change the same directories, so a name can appear between the kernel's lookup and its CREATE. A node
+//! *announces* each change to the others before its caller is answered, and a lookup waits for the announced changes of
+//! its name. After a restart of the daemon, the kernel *resends* the unanswered requests, which may already have had
+//! their effect.
 
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
@@ -21,6 +31,7 @@ use litefs_py_files::{
 };
 use litefs_py_fuse::{FileAttr, FileType, INodeNo, OpenFlags, Operation, Request};
 
+/// Whether the name is that of the tree's own database, or of a generated file such as `.lag`.
 fn is_reserved(directory: FileId, name: &OsStr) -> bool {
     directory == ROOT
         && (name == DatabaseName::TREE || Special::ALL.iter().any(|special| name == special.name()))
@@ -37,7 +48,8 @@ fn check_name(directory: FileId, name: &OsStr) -> Result<()> {
 }
 
 /// Whether a user with these groups may open an existing file with `O_CREAT` (`path_resolution(7)`). In a sticky
-/// directory, a stranger's file is refused, as with `fs.protected_regular` (`may_create_in_sticky`, fs/namei.c).
+/// directory, a file that belongs neither to the user nor to the directory's owner is refused, as with
+/// `fs.protected_regular` (`may_create_in_sticky`, fs/namei.c).
 fn may_open(
     file: Permissions,
     directory: Permissions,
@@ -46,6 +58,7 @@ fn may_open(
 ) -> bool {
     let is_protected =
         directory.mode & libc::S_ISVTX != 0 && ![uid, directory.uid].contains(&file.uid);
+    // The three permission bits that apply to this user are shifted into the place of those for others.
     let granted = if file.uid == uid {
         file.mode >> 6
     } else if groups.contains(&file.gid) {
@@ -66,7 +79,7 @@ impl Call<'_> {
         self.files.await_announced(Subject::Name(directory, name.as_bytes())).await;
         let (mut found, mut revision) =
             self.files.names.look_up(directory, name.as_bytes()).await?;
-        // The change of a file is announced under only one of its names.
+        // A change of a file with hard links is announced under only one of its names, so wait for the file itself.
         if let Found::Entry(entry) = &found
             && entry.hard_links > 0
         {
@@ -79,7 +92,7 @@ impl Call<'_> {
             }
             Found::Companion(name, suffix) => self.find_companion(&name, suffix),
             Found::Entry(entry) => {
-                let (attributes, times) = self.show_cached(entry, revision, Asked::Lookup)?;
+                let (attributes, times) = self.present_cached(entry, revision, Asked::Lookup)?;
                 Ok(Answer::Entry(attributes, times))
             }
             Found::Nothing => {
@@ -91,6 +104,7 @@ impl Call<'_> {
         }
     }
 
+    /// Handles any request that adds, removes or renames a name in `directory`.
     pub async fn change_name(&self, directory: FileId) -> Result<Answer> {
         match self.request.operation {
             Operation::Make { name, mode, target } => {
@@ -120,7 +134,7 @@ impl Call<'_> {
 
     async fn link(&self, file: INodeNo, directory: FileId, name: &OsStr) -> Result<Answer> {
         check_name(directory, name)?;
-        let instance = instance_of(self.directories.resolve(file)).ok_or_else(Links::no_link)?;
+        let instance = instance_of(self.context.resolve(file)).ok_or_else(Links::no_link)?;
         if let Found::Companion(database, _) = self.files.names.find(directory, name.as_bytes())? {
             self.turn_into_file_if_closed(&database).await?;
         }
@@ -131,6 +145,7 @@ impl Call<'_> {
         Ok(Answer::Entry(attributes, CacheTimes::default()))
     }
 
+    /// Creates and opens a file without a name, for `O_TMPFILE`.
     pub async fn create_unnamed(
         &self,
         directory: FileId,
@@ -141,10 +156,11 @@ impl Call<'_> {
         let user = (self.new_handle().0, self.opener(flags));
         let instance =
             self.files.creator.make_unnamed(directory, permissions, user, self.id()).await?;
-        // The kernel takes one link away (`d_tmpfile`).
+        // The link count is reported as 1, because the kernel subtracts one (`d_tmpfile`).
         Ok(Answer::Created(FileAttr { nlink: 1, ..self.attributes(instance)? }, self.new_handle()))
     }
 
+    /// Adds a new entry to the tree. `mode` includes the kind of file, and `target` is empty except for a symbolic link.
     pub async fn make(
         &self,
         directory: FileId,
@@ -153,7 +169,7 @@ impl Call<'_> {
         target: &OsStr,
     ) -> Result<(Instance, FileAttr)> {
         let new = self.new_entry(directory, name, mode, target)?;
-        self.show(self.files.names.make(directory, name.as_bytes(), new).await?)
+        self.present(self.files.names.make(directory, name.as_bytes(), new).await?)
     }
 
     fn new_entry(
@@ -171,6 +187,7 @@ impl Call<'_> {
         Ok(NewEntry { permissions, target: target.as_bytes().to_vec(), request: self.id() })
     }
 
+    /// Answers CREATE, which is `open` with `O_CREAT` of a name that the kernel's lookup did not find.
     async fn create(
         &self,
         directory: FileId,
@@ -178,14 +195,15 @@ impl Call<'_> {
         flags: OpenFlags,
         mode: u32,
     ) -> Result<Answer> {
-        // All threads that the daemon cannot see have the same id, so any call of theirs may be a retry.
+        // All threads outside the daemon's PID namespace have the id 0, so any call of theirs may be a retry.
         let is_retry = self.is_retry() || self.request.thread == 0;
+        // The companion of an open database is SQLite's, and the handlers for databases create it.
         if let Found::Companion(database, suffix) =
             self.files.names.find(directory, name.as_bytes())?
             && !self.turn_into_file_if_closed(&database).await?
         {
-            if let Some(known) =
-                self.shared.inodes.find(&database).filter(|_| suffix == Part::Journal.suffix())
+            if let Some(known) = self.shared.inodes.find(&database)
+                && suffix == Part::Journal.suffix()
             {
                 known.journal_creator.store(self.request.uid, Ordering::Relaxed);
             }
@@ -199,6 +217,7 @@ impl Call<'_> {
         let new = self.new_entry(directory, name, mode, "".as_ref())?;
         let place = (directory, name.as_bytes());
         let user = (self.new_handle().0, self.opener(flags));
+        // Where possible, the file is created without a commit of its own, and its name is replicated with its content.
         if flags.writes()
             && let Some(instance) =
                 self.files.creator.create_ahead(place, &new, user, self.request.thread).await?
@@ -210,7 +229,8 @@ impl Call<'_> {
                 Err(FileError::Errno(libc::EEXIST)) if !flags.is_exclusive() => {}
                 made => break made?,
             }
-            // Another node has created the file first. The kernel retries only once, and checks its permissions then.
+            // Another node has created the file first. After ESTALE the kernel looks it up, checks its permissions and opens
+            // it. But it retries only once, so on a retry the file is opened here. If the file is gone again, try anew.
             match self.files.names.look_up(directory, name.as_bytes()).await?.0 {
                 Found::Nothing => {}
                 Found::Entry(entry) if is_retry && entry.is_file() => {
@@ -227,7 +247,8 @@ impl Call<'_> {
         }
     }
 
-    /// The kernel takes the file for a new one, and checks no permissions (`do_open`, fs/namei.c). So this does.
+    /// Answers CREATE with an existing file. The kernel takes the file for a new one and checks no permissions
+    /// (`do_open`, fs/namei.c), so they are checked here.
     async fn open_instead_of_creating(
         &self,
         entry: litefs_py_files::Entry,
@@ -239,7 +260,7 @@ impl Call<'_> {
         if !may_open(entry.permissions, directory.entry.permissions, (uid, &groups), flags) {
             return errno(libc::EACCES);
         }
-        let (instance, _) = self.show(entry)?;
+        let (instance, _) = self.present(entry)?;
         let handle = self.open_instance(instance, flags, Attempt::Last).await?;
         Ok(Answer::Created(self.attributes(instance)?, handle))
     }
@@ -282,12 +303,13 @@ impl Call<'_> {
         )
     }
 
+    /// Refuses to let a user remove or rename what another user has in the root directory.
     fn check_removal(&self, directory: FileId, name: &OsStr) -> Result<()> {
         self.files.attributes.check_removal((directory, name.as_bytes()), self.request.uid)
     }
 
-    /// The kernel had found the name. If it is gone when the request is resent, the previous daemon completed the
-    /// request and was killed before it answered.
+    /// Answers a removal or a rename, and treats ENOENT as a success if the request was resent. The kernel had found the
+    /// name, so the previous daemon must have completed the request and been killed before it answered.
     fn unless_done_before(&self, done: Result<()>) -> Result<Answer> {
         match done {
             Err(FileError::Errno(libc::ENOENT)) if self.request.is_resent() => Ok(Answer::Done),

@@ -1,25 +1,43 @@
-//! What the kernel may cache of each file, and for how long.
+//! Decides what the kernel may cache of the files of a database, and invalidates its cache when the daemon changes a file.
 //!
-//! | file | data | attributes | because |
-//! |---|---|---|---|
-//! | database | page cache, kept between opens | never | Readers share it, and the daemon invalidates what it changes (Rule 16). A cached size could be from before the last checkpoint. |
-//! | WAL | never | never | Cached writes arrive split, and COMMIT can succeed although one of them failed. |
-//! | journal | never | never | Its deletion is a commit point, which other processes must see at once. |
-//! | shm | passthrough, or page cache | never | The daemon shares the mapping. A cached size makes SQLite zero a hash table that is in use. |
-//! | `-pos`, `.primary`, `.lag` | never | never | They are generated on each read. |
+//! | File | Data | Reason |
+//! |---|---|---|
+//! | database | page cache, kept between opens | Readers share it, and the daemon invalidates what it changes. |
+//! | WAL | never | Cached writes arrive split, and COMMIT can succeed although one of them failed. |
+//! | journal | never | Its deletion commits a transaction, which other processes must see at once. |
+//! | shm | passthrough, or page cache | The daemon shares the mapping. |
+//! | `-pos`, `.primary`, `.lag` | never | They are generated on each read. |
 //!
-//! `FUSE_WRITEBACK_CACHE` is never used, because a COMMIT would return before the daemon has seen its writes.
+//! The attributes of these files are never cached. A cached size of a database could be from before the last checkpoint,
+//! and one of a shm makes SQLite zero a hash table that is in use. `FUSE_WRITEBACK_CACHE` is never used, because a COMMIT
+//! would return before the daemon has seen its writes.
+//!
+//! Changes from other nodes do not go through the mount, so the kernel has to be told of them. The crate `commit` does
+//! that through a [`DatabaseCache`], and the crate `files` through the [`FileCache`] for ordinary files. A database's
+//! pages are invalidated before any program can reach the change, or a reader would get a stale page. That must not
+//! happen on a FUSE worker, or under a lock that a reader needs: the kernel waits for pages that are being read, and the
+//! workers answer those reads.
 
+use std::ffi::OsStr;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::mpsc::channel;
 use std::time::Duration;
+use std::{io, thread};
 
+use crate::nodes::inodes::{Inode, node_of};
 use crate::nodes::names::Part;
-use litefs_py_fuse::FopenFlags;
+use litefs_py_base::DatabaseName;
+use litefs_py_base::ports::KernelCache;
+use litefs_py_files::{Instance, Kernel};
+use litefs_py_fuse::{Connection, FopenFlags, INodeNo, Notifier};
 
-/// How long the kernel caches the directory's attributes, which do not change.
+/// How long the kernel caches the attributes of the root directory.
 pub(crate) const DIRECTORY_TTL: Duration = Duration::from_secs(1);
 
-/// For all files, because other processes or this daemon may change them at any time. Reads from the page cache do not
-/// ask for attributes.
+/// The cache time for the names and attributes of files that other processes or this daemon may change at any time.
+/// Reads from the page cache do not ask for attributes, so they stay fast.
 pub(crate) const NO_CACHING: Duration = Duration::ZERO;
 
 /// The flags for a file that is generated on each read. It has no locks, so it needs no FLUSH.
@@ -31,8 +49,8 @@ pub(crate) fn open_flags(part: Part) -> FopenFlags {
     match part {
         // Both need FLUSH, because it releases POSIX locks.
         Part::Database | Part::Shm => FopenFlags::FOPEN_KEEP_CACHE,
-        // Without the parallel flag each write would wait for the one before it, which may be
-        // withheld at its commit point.
+        // Without the parallel flag each write would wait for the one before it, which may be withheld until the cluster
+        // has committed its transaction.
         Part::Wal => {
             FopenFlags::FOPEN_DIRECT_IO
                 | FopenFlags::FOPEN_PARALLEL_DIRECT_WRITES
@@ -46,6 +64,158 @@ pub(crate) fn open_flags(part: Part) -> FopenFlags {
 /// answer from this very process. A killed daemon cannot give one, and would hang in the kernel forever.
 pub(crate) const OWN_SHM: FopenFlags =
     FopenFlags::FOPEN_KEEP_CACHE.union(FopenFlags::FOPEN_NOFLUSH);
+
+/// How long the answer to a refused write waits for the kernel to drop its bytes.
+const DROP_TIMEOUT: Duration = Duration::from_millis(100);
+
+/// The kernel's cache of the main file of one database.
+pub(crate) struct DatabaseCache {
+    pub(crate) notifier: Notifier,
+    pub(crate) inode: INodeNo,
+    /// The number of this incarnation of the database, from which the inode numbers of its files are derived.
+    pub(crate) slot: u64,
+    pub(crate) name: DatabaseName,
+    pub(crate) removals: Removals,
+}
+
+/// Counts the unanswered requests that remove or otherwise change a name. The kernel keeps the directory locked during
+/// each one.
+#[derive(Clone, Default)]
+pub(crate) struct Removals(Arc<AtomicUsize>);
+
+impl Removals {
+    /// Counts one removal until the returned guard is dropped.
+    pub(crate) fn begin(&self) -> Removal {
+        self.0.fetch_add(1, Ordering::AcqRel);
+        Removal(self.clone())
+    }
+}
+
+/// The guard that [`Removals::begin`] returns.
+pub(crate) struct Removal(Removals);
+
+impl Drop for Removal {
+    fn drop(&mut self) {
+        self.0.0.fetch_sub(1, Ordering::AcqRel);
+    }
+}
+
+impl DatabaseCache {
+    /// Drops the bytes of a write that was refused, and then calls `answer`. Returns at once.
+    ///
+    /// The kernel copies a write into its cache before it asks, and Linux 7.3 keeps it there after an error. It may
+    /// hold a page locked until the answer: then the answer goes first, and the page is dropped as soon as it is
+    /// unlocked.
+    pub(crate) fn drop_refused(
+        self,
+        offset: u64,
+        len: u64,
+        answer: impl FnOnce() + Send + 'static,
+    ) {
+        let (dropping, dropped) = channel::<()>();
+        let invalidate = move || {
+            self.invalidate(offset, len);
+            drop(dropping);
+        };
+        let wait = move || {
+            let _ = dropped.recv_timeout(DROP_TIMEOUT);
+            answer();
+        };
+        if let Err(error) =
+            thread::Builder::new().spawn(invalidate).and(thread::Builder::new().spawn(wait))
+        {
+            tracing::error!(%error, "the kernel may keep the bytes of a write that was refused");
+        }
+    }
+}
+
+impl KernelCache for DatabaseCache {
+    fn invalidate(&self, offset: u64, len: u64) {
+        self.invalidate_ranges(&[(offset, len)]);
+    }
+
+    fn invalidate_ranges(&self, ranges: &[(u64, u64)]) {
+        let ranges: Vec<_> =
+            ranges.iter().map(|&(offset, len)| (self.inode, offset, len)).collect();
+        if let Err(error) = self.notifier.drop_pages(&ranges) {
+            report(&error);
+        }
+    }
+
+    /// Tells the kernel the new size of a file that has grown.
+    ///
+    /// Invalidating is not enough for that. A read beyond the known size makes the kernel ask for the size (GETATTR). If
+    /// the attributes are invalidated meanwhile, the kernel discards the answer and reads only up to the old size.
+    /// SQLite then takes the missing bytes for zeros, and reports a malformed database. Storing the last byte sets the
+    /// size at once.
+    fn grown(&self, offset: u64, bytes: &[u8]) {
+        let Some((last, before)) = bytes.split_last() else { return };
+        if let Err(error) = self.notifier.store(self.inode, offset + before.len() as u64, *last) {
+            report(&error);
+        }
+    }
+
+    /// Tells the kernel that the database's files are gone, and returns true. That locks the directory, and could block
+    /// while a removal is in progress. So it does nothing then, and returns false.
+    fn deleted(&self) -> bool {
+        if self.removals.0.load(Ordering::Acquire) > 0 {
+            return false;
+        }
+        let slot = self.slot;
+        for part in Part::ALL {
+            let name = format!("{}{}", self.name, part.suffix());
+            let Some(inode) = (Inode::Part { slot, part }).number() else { continue };
+            // The kernel removes the name only if it still has this inode. Another database may have it by now.
+            if let Err(error) = self.notifier.delete(INodeNo::ROOT, inode, OsStr::new(&name)) {
+                report(&error);
+            }
+        }
+        true
+    }
+}
+
+/// Logs a failed notification, unless the mount has ended and has no cache any more.
+pub(crate) fn report(error: &io::Error) {
+    let ended = matches!(error.raw_os_error(), Some(libc::ENODEV | libc::ENOTCONN | libc::EPERM));
+    if !ended {
+        tracing::error!(%error, "the kernel refused a cache notification");
+    }
+}
+
+/// The kernel's cache of ordinary files. Each open version of a file is an [`Instance`], and has its own inode.
+pub(super) struct FileCache {
+    notifier: Notifier,
+    connection: Arc<Connection>,
+    mount_point: PathBuf,
+}
+
+impl FileCache {
+    pub fn new(connection: &Arc<Connection>, mount_point: PathBuf) -> Self {
+        Self {
+            notifier: Notifier::new(connection),
+            connection: Arc::clone(connection),
+            mount_point,
+        }
+    }
+}
+
+impl Kernel for FileCache {
+    fn drop_attributes(&self, instance: Instance) {
+        self.notifier.drop_attributes(node_of(instance)).unwrap_or_else(|error| report(&error));
+    }
+
+    /// Drops the cached pages of a file. The kernel writes a changed page before it drops it (`fuse_launder_folio`).
+    fn drop_cache(&self, instance: Instance, size: Option<u64>) {
+        let node = node_of(instance);
+        // The kernel appends at the size that it knows, so tell it the new one first.
+        let grown = size.map_or(Ok(()), |size| self.notifier.grow(node, size));
+        grown.and(self.notifier.drop_pages(&[(node, 0, 0)])).unwrap_or_else(|error| report(&error));
+    }
+
+    fn write_back(&self) -> io::Result<()> {
+        self.connection.write_back(&self.mount_point)
+    }
+}
 
 #[cfg(test)]
 mod tests {

@@ -1,8 +1,9 @@
-//! Remembers the processes that have read a database without SQLite.
+//! Remembers the processes that have read a database without SQLite, so that moving a database loses no commit.
 //!
-//! The kernel refuses to rename a file out of the mount, so a program that moves a database copies its main file, and
-//! then removes it. That deletes the WAL too, on all nodes. So the removal is refused if the copy lacks a commit
-//! (Rule 36).
+//! The kernel refuses to rename a file out of the mount, so a program such as `mv` copies the main file and then removes
+//! it. That deletes the WAL too, on all nodes. If the copy lacks a commit that has been acknowledged, the commit would be
+//! lost, so the removal is refused in that case. A database's *position* (transaction number and checksum) tells which
+//! state was copied.
 
 use std::collections::VecDeque;
 
@@ -16,9 +17,10 @@ use litefs_py_fuse::FileHandle;
 /// Only so many processes are remembered for each database.
 const COPIES_MAX: usize = 64;
 
-/// What a process has opened for reading at one position.
+/// Which of a database's files a process has opened for reading at one position.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Copied {
+    /// Only the WAL.
     Wal,
     /// The main file, while a part of the database was only in the WAL of a connection.
     PartOfMain,
@@ -26,33 +28,38 @@ enum Copied {
     All,
 }
 
-/// The last time that a process opened these files for reading, if it has not locked the database since.
-pub(crate) struct Copy {
+/// A copy that a process may have made: it has opened the files for reading, and has not locked the database since.
+pub(crate) struct DatabaseCopy {
     process: u32,
     handle: FileHandle,
     copied: Copied,
+    /// The database's position, and the time of its last commit, when the file was opened.
     position: Position,
     committed_ms: Option<i64>,
+    /// When the file was closed. It is `None` while the file is open.
     closed_ms: Option<i64>,
 }
 
-impl Copy {
-    /// Whether it lacks a commit that was made before it ended. A later commit is lost on a local disk too. The switch
-    /// to WAL mode changes the position, but not the time of the last commit.
+impl DatabaseCopy {
+    /// Whether the copy lacks a commit that was made before the file was closed. A later commit would be lost on a local
+    /// disk too. The times of the last commit are compared as well as the positions, because the switch to WAL mode
+    /// changes the position without a commit by a program.
     pub(crate) fn is_incomplete(&self, files: &dyn DatabaseFiles) -> bool {
         let last_ms = files.committed_ms();
-        let is_later = last_ms.zip(self.closed_ms).is_some_and(|(last, closed)| last > closed);
+        let is_later =
+            matches!((last_ms, self.closed_ms), (Some(last), Some(closed)) if last > closed);
         let has_same_commits = last_ms.is_some() && last_ms == self.committed_ms;
         self.copied != Copied::All
             || (self.position != files.position() && !has_same_commits && !is_later)
     }
 }
 
+/// The last possible copy of one database by each process, with the newest first.
 #[derive(Default)]
-pub(crate) struct Copies(Mutex<VecDeque<Copy>>);
+pub(crate) struct CopyTracker(Mutex<VecDeque<DatabaseCopy>>);
 
-impl Copies {
-    /// A process has opened one of the database's files for reading only.
+impl CopyTracker {
+    /// Records that a process has opened one of the database's files for reading only.
     pub(crate) fn note_open(
         &self,
         process: u32,
@@ -69,13 +76,15 @@ impl Copies {
         let mut copies = self.0.lock();
         let earlier = copies.iter().find(|earlier| earlier.process == process);
         let copied = match earlier {
-            Some(it) if it.position == position && it.copied != opened => Copied::All,
+            Some(earlier) if earlier.position == position && earlier.copied != opened => {
+                Copied::All
+            }
             // The main file was copied before a later commit, which this WAL cannot make up for.
-            Some(it) if opened == Copied::Wal && it.copied != Copied::Wal => return,
+            Some(earlier) if opened == Copied::Wal && earlier.copied != Copied::Wal => return,
             _ => opened,
         };
         copies.retain(|earlier| earlier.process != process);
-        copies.push_front(Copy {
+        copies.push_front(DatabaseCopy {
             process,
             handle,
             copied,
@@ -93,7 +102,7 @@ impl Copies {
     }
 
     /// Returns the copy of this process if it includes the main file, and forgets it.
-    pub(crate) fn take(&self, process: u32) -> Option<Copy> {
+    pub(crate) fn take(&self, process: u32) -> Option<DatabaseCopy> {
         let mut copies = self.0.lock();
         let found = copies.iter().position(|copy| copy.process == process)?;
         copies.remove(found).filter(|copy| copy.copied != Copied::Wal)

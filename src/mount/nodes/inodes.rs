@@ -1,9 +1,21 @@
-//! Inode numbers.
+//! Assigns the inode numbers by which the kernel refers to files, and decodes them again.
 //!
-//! Rule 17: a number lives as long as the database's incarnation, and is never reused. It is made of the kind of file
-//! and of the incarnation's slot, which the write path assigns only once. A journal that is deleted and created again
-//! keeps its number. The WAL has two numbers, as
+//! | Numbers | Stand for |
+//! |---|---|
+//! | 1 to 3 | The root directory, and the generated files `.primary` and `.lag` |
+//! | From 16 | The files of databases, with eight numbers for each database ([`Inode`]) |
+//! | From 2^61 | The shared memory in which the native library caches locks ([`LOCK_CACHES`]) |
+//! | From 2^62 | Directories and ordinary files, which are the entries of the replicated *tree* ([`node_of`]) |
+//!
+//! The number of a database's file is made of the kind of file (its *part*) and of the database's *slot*. The crate
+//! `commit` gives a new slot to each *incarnation* of a name, which lasts from the creation of a database to its deletion.
+//! A journal that is deleted and created again keeps its number. The WAL has two numbers, as
 //! [`KnownDatabase::wal_number`](crate::nodes::table::KnownDatabase::wal_number) explains.
+//!
+//! # Rules
+//!
+//! - **Inode numbers are never reused.** A slot is assigned only once, also across restarts, so a number never stands for
+//!   another database. Without that, the kernel shows the cached pages of a deleted database as those of a new one.
 
 use crate::nodes::names::{Part, Special};
 use litefs_py_files::{FileId, Instance, ROOT, inode_of};
@@ -12,20 +24,24 @@ use litefs_py_fuse::{Generation, INodeNo};
 /// Inode numbers are never reused, so there is only one generation.
 pub(crate) const GENERATION: Generation = Generation(1);
 
-/// Lower numbers belong to the directory, and to files that are not part of a database.
+/// The first number of a database. Lower numbers belong to the root directory and to the generated files.
 const FIRST: u64 = 16;
 /// How many numbers each database has. It is a power of two above the number of [`Part`]s.
 const PER_DATABASE: u64 = 8;
 
+/// What an inode number stands for, unless it belongs to the tree or to a lock cache.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Inode {
+    /// The root directory.
     Directory,
+    /// `.primary` or `.lag`.
     Special(Special),
+    /// One file of the database in this slot.
     Part { slot: u64, part: Part },
 }
 
 impl Inode {
-    /// Returns `None` if the slot is so high that its numbers overflow. No such slot is ever assigned.
+    /// Returns the inode number, or `None` if the slot is so high that its numbers overflow. No such slot is ever assigned.
     pub(crate) fn number(self) -> Option<INodeNo> {
         match self {
             Inode::Directory => Some(INodeNo::ROOT),
@@ -37,7 +53,8 @@ impl Inode {
         }
     }
 
-    pub(crate) fn of(number: INodeNo) -> Option<Inode> {
+    /// Decodes an inode number. Returns `None` for a number that is never assigned.
+    pub(crate) fn from_number(number: INodeNo) -> Option<Inode> {
         match number.0 {
             1 => Some(Inode::Directory),
             2 => Some(Inode::Special(Special::Primary)),
@@ -61,10 +78,13 @@ const IN_TREE: u64 = 1 << 62;
 /// The inode numbers of lock caches. Those of databases never get this high either.
 pub(crate) const LOCK_CACHES: std::ops::Range<u64> = 1 << 61..IN_TREE;
 
+/// Returns the kernel's number for an *instance*, which is one open version of an entry of the tree. Each version has its
+/// own inode, so that readers of different versions do not share a page cache.
 pub(crate) fn node_of(instance: Instance) -> INodeNo {
     INodeNo(IN_TREE | instance.file.cast_unsigned() << u16::BITS | u64::from(instance.number))
 }
 
+/// The reverse of [`node_of`]. Returns `None` if the inode does not belong to the tree.
 pub(crate) fn instance_of(node: INodeNo) -> Option<Instance> {
     if node == INodeNo::ROOT {
         return Some(Instance { file: ROOT, number: 0 });
@@ -73,6 +93,7 @@ pub(crate) fn instance_of(node: INodeNo) -> Option<Instance> {
     Some(Instance { file: (bits >> u16::BITS).cast_signed(), number: bits as u16 })
 }
 
+/// Returns the inode number that programs see in `st_ino` and in listings. It is the same for all versions of a file.
 pub(crate) fn number_of(file: FileId) -> INodeNo {
     INodeNo(inode_of(file))
 }
@@ -82,6 +103,7 @@ pub(crate) fn second_wal(slot: u64) -> Option<INodeNo> {
     slot.checked_mul(PER_DATABASE)?.checked_add(FIRST + SECOND_WAL).map(INodeNo)
 }
 
+/// The place of the WAL's second number among the numbers of its database.
 const SECOND_WAL: u64 = 5;
 
 fn part_number(part: Part) -> u64 {
@@ -102,17 +124,17 @@ mod tests {
 
     proptest! {
         #[test]
-        fn rule_17_a_number_names_one_file(slot in any::<u64>(), which in 0..Part::ALL.len()) {
+        fn an_inode_number_names_only_one_file(slot in any::<u64>(), which in 0..Part::ALL.len()) {
             let inode = Inode::Part { slot, part: Part::ALL[which] };
             match inode.number() {
-                Some(number) => prop_assert_eq!(Inode::of(number), Some(inode)),
+                Some(number) => prop_assert_eq!(Inode::from_number(number), Some(inode)),
                 None => prop_assert!(slot >= u64::MAX / PER_DATABASE - FIRST),
             }
         }
 
         #[test]
         fn any_inode_number_is_parsed_without_panic(number in any::<u64>()) {
-            match Inode::of(INodeNo(number)) {
+            match Inode::from_number(INodeNo(number)) {
                 Some(Inode::Part { slot, part: Part::Wal }) if second_wal(slot) == Some(INodeNo(number)) => {}
                 Some(inode) => prop_assert_eq!(inode.number(), Some(INodeNo(number))),
                 None => {}
@@ -124,8 +146,8 @@ mod tests {
     fn special_files_have_their_own_inode_numbers() {
         for special in Special::ALL {
             let inode = Inode::Special(special);
-            assert_eq!(inode.number().and_then(Inode::of), Some(inode));
+            assert_eq!(inode.number().and_then(Inode::from_number), Some(inode));
         }
-        assert_eq!(Inode::of(INodeNo::ROOT), Some(Inode::Directory));
+        assert_eq!(Inode::from_number(INodeNo::ROOT), Some(Inode::Directory));
     }
 }

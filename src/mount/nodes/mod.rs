@@ -1,16 +1,23 @@
-//! The inodes of the mount.
+//! The inodes of the mount: how they are numbered, what `stat` shows of them, and what the kernel may cache.
 //!
-//! [`table`] has the databases whose inodes the kernel holds. [`inodes`] assigns the numbers, [`names`] parses names,
-//! and [`attributes`] has what `stat` shows. [`notify`] tells the kernel about changes that did not go through the
-//! mount.
+//! The kernel refers to files by inode numbers, whereas the rest of the daemon knows databases by name. These modules
+//! translate between the two, and keep the state that the mount needs for each database.
+//!
+//! - [`names`] parses a path into a database and one of its files, which is called a *part*.
+//! - [`inodes`] assigns the inode numbers.
+//! - [`table`] has the [`InodeTable`](table::InodeTable), with a [`KnownDatabase`](table::KnownDatabase) for each database
+//!   whose inodes the kernel may hold.
+//! - [`attributes`] computes what `stat` shows.
+//! - [`caching`] says what the kernel may cache, and tells it about changes that did not go through the mount.
+//! - [`shm`] lets the applications and the daemon map the same wal-index.
+//! - [`copies`] notices programs that copy a database without SQLite.
+//! - [`special`] generates the text files that LiteFS has too.
 
 pub mod attributes;
-pub mod bindings;
 pub mod caching;
 pub mod copies;
 pub mod inodes;
 pub mod names;
-pub mod notify;
 pub mod shm;
 pub mod special;
 pub mod table;

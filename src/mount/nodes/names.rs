@@ -1,18 +1,22 @@
-//! Parses the names of files on the mount.
+//! Parses a path on the mount into the database that it belongs to, and the kind of file.
+//!
+//! The handlers for lookups, creations and removals of database files call [`parse`]. Besides SQLite's own files, the
+//! mount shows three generated text files, as LiteFS does: `DB-pos` for each database, `.primary` and `.lag`. The
+//! *primary* is the cluster's leader.
 
 use std::ffi::OsStr;
 
 use litefs_py_base::{DatabaseName, NameError};
 use litefs_py_commit::file_api::FileKind;
 
-/// The files that the directory shows of each database.
+/// One of the files that the mount shows for each database.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Part {
     Database,
     Journal,
     Wal,
     Shm,
-    /// `<db>-pos`: read-only text, as LiteFS has it.
+    /// `<db>-pos` is read-only text with the database's *position*: its transaction number and checksum.
     Position,
 }
 
@@ -31,7 +35,7 @@ impl Part {
         }
     }
 
-    /// The write path's name for this file. Returns `None` for `-pos`, which the mount generates.
+    /// Returns the kind under which the crate `commit` stores this file, or `None` for `-pos`, which the mount generates.
     pub(crate) fn file(self) -> Option<FileKind> {
         match self {
             Part::Database => Some(FileKind::Database),
@@ -43,12 +47,12 @@ impl Part {
     }
 }
 
-/// The files that belong to no database.
+/// The generated files in the root directory, which belong to no database.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Special {
     /// `.primary` has the primary's name. It exists only while another node is the primary.
     Primary,
-    /// `.lag`: milliseconds behind the primary.
+    /// `.lag` says how many milliseconds this node is behind the primary.
     Lag,
 }
 
@@ -63,6 +67,7 @@ impl Special {
     }
 }
 
+/// What a path on the mount refers to.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Name {
     Special(Special),
@@ -86,6 +91,7 @@ pub(crate) enum BadName {
 /// Parses a path within the mount.
 pub(crate) fn parse(name: &OsStr) -> Result<Name, BadName> {
     let database = |name: &str| {
+        // The internal database that stores the directories and ordinary files is not shown.
         if name == DatabaseName::TREE {
             return Err(NameError::Dot(name.to_owned()));
         }
@@ -108,8 +114,8 @@ pub(crate) fn parse(name: &OsStr) -> Result<Name, BadName> {
     Ok(Name::File(database(name)?, Part::Database))
 }
 
-/// SQLite names a super-journal `"%s-mj%06X9%02X"` (`vdbeCommit` in vdbeaux.c). That gives nine hexadecimal digits, of
-/// which the seventh is a 9.
+/// If `name` is that of a super-journal, returns the name of its database. SQLite names a super-journal
+/// `"%s-mj%06X9%02X"` (`vdbeCommit` in vdbeaux.c). That gives nine hexadecimal digits, of which the seventh is a 9.
 pub(crate) fn database_of_super_journal(name: &str) -> Option<&str> {
     let (database, digits) = name.rsplit_once("-mj")?;
     (digits.len() == 9 && digits.bytes().all(|b| b.is_ascii_hexdigit())).then_some(database)

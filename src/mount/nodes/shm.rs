@@ -1,59 +1,74 @@
-//! Lets the applications and the daemon map the same memory for a database's shm.
+//! Lets the applications and the daemon map the same memory for a database's `-shm` file, which is SQLite's wal-index.
 //!
-//! - **Passthrough** (kernel 6.9 and later, with `CAP_SYS_ADMIN`): the kernel hands reads, writes
-//!   and mappings to the backing file, which the daemon maps as well. Locks still come here.
+//! The daemon needs that memory because it appends the transactions of other nodes to the WAL, and has to make them
+//! visible to readers. The handlers of OPEN and RELEASE use one of two ways to share it:
+//!
+//! - **Passthrough** (kernel 6.9 and later, with `CAP_SYS_ADMIN`): the kernel hands reads, writes and mappings to a
+//!   backing file in the data directory, which the daemon maps as well. Locks still reach the daemon.
 //! - **Through the mount** (otherwise): the kernel has one page cache of the shm, and the daemon shares it by opening
-//!   the file through its own mount. The documentation of [`crate`] lists the precautions.
+//!   the file through its own mount ([`when_opened`]). The documentation of [`crate`] lists the precautions.
 //!
-//! Rule 3: in both cases, the daemon has the shm before the first application has it open. A FUSE worker cannot make
-//! the daemon's own open, because it would wait for itself. So another thread makes it, and the application's open is
-//! answered afterwards. That thread's lookup needs the directory's lock, which the application must not hold meanwhile.
-//! Therefore a lookup finds the shm before it exists ([`directory`](crate::directory)), and the kernel sends OPEN
-//! instead of CREATE.
+//! In both cases the daemon has the shm before the first application has it open, because only the daemon may initialise
+//! and repair a wal-index. A FUSE worker cannot make the daemon's own open, because it would wait for itself. So another
+//! thread makes it, and the application's open is answered afterwards. That thread's lookup needs the directory's lock,
+//! which the kernel holds during a CREATE. Therefore a lookup finds the shm before it exists ([`crate::lookup`]), and
+//! the application's kernel request is OPEN instead of CREATE.
 
 use std::any::Any;
 use std::fs::File;
 use std::io;
+use std::os::unix::fs::MetadataExt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::{Mutex, MutexGuard};
 
+use crate::nodes::inodes::Inode;
+use crate::nodes::names::Part;
+use crate::nodes::table::KnownDatabase;
+use crate::shared::SharedState;
 use litefs_py_commit::file_api;
 use litefs_py_fuse::{BackingId, Errno, FileHandle};
 
-/// A callback that runs when the daemon has the shm open.
-pub(crate) type Waiting = Box<dyn FnOnce(Result<(), Errno>) + Send>;
+/// A callback that runs when the daemon has opened the shm, or has failed to.
+pub(crate) type OpenCallback = Box<dyn FnOnce(Result<(), Errno>) + Send>;
 
 /// No handle has this number.
 const NONE: u64 = 0;
 
 /// How the shm of one database is shared.
 pub(crate) struct Shm {
-    state: Mutex<State>,
-    /// The daemon's own handle, which the write path does not know of.
+    state: Mutex<ShmState>,
+    /// The handle with which the daemon itself has the shm open, or [`NONE`]. It does not count as an application's.
     own: AtomicU64,
 }
 
+/// How far the sharing of a shm has come.
 #[derive(Default)]
-pub(crate) enum State {
+pub(crate) enum ShmState {
+    /// The shm is not shared yet.
     #[default]
     New,
-    Passthrough(Backed),
+    /// Applications have the shm open with passthrough.
+    Passthrough(BackingFile),
+    /// A thread of the daemon is opening the shm through the mount.
     Opening {
-        /// The thread whose OPEN is the daemon's own.
+        /// The id of that thread, once it has started.
         thread: Option<u32>,
-        waiting: Vec<Waiting>,
+        /// The callbacks that answer the applications' opens.
+        waiting: Vec<OpenCallback>,
     },
+    /// The daemon has the shm open through the mount.
     Opened,
 }
 
-/// The kernel requires the same backing file for all handles of an inode that are open at the same time.
-pub(crate) struct Backed {
+/// The backing file of a shm in passthrough. The kernel requires the same one for all handles of an inode that are open
+/// at the same time.
+pub(crate) struct BackingFile {
     backing: Arc<BackingId>,
     /// The number of open handles.
     open: u64,
-    /// Makes the daemon keep the same file mapped.
+    /// While this exists, the daemon keeps the same file mapped.
     _keeps: Arc<dyn Any + Send + Sync>,
 }
 
@@ -64,7 +79,7 @@ impl Default for Shm {
 }
 
 impl Shm {
-    pub(crate) fn state(&self) -> MutexGuard<'_, State> {
+    pub(crate) fn state(&self) -> MutexGuard<'_, ShmState> {
         self.state.lock()
     }
 
@@ -76,7 +91,7 @@ impl Shm {
         register: impl FnOnce(&File) -> io::Result<BackingId>,
     ) -> Result<Arc<BackingId>, Errno> {
         let mut state = self.state();
-        if let State::Passthrough(backed) = &mut *state {
+        if let ShmState::Passthrough(backed) = &mut *state {
             backed.open += 1;
             return Ok(backed.backing.clone());
         }
@@ -87,8 +102,8 @@ impl Shm {
             Errno::EIO
         })?;
         files.set_backing_id(Some(backing.id));
-        let backed = Backed { backing: backing.clone(), open: 1, _keeps: keeps };
-        *state = State::Passthrough(backed);
+        let backed = BackingFile { backing: backing.clone(), open: 1, _keeps: keeps };
+        *state = ShmState::Passthrough(backed);
         Ok(backing)
     }
 
@@ -102,7 +117,7 @@ impl Shm {
         match files.shm_backing() {
             Ok(file_api::ShmBacking { keeps, .. }) => {
                 let backing = Arc::new(backing);
-                *self.state() = State::Passthrough(Backed { backing, open, _keeps: keeps });
+                *self.state() = ShmState::Passthrough(BackingFile { backing, open, _keeps: keeps });
             }
             Err(error) => {
                 tracing::error!(database = %files.name(), errno = error.0, "cannot resume the database's wal-index after the restart");
@@ -110,21 +125,21 @@ impl Shm {
         }
     }
 
-    /// A handle was closed. After the last one, the kernel releases the backing file.
+    /// Records that a handle was closed. After the last one, the kernel releases the backing file.
     pub(crate) fn closed(&self, files: &dyn file_api::DatabaseFiles) {
         let mut state = self.state();
-        if let State::Passthrough(backed) = &mut *state {
+        if let ShmState::Passthrough(backed) = &mut *state {
             backed.open = backed.open.saturating_sub(1);
             if backed.open == 0 {
                 files.set_backing_id(None);
-                *state = State::New;
+                *state = ShmState::New;
             }
         }
     }
 
-    /// Whether this OPEN is the daemon's own.
+    /// Whether this thread is the one that opens the shm for the daemon.
     pub(crate) fn is_opener(&self, thread: u32) -> bool {
-        matches!(&*self.state(), State::Opening { thread: Some(t), .. } if *t == thread)
+        matches!(&*self.state(), ShmState::Opening { thread: Some(t), .. } if *t == thread)
     }
 
     pub(crate) fn set_own(&self, handle: FileHandle) {
@@ -135,13 +150,64 @@ impl Shm {
         handle.0 != NONE && self.own.load(Ordering::Acquire) == handle.0
     }
 
+    /// Ends the daemon's own open, and passes its result to the waiting callbacks.
     pub(crate) fn finish(&self, result: Result<(), Errno>) {
-        let next = if result.is_ok() { State::Opened } else { State::New };
+        let next = if result.is_ok() { ShmState::Opened } else { ShmState::New };
         let before = std::mem::replace(&mut *self.state(), next);
-        if let State::Opening { waiting, .. } = before {
+        if let ShmState::Opening { waiting, .. } = before {
             for then in waiting {
                 then(result);
             }
         }
     }
+}
+
+/// Calls `then` once the daemon has the shm open through the mount. The first caller starts the thread that opens it.
+pub(crate) fn when_opened(
+    shared: &Arc<SharedState>,
+    known: &Arc<KnownDatabase>,
+    then: OpenCallback,
+) {
+    let mut state = known.shm.state();
+    match &mut *state {
+        ShmState::Opening { waiting, .. } => return waiting.push(then),
+        ShmState::New => *state = ShmState::Opening { thread: None, waiting: vec![then] },
+        ShmState::Opened | ShmState::Passthrough(_) => {
+            drop(state);
+            return then(Ok(()));
+        }
+    }
+    drop(state);
+    let shared = shared.clone();
+    let opened = known.clone();
+    let thread =
+        std::thread::Builder::new().name("shm-open".into()).spawn(move || open(&shared, &opened));
+    if let Err(error) = thread {
+        tracing::error!(%error, "cannot start a thread to open a shm through the mount");
+        known.shm.finish(Err(Errno::EAGAIN));
+    }
+}
+
+/// Runs on the opening thread. It records its thread id, by which the mount recognises the daemon's own OPEN.
+fn open(shared: &SharedState, known: &KnownDatabase) {
+    let thread = rustix::thread::gettid().as_raw_nonzero().get().unsigned_abs();
+    if let ShmState::Opening { thread: opener, .. } = &mut *known.shm.state() {
+        *opener = Some(thread);
+    }
+    let result = open_through_mount(shared, known);
+    if let Err(error) = result {
+        tracing::error!(database = %known.name, error = error.code(), "cannot open the shm through the mount");
+    }
+    known.shm.finish(result);
+}
+
+fn open_through_mount(shared: &SharedState, known: &KnownDatabase) -> Result<(), Errno> {
+    let path = shared.path.join(format!("{}{}", known.name, Part::Shm.suffix()));
+    let file = File::options().read(true).write(true).open(path)?;
+    // The database may have been deleted and created again meanwhile.
+    let expected = Inode::Part { slot: known.slot, part: Part::Shm }.number();
+    if Some(file.metadata()?.ino()) != expected.map(|number| number.0) {
+        return Err(Errno::ESTALE);
+    }
+    known.files.use_shm(file).map_err(|e| Errno::from_i32(e.0))
 }

@@ -9,12 +9,14 @@ use crate::nodes::table::KnownDatabase;
 use litefs_py_commit::file_api::Databases;
 use litefs_py_fuse::FileHandle;
 
-/// `<db>-pos` has the TXID and the checksum, with 16 hexadecimal digits each and a slash between them.
+/// Returns the text of `<db>-pos`: the transaction number and the checksum, with 16 hexadecimal digits each and a slash
+/// between them.
 pub(crate) fn position(known: &KnownDatabase) -> String {
     format!("{}\n", known.files.position())
 }
 
-/// Returns `None` if the file does not exist. `.primary` exists only while another node is the primary.
+/// Returns the text of `.primary` or `.lag`, or `None` if the file does not exist. `.primary` exists only while another
+/// node is the primary.
 pub(crate) fn content(which: Special, databases: &dyn Databases) -> Option<String> {
     match which {
         Special::Primary => databases.primary().map(|name| format!("{name}\n")),
@@ -25,9 +27,9 @@ pub(crate) fn content(which: Special, databases: &dyn Databases) -> Option<Strin
 /// The text that each handle is reading. The content may change between two reads, and a program must not get a mix of
 /// two versions.
 #[derive(Default)]
-pub(crate) struct Texts(Mutex<HashMap<u64, String>>);
+pub(crate) struct GeneratedTexts(Mutex<HashMap<u64, String>>);
 
-impl Texts {
+impl GeneratedTexts {
     /// A read at offset 0 generates a new text with `make`. Other reads continue in that text.
     pub(crate) fn read(
         &self,
@@ -57,7 +59,7 @@ mod tests {
 
     #[test]
     fn a_text_that_changes_between_two_reads_stays_whole() {
-        let texts = Texts::default();
+        let texts = GeneratedTexts::default();
         let file = FileHandle(1);
         assert_eq!(texts.read(file, 0, 100, || "9\n".into()), b"9\n");
         assert_eq!(texts.read(file, 2, 100, || "10\n".into()), b"", "the end of the first");

@@ -1,4 +1,10 @@
-//! The inode table, which has the databases whose inodes the kernel holds.
+//! The inode table, which keeps the mount's state for each database whose inodes the kernel may hold.
+//!
+//! The request handlers use it to get from a name or an inode number to a [`KnownDatabase`]. It is indexed by *slot*, the
+//! number from which a database's inode numbers are derived. Each *incarnation* of a name, from the creation of a
+//! database to its deletion, has a new slot. So a deleted database that is still open can be in the table beside its
+//! successor. The *tree* is the replicated store of directories and ordinary files. Its entry at a database's path has
+//! that database's owner and mode.
 //!
 //! The kernel counts how often it was given an inode, and returns that count with FORGET. A database leaves the table
 //! when the kernel holds none of its inodes, and its name refers to another incarnation or to none.
@@ -8,14 +14,14 @@ use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::SystemTime;
+use std::{fs, io};
 
 use parking_lot::{Mutex, RwLock};
 
-use crate::nodes::bindings::Bindings;
-use crate::nodes::copies::Copies;
+use crate::nodes::caching::{DatabaseCache, Removals, report};
+use crate::nodes::copies::CopyTracker;
 use crate::nodes::inodes::{self, Inode};
 use crate::nodes::names::Part;
-use crate::nodes::notify::{DatabaseCache, Removals, report};
 use crate::nodes::shm::Shm;
 use litefs_py_base::ports::KernelCache;
 use litefs_py_base::{DatabaseName, Position};
@@ -28,25 +34,40 @@ const NO_INODE: u64 = 0;
 /// Deleted databases are swept from the table when it reaches this size, and then whenever its size has doubled.
 const SWEEP_SIZE_MIN: usize = 64;
 
+/// The result of the last successful search for a database's entry in the tree.
+struct CachedEntry {
+    /// The tree's revision at that time. The result is valid while the revision stays the same.
+    revision: Revision,
+    entry: Option<Arc<Entry>>,
+}
+
+/// A position of a database (transaction number and checksum), and when the mount first saw it.
+struct ObservedPosition {
+    position: Position,
+    since: SystemTime,
+}
+
 /// One incarnation of a database, as the kernel knows it.
 pub(crate) struct KnownDatabase {
+    /// The database's files, as the crate `commit` stores them.
     pub(crate) files: Arc<dyn DatabaseFiles>,
     pub(crate) name: DatabaseName,
     pub(crate) slot: u64,
     pub(crate) shm: Shm,
-    /// The inode of the database file. It is decided when a program first asks.
+    /// The inode of the main file: that of the ordinary file which the database began as, or else the slot's own. It is
+    /// chosen when a program first asks for the database.
     pub(crate) main: OnceLock<INodeNo>,
-    pub(crate) copies: Copies,
-    /// A program has removed its `-wal` or `-shm` since it was last opened.
+    /// The processes that may be copying the database without SQLite.
+    pub(crate) copies: CopyTracker,
+    /// Whether a program has removed the `-wal` or `-shm` since the database was last opened, which only hides them.
     pub(crate) is_wal_removed: AtomicBool,
-    /// The user who last created its journal. It is 0 for root, who changes the journal's owner (`robustFchown`,
-    /// `os_unix.c`).
+    /// The user who last created the journal, and who is shown as its owner. The value 0 is ignored, because root sets
+    /// the journal's owner itself (`robustFchown`, `os_unix.c`).
     pub(crate) journal_creator: AtomicU32,
-    /// Its entry in the tree, and the tree's position at which that was read.
-    entry: Mutex<Option<(Revision, Option<Arc<Entry>>)>>,
+    entry: Mutex<Option<CachedEntry>>,
     /// The total number of references that the kernel holds to its inodes.
     references: Mutex<u64>,
-    modified: Mutex<(Position, SystemTime)>,
+    modified: Mutex<ObservedPosition>,
     /// The inode through which the WAL is being written, or [`NO_INODE`].
     wal_in_use: AtomicU64,
 }
@@ -60,20 +81,22 @@ impl KnownDatabase {
             files,
             shm: Shm::default(),
             main: OnceLock::new(),
-            copies: Copies::default(),
+            copies: CopyTracker::default(),
             is_wal_removed: AtomicBool::new(false),
             journal_creator: AtomicU32::new(0),
             entry: Mutex::default(),
             references: Mutex::new(0),
-            modified: Mutex::new((position, SystemTime::now())),
+            modified: Mutex::new(ObservedPosition { position, since: SystemTime::now() }),
             wal_in_use: AtomicU64::new(NO_INODE),
         }
     }
 
-    /// The inode number that a lookup of the WAL gets now. The kernel keeps an inode locked until its write is
-    /// answered, which takes long for a COMMIT without a quorum. A program that opens the WAL as root needs that lock,
-    /// because SQLite calls fchown(2) (`robustFchown`, `os_unix.c`). So it gets the WAL's other inode (readers-go-on).
-    /// Both inodes have the same bytes, because the WAL is never cached.
+    /// Returns the inode number for a lookup of the WAL, which is one through which no write is in progress.
+    ///
+    /// The kernel keeps an inode locked until its write is answered, which takes long for a COMMIT without a quorum. A
+    /// program that opens the WAL as root needs that lock, because SQLite calls fchown(2) (`robustFchown`, `os_unix.c`).
+    /// So it gets the WAL's other inode, and readers are not blocked. Both inodes have the same bytes, because the WAL is
+    /// never cached.
     pub(crate) fn wal_number(&self) -> Option<INodeNo> {
         let first = Inode::Part { slot: self.slot, part: Part::Wal }.number()?;
         let in_use = self.wal_in_use.load(Ordering::Acquire);
@@ -88,15 +111,15 @@ impl KnownDatabase {
         self.wal_in_use.store(NO_INODE, Ordering::Release);
     }
 
-    /// When the mount first saw the present position. It is the mtime of a database whose last commit has no known
-    /// time. The kernel's caching does not depend on it (`FUSE_EXPLICIT_INVAL_DATA`).
+    /// Returns when the mount first saw the present position. That serves as the mtime of a database whose last commit
+    /// has no known time. The kernel's caching does not depend on it (`FUSE_EXPLICIT_INVAL_DATA`).
     pub(crate) fn modified(&self) -> SystemTime {
         let position = self.files.position();
         let mut seen = self.modified.lock();
-        if seen.0 != position {
-            *seen = (position, SystemTime::now());
+        if seen.position != position {
+            *seen = ObservedPosition { position, since: SystemTime::now() };
         }
-        seen.1
+        seen.since
     }
 
     /// Counts a reference to one of its inodes that the kernel is about to get.
@@ -105,7 +128,7 @@ impl KnownDatabase {
         *references = references.saturating_add(1);
     }
 
-    /// Subtracts `count` references, and returns whether none is left.
+    /// Subtracts `count` references, and returns whether none is left. A count of 0 only asks.
     fn forget(&self, count: u64) -> bool {
         let mut references = self.references.lock();
         *references = references.saturating_sub(count);
@@ -113,25 +136,31 @@ impl KnownDatabase {
     }
 }
 
-/// What the kernel may have cached for an inode that a database gets.
+/// The state of the pages that the kernel may have cached for the inode that a database is given.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum CachedPages {
     Valid,
     Outdated,
 }
 
+/// The databases whose inodes the kernel may hold.
 pub(crate) struct InodeTable {
+    /// All databases of this node.
     pub(crate) databases: Arc<dyn Databases>,
+    /// The tree.
     pub(crate) files: Arc<Files>,
     pub(crate) bindings: Bindings,
+    /// The databases by their slots.
     known: RwLock<HashMap<u64, Arc<KnownDatabase>>>,
     /// The size of the table at which the next sweep runs.
     sweep_size: AtomicUsize,
     connection: OnceLock<Arc<Connection>>,
+    /// The unanswered requests during which the kernel keeps a directory locked.
     pub(crate) removals: Removals,
 }
 
 impl InodeTable {
+    /// `bindings` is the directory in which the [`Bindings`] are stored.
     pub(crate) fn new(databases: Arc<dyn Databases>, files: Arc<Files>, bindings: PathBuf) -> Self {
         Self {
             databases,
@@ -144,7 +173,7 @@ impl InodeTable {
         }
     }
 
-    /// Called once, before the first request.
+    /// Sets the connection through which the kernel's cache is invalidated. It is called once, before the first request.
     pub(crate) fn use_connection(&self, connection: &Arc<Connection>) {
         let _ = self.connection.set(Arc::clone(connection));
     }
@@ -177,17 +206,17 @@ impl InodeTable {
         }
     }
 
-    /// The database that has this name now.
+    /// Returns the database that has this name at the moment, and adds it to the table if necessary.
     pub(crate) fn find(&self, name: &DatabaseName) -> Option<Arc<KnownDatabase>> {
         self.databases.get(name).map(|files| self.get_or_insert(files))
     }
 
-    /// The database that was assigned this slot.
-    pub(crate) fn of(&self, slot: u64) -> Option<Arc<KnownDatabase>> {
+    /// Returns the database that was assigned this slot, if it is in the table.
+    pub(crate) fn by_slot(&self, slot: u64) -> Option<Arc<KnownDatabase>> {
         self.known.read().get(&slot).cloned()
     }
 
-    /// Whether its name still refers to it. That ends with a deletion or a restore.
+    /// Whether the database's name still refers to this incarnation. That ends with a deletion or a restore.
     pub(crate) fn is_current(&self, known: &KnownDatabase) -> bool {
         self.databases.get(&known.name).is_some_and(|files| files.slot() == known.slot)
     }
@@ -195,7 +224,7 @@ impl InodeTable {
     /// Finds the database in the table, or adds it.
     pub(crate) fn get_or_insert(&self, files: Arc<dyn DatabaseFiles>) -> Arc<KnownDatabase> {
         let slot = files.slot();
-        if let Some(known) = self.of(slot) {
+        if let Some(known) = self.by_slot(slot) {
             return known;
         }
         let fresh = Arc::new(KnownDatabase::new(files));
@@ -213,7 +242,8 @@ impl InodeTable {
         fresh
     }
 
-    /// Gives the database file the inode of an entry, or else that of its slot.
+    /// Sets the inode of a database's main file to `node`, or to the slot's own inode if that is `None`. From then on,
+    /// changes of the database invalidate the kernel's cache of that inode.
     pub(crate) fn set_main(
         &self,
         known: &KnownDatabase,
@@ -233,6 +263,7 @@ impl InodeTable {
         let _ = known.main.set(node);
     }
 
+    /// Returns the kernel's cache of the main file, or `None` while that has no inode or the mount has no connection.
     pub(crate) fn cache_of(&self, known: &KnownDatabase) -> Option<DatabaseCache> {
         self.cache_at(known, *known.main.get()?)
     }
@@ -244,21 +275,22 @@ impl InodeTable {
         Some(DatabaseCache { notifier, inode, slot: known.slot, name, removals })
     }
 
-    /// The tree's entry beneath a database. While the tree cannot be read, it returns the last known entry.
+    /// Returns the tree's entry at the database's path, if there is one. While the tree cannot be read, it returns the
+    /// last known result, or EIO if there is none.
     pub(crate) fn entry(&self, known: &KnownDatabase) -> Result<Option<Arc<Entry>>, Errno> {
         let now = self.files.revision();
         let mut seen = known.entry.lock();
-        if seen.as_ref().is_none_or(|(then, _)| *then != now)
+        if seen.as_ref().is_none_or(|cached| cached.revision != now)
             && let Ok(entry) = self.files.entry_at(known.name.as_str().as_bytes())
         {
-            *seen = Some((now, entry.map(Arc::new)));
+            *seen = Some(CachedEntry { revision: now, entry: entry.map(Arc::new) });
         }
-        seen.as_ref().map(|(_, entry)| entry.clone()).ok_or(Errno::EIO)
+        seen.as_ref().map(|cached| cached.entry.clone()).ok_or(Errno::EIO)
     }
 
-    /// The kernel gives `count` references back.
+    /// Handles FORGET, with which the kernel gives back `count` references to the inodes of this slot.
     pub(crate) fn forget(&self, slot: u64, count: u64) {
-        if let Some(known) = self.of(slot)
+        if let Some(known) = self.by_slot(slot)
             && known.forget(count)
         {
             self.drop_if_gone(&known);
@@ -277,8 +309,10 @@ impl InodeTable {
         self.known.read().len()
     }
 
+    /// Removes a database from the table if it is deleted and closed, and the kernel holds none of its inodes.
     fn drop_if_gone(&self, known: &KnownDatabase) {
-        // References from before it was a database, or from the previous daemon, were not counted.
+        // The count alone is not enough: it lacks the references from the time as an ordinary file, and those that the
+        // previous daemon gave out.
         if self.is_current(known) || known.files.is_open() {
             return;
         }
@@ -286,6 +320,68 @@ impl InodeTable {
         if known.forget(0) {
             table.remove(&known.slot);
             known.main.get().inspect(|node| self.bindings.remove(**node, known.slot));
+        }
+    }
+}
+
+/// The databases that began as ordinary files. Each is *bound* to the inode of its file, which programs already have
+/// open, so that SQLite's handles stay valid.
+///
+/// Each binding is also an empty file `INODE-SLOT` in `directory`, from which the next daemon learns it.
+pub(crate) struct Bindings {
+    directory: PathBuf,
+    /// The slot of the database that each inode is bound to.
+    slots: RwLock<HashMap<INodeNo, u64>>,
+}
+
+impl Bindings {
+    pub(crate) fn new(directory: PathBuf) -> Self {
+        Self { directory, slots: RwLock::default() }
+    }
+
+    fn path(&self, inode: INodeNo, slot: u64) -> PathBuf {
+        self.directory.join(format!("{}-{slot}", inode.0))
+    }
+
+    /// Reads the previous daemon's bindings, and returns the inode of each slot.
+    pub(crate) fn load(&self) -> HashMap<u64, INodeNo> {
+        let read = |file: fs::DirEntry| {
+            let name = file.file_name();
+            let (inode, slot) = name.to_str()?.split_once('-')?;
+            Some((INodeNo(inode.parse().ok()?), slot.parse().ok()?))
+        };
+        let mut slots = self.slots.write();
+        slots
+            .extend(fs::read_dir(&self.directory).into_iter().flatten().flatten().filter_map(read));
+        slots.iter().map(|(inode, slot)| (*slot, *inode)).collect()
+    }
+
+    /// Removes all bindings, before a new mount starts.
+    pub(crate) fn clear(&self) -> io::Result<()> {
+        if self.directory.exists() {
+            fs::remove_dir_all(&self.directory)?;
+        }
+        fs::create_dir_all(&self.directory)
+    }
+
+    pub(crate) fn slot_of(&self, inode: INodeNo) -> Option<u64> {
+        self.slots.read().get(&inode).copied()
+    }
+
+    pub(crate) fn add(&self, inode: INodeNo, slot: u64) {
+        if let Err(error) = fs::File::create(self.path(inode, slot)) {
+            tracing::warn!(%error, slot, "programs will have to open a database again after a restart");
+        }
+        self.slots.write().insert(inode, slot);
+    }
+
+    /// Removes a binding. Does nothing if the inode is bound to another database by now.
+    pub(crate) fn remove(&self, inode: INodeNo, slot: u64) {
+        let mut slots = self.slots.write();
+        if slots.get(&inode) == Some(&slot) {
+            slots.remove(&inode);
+            // Best effort: the next new mount removes it.
+            let _ = fs::remove_file(self.path(inode, slot));
         }
     }
 }

@@ -162,7 +162,7 @@ fn statfs_reports_the_space_of_the_data_directory() {
     assert_eq!(here.f_namemax, 255);
 }
 
-/// Rule 17, converges: a database that another node deletes and creates again is a different file.
+/// A database that another node deletes and creates again is a different file, with a new inode number.
 #[test]
 fn a_recreated_database_is_a_different_file() {
     let fixture = Fixture::start();
@@ -185,7 +185,7 @@ fn a_recreated_database_is_a_different_file() {
     assert!(!names(&fixture).contains(&"app.db".to_owned()));
 }
 
-/// Rule 50: a deleted database must not show as an empty file. `stat` reads the size twice: for the lookup, and for the
+/// A deleted database must not show as an empty file. `stat` reads the size twice: for the lookup, and for the
 /// attributes.
 #[test]
 fn a_database_that_is_deleted_during_a_stat_is_gone() {

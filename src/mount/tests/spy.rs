@@ -18,7 +18,7 @@ use litefs_py_commit::file_api::{
 /// A withheld write. It is passed on if this is called with `Ok`, and refused otherwise.
 type Held = Box<dyn FnOnce(Result<(), Errno>) + Send>;
 
-/// It is the same for all databases of the mount.
+/// The counters and switches of the spy, which all databases of the mount share.
 #[derive(Default)]
 pub struct Probes {
     pub locks: AtomicU64,
@@ -143,7 +143,9 @@ impl DatabaseFiles for Spy<dyn DatabaseFiles> {
         reply: Reply<u32>,
     ) {
         self.1.writes.fetch_add(1, Ordering::SeqCst);
-        if let Some(held) = self.1.held.lock().as_mut().filter(|_| kind == FileKind::Wal) {
+        if let Some(held) = self.1.held.lock().as_mut()
+            && kind == FileKind::Wal
+        {
             let (files, owner, pid) = (Arc::clone(&self.0), writer.owner, (writer.pid)());
             return held.push(Box::new(move |verdict| match verdict {
                 Ok(()) => {

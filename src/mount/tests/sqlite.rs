@@ -82,7 +82,7 @@ fn a_commit_is_seen_by_open_readers_at_once() {
 }
 
 #[test]
-fn rule_3_the_daemon_has_the_shm_before_any_application() {
+fn the_daemon_has_the_shm_before_any_application() {
     let fixture = Fixture::without_passthrough();
     assert!(!fixture.node.mount.as_ref().unwrap().passthrough());
     fixture.sql("app.db", "PRAGMA journal_mode=wal; CREATE TABLE t(n);");
@@ -186,9 +186,9 @@ fn raw_database(fixture: &Fixture, content: Vec<u8>) -> (File, Arc<dyn KernelCac
     (file, fixture.probes.cache.lock().clone().unwrap())
 }
 
-/// Rule 16: the kernel drops its pages after an explicit invalidation, and only then.
+/// The kernel drops its pages after an explicit invalidation, and only then.
 #[test]
-fn rule_16_the_cache_of_a_database_is_dropped_when_asked_only() {
+fn the_cache_of_a_database_is_dropped_when_asked_only() {
     let fixture = Fixture::start();
     let len = 1 << 20;
     let grown = (1 << 20) + (16 << 10);
@@ -217,11 +217,10 @@ fn rule_16_the_cache_of_a_database_is_dropped_when_asked_only() {
     assert_eq!(read(), changed);
 }
 
-/// Rule 16: a read of the part by which a database grew is complete, even during an invalidation that makes the kernel
-/// discard the size that it asked for. SQLite would take a short read for a page of zeros, and report a malformed
-/// database.
+/// A read of the part by which a database grew is complete, even during an invalidation that makes the kernel discard
+/// the size that it asked for. SQLite would take a short read for a page of zeros, and report a malformed database.
 #[test]
-fn rule_16_a_database_that_grew_is_read_to_its_end_whatever_is_invalidated_meanwhile() {
+fn a_database_that_grew_is_read_to_its_end_whatever_is_invalidated_meanwhile() {
     let fixture = Fixture::start();
     let (reader, cache) = raw_database(&fixture, vec![b'a'; 1 << 16]);
     let page = vec![b'b'; 4096];
