@@ -3,7 +3,7 @@
 //! The operations are replayed on raw files. Before and after each commit point, and at each release of the write lock,
 //! SQLite itself says what is committed in those files, by recovering the WAL or rolling a hot journal back. That must
 //! equal, byte for byte, the result of applying the captured transactions to an empty image. Promise:
-//! invisible-until-committed. Rules 8 and 20.
+//! invisible-until-committed.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
 use std::collections::BTreeMap;

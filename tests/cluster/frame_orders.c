@@ -1,5 +1,5 @@
 /* Gives src/native/frames.c the writes of a transaction in every order and split, and compares the WAL that the daemon gets
- * with the one that was written (Rule 42). It prints each transaction that fails, and how many it has tried. */
+ * with the one that was written. It prints each transaction that fails, and how many it has tried. */
 
 #include "../../src/native/frames.c"
 

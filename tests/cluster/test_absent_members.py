@@ -21,7 +21,7 @@ def remove(asked, machine):
 
 @pytest.mark.parametrize("count", [3, 5])
 def test_a_node_follows_a_leader_that_has_joined_while_it_was_off(tmp_path, count):
-    """Rule 117, converges."""
+    """converges: the node learns of the unknown leader from the members that it knows, and then catches up."""
     machines = [Machine(tmp_path, f"n{number}") for number in range(1, count + 2)]
     first, *others, absent, new = machines
     with taken_down(machines):
@@ -44,7 +44,8 @@ def test_a_node_follows_a_leader_that_has_joined_while_it_was_off(tmp_path, coun
 
 
 def test_a_node_that_knows_no_member_any_more_says_how_to_join_again(tmp_path):
-    """Rule 117, authenticated-access: it does not take a stranger's word."""
+    """authenticated-access: the node does not take a stranger's word for who the members are, and its log says how to
+    join again."""
     machines = [Machine(tmp_path, f"n{number}") for number in range(1, 4)]
     first, absent, new = machines
     with taken_down(machines):

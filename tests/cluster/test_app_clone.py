@@ -83,7 +83,8 @@ def test_without_a_backup_only_a_stopped_application_is_cloned(shop):
 
 
 def test_a_clone_reaches_nothing_and_stays_a_clone(shop):
-    """Rule 165."""
+    """A clone reaches no port or Unix socket of its machine, and cannot be updated. Cloning overwrites no existing
+    name."""
     with socket.create_server(("127.0.0.1", 0)) as mail:
         port = mail.getsockname()[1]
         assert shop.can_connect("shop", port) and not shop.can_connect("copy", port)

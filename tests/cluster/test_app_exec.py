@@ -111,7 +111,7 @@ def test_a_command_ends_with_its_client(web):
 
 
 def test_access_to_the_api_runs_no_command(cluster, web):
-    """Rule 164."""
+    """The API refuses a command without a valid ticket, which only root can put into the data directory."""
     node = cluster.nodes[1]
     epoch = status_of(node, "web")["epoch"]
     for ticket in ("", "0" * 32, "../identity"):
@@ -125,7 +125,7 @@ def test_access_to_the_api_runs_no_command(cluster, web):
 
 
 def test_access_to_the_api_removes_no_application(cluster, web):
-    """Rule 80."""
+    """The API refuses to remove an approval without a valid ticket from root."""
     node = cluster.nodes[1]
     before = node.by_socket("/approvals")[1]
     path = f"/approvals/web?revision={before['web']['revision']}&ticket={'0' * 32}"

@@ -118,7 +118,8 @@ def test_a_copy_for_tests_leaves_the_backup_of_the_original_alone(machines, firs
 
 
 def test_another_cluster_of_the_same_name_cannot_overwrite_the_backup(machines, first, target):
-    """Rule 26."""
+    """Only the cluster that owns the backup writes to it. Another one can restore from it, and writes only after
+    `--take-over`, which locks the first one out."""
     other, before = machines[1].init().start(), target.files()
     send_to(target, other)
     assert "another cluster" in refusal(back_up(other, check=False))
@@ -132,7 +133,7 @@ def test_another_cluster_of_the_same_name_cannot_overwrite_the_backup(machines, 
 
 
 def test_a_node_with_an_outdated_disk_cannot_overwrite_the_backup(first, target, tmp_path):
-    """Rule 26."""
+    """A node refuses to write to a backup that is ahead of it, until the operator runs `recover`."""
     first.process.send_signal(signal.SIGSTOP)
     os.waitpid(first.pid, os.WUNTRACED)
     shutil.copytree(first.data, tmp_path / "then")
@@ -152,7 +153,7 @@ def test_a_node_with_an_outdated_disk_cannot_overwrite_the_backup(first, target,
 
 
 def test_a_leader_with_a_wrong_clock_does_not_harm_the_backup(machines, first, target, library):  # noqa: F811
-    """Rule 27."""
+    """The backup's times come from the clocks of a majority, so a leader that is a month ahead expires nothing."""
     _, second, third = machines
     at = moment()
     second.become_member(first)

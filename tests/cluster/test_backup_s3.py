@@ -121,7 +121,7 @@ def test_a_backup_that_was_copied_between_a_bucket_and_a_disk_is_restored(node, 
 
 
 def test_a_slow_upload_does_not_delay_other_backups(node, db, s3, relay, tmp_path):
-    """Rule 29."""
+    """An upload that hangs blocks neither a checkpoint of its database nor the backup of another one."""
     target, file = s3.target(f"backups/{db}", relay.server_port), tmp_path / "restored.db"
     node.sql(db, WAL, TABLE)
     arrived, released = threading.Event(), threading.Event()

@@ -17,7 +17,7 @@ def settings():
 
 
 def test_all_nodes_read_what_one_node_writes(cluster, db):
-    """one-history: after a barrier a reader elsewhere sees it (Rule 18)."""
+    """one-history: after a barrier, a reader on any node sees the committed rows."""
     cluster.nodes[0].sql(db, "CREATE TABLE t(x)", "INSERT INTO t VALUES ('é'), (NULL), (x'00ff')")
     for node in cluster.nodes:
         node.barrier()
@@ -131,7 +131,7 @@ def test_the_checksum_of_a_position_matches_the_pages(cluster, db):
 
 
 def test_txids_go_up_by_one(cluster, db):
-    """Rule 5: TXIDs never decrease, and each transaction gets one. A ROLLBACK gets none (Rule 8)."""
+    """TXIDs never decrease, and each transaction gets one. A ROLLBACK gets none."""
     cluster.create(db, "PRAGMA journal_mode = wal", "CREATE TABLE t(x)")
     before = int(cluster.settle(db).split("/")[0], 16)
     for node in cluster.nodes:
@@ -180,7 +180,7 @@ def large(cluster, db, megabytes, node):
 
 @pytest.mark.parametrize("megabytes", [12, slow(60)])
 def test_a_large_transaction(cluster, db, megabytes):
-    """Such a transaction is transferred outside the Raft log (Rule 19)."""
+    """Such a transaction is transferred outside the Raft log."""
     large(cluster, db, megabytes, cluster.followers()[0])
 
 
@@ -284,7 +284,7 @@ def test_savepoints_and_spills(cluster, db):
 
 
 def test_a_deleted_database_is_gone_and_its_name_free(cluster, db):
-    """Rule 17: a deletion ends the incarnation, and the next one inherits nothing from it."""
+    """A deletion ends the incarnation, and the next one inherits nothing from it."""
     cluster.create(db, "CREATE TABLE old(x)")
     run("rm", cluster.nodes[1].db(db))
     for node in cluster.nodes:

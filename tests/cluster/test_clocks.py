@@ -132,7 +132,8 @@ def test_clock_skew_is_reported_and_the_cluster_keeps_working(three, library, tm
 
 
 def test_blocks_expire_neither_early_nor_late(library, tmp_path, monkeypatch):
-    """Rule 74. The leader's clock is ahead of the writer's at first, and behind it afterwards."""
+    """Blocks expire by the leader's monotonic clock, whatever the wall clocks say. The leader's clock is ahead of the
+    writer's at first, and behind it afterwards."""
     monkeypatch.setenv("LITEFS_PY_DEV_EXPIRY_MS", "6000")
     with taken_down([Machine(tmp_path, name, PROGRAM) for name in ("n1", "n2")]) as (ahead, right):
         ahead.init().environment = moved(library, OFF)
@@ -162,7 +163,7 @@ def test_blocks_expire_neither_early_nor_late(library, tmp_path, monkeypatch):
 
 @pytest.mark.parametrize("three", [OFF], indirect=True)
 def test_of_three_nodes_with_a_backup_only_the_one_with_the_wrong_clock_may_stop(three, tmp_path):
-    """Rule 114."""
+    """`can-stop` refuses a node if the clocks that would remain disagree, because the backup would then stop."""
     n1, n2, n3 = three
     n1.ask_cli("member", "can-stop", "n2", "--wait")
     with backing_up(three, Target.in_directory(tmp_path / "backup")):
@@ -179,7 +180,7 @@ def test_of_three_nodes_with_a_backup_only_the_one_with_the_wrong_clock_may_stop
 def test_no_node_may_stop_while_the_backup_would_need_a_wrong_clock_of_the_witness(
     library, tmp_path
 ):
-    """Rule 114."""
+    """The witness's clock counts too, so `can-stop` refuses until it is set right."""
     n1, n2 = Machine(tmp_path, "n1"), Machine(tmp_path, "n2")
     late = ["env", *(f"{key}={value}" for key, value in moved(library, -OFF).items())]
     with Witness(tmp_path / "witness", PROGRAM, inside=late) as witness, taken_down([n1, n2]):
@@ -239,7 +240,8 @@ def form(machines):
 
 @pytest.mark.parametrize("count", [2, 3, 5])
 def test_nodes_return_after_their_certificates_have_expired(library, tmp_path, count):
-    """Rule 116. All machines were off, and the last node returns to a cluster that runs. Two nodes have a witness."""
+    """A node whose certificate has expired can still rejoin its cluster. All machines were off, and the last node
+    returns to a cluster that runs. Two nodes have a witness."""
     machines = [Machine(tmp_path, f"n{number}") for number in range(1, count + 1)]
     *early, last = machines
     with ExitStack() as stack:
@@ -259,7 +261,7 @@ def test_nodes_return_after_their_certificates_have_expired(library, tmp_path, c
 
 
 def test_a_node_that_was_removed_or_emptied_gets_no_new_certificate(library, tmp_path):
-    """Rule 116, authenticated-access. The advice in the log of the emptied one works."""
+    """authenticated-access: only a member gets a new certificate. The advice in the log of the emptied node works."""
     with taken_down([Machine(tmp_path, name) for name in ("n1", "n2", "n3")]) as machines:
         form(machines)
         first, emptied, removed = machines
@@ -288,7 +290,7 @@ def test_a_node_that_was_removed_or_emptied_gets_no_new_certificate(library, tmp
 
 
 def test_a_clock_that_was_far_ahead_leaves_the_certificate_as_it_was(library, tmp_path):
-    """Rule 116. Only the leader's clock decides how long a stored certificate lasts."""
+    """Only the leader's clock decides how long a stored certificate lasts."""
     with taken_down([Machine(tmp_path, name) for name in ("n1", "n2")]) as machines:
         form(machines)
         wrong = machines[1]
@@ -303,7 +305,8 @@ def test_a_clock_that_was_far_ahead_leaves_the_certificate_as_it_was(library, tm
 
 
 def test_a_cluster_that_began_with_a_clock_far_ahead_works_with_the_right_time(library, tmp_path):
-    """Rule 180. The second node has a certificate of that time, and no key of the CA yet."""
+    """A certificate is valid from 1970, whatever its issuer's clock says. The second node has a certificate of that
+    time, and no key of the CA yet."""
     with taken_down([Machine(tmp_path, name) for name in ("n1", "n2", "n3")]) as machines:
         first, second, third = machines
         first.environment = second.environment = moved(library, ABSENCE)
@@ -319,7 +322,8 @@ def test_a_cluster_that_began_with_a_clock_far_ahead_works_with_the_right_time(l
 
 
 def test_a_stored_certificate_that_has_not_begun_is_replaced(library, tmp_path):
-    """Rule 180. OpenSSL dates a certificate from the time of its clock."""
+    """A certificate that is not valid yet is treated like an expired one. OpenSSL dates a certificate from the time of
+    its clock."""
     with taken_down([Machine(tmp_path, name) for name in ("n1", "n2")]) as machines:
         first, second = machines
         first.init().start()

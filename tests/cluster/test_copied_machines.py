@@ -57,7 +57,8 @@ def wait_until_it_may_go(machine):
 
 
 def test_a_restored_node_that_boots_first_does_not_lead(tmp_path):
-    """Rule 107, no-lost-ack."""
+    """no-lost-ack: a node that was restored from an old image gets no vote from the witness, and waits for its
+    partner."""
     with site_and_clone(tmp_path, witness=True) as (site, _):
         intact, restored = site.nodes
         image = take_image(restored)
@@ -77,7 +78,8 @@ def test_a_restored_node_that_boots_first_does_not_lead(tmp_path):
 
 
 def test_a_clone_that_reaches_only_the_witness_does_no_harm(tmp_path):
-    """Rule 108. Nothing is written after the image, so the clone's log is as good as the original's."""
+    """The witness lends no vote to a clone while it hears from the original. Nothing is written after the image, so the
+    clone's log is as good as the original's."""
     with site_and_clone(tmp_path, witness=True) as (site, clone):
         original, partner = site.nodes
         site.network.cut(between([clone.name], [original.name, partner.name]))
@@ -101,7 +103,7 @@ def test_a_clone_that_reaches_only_the_witness_does_no_harm(tmp_path):
 
 
 def test_a_recovery_behind_a_cut_link_stops_the_holder(tmp_path):
-    """Rule 111."""
+    """The node that holds the witness's vote stops accepting writes when the operator recovers its partner."""
     with site_and_clone(tmp_path, witness=True) as (site, _):
         holder, recovered = site.nodes
         recovered.stop()
@@ -115,7 +117,8 @@ def test_a_recovery_behind_a_cut_link_stops_the_holder(tmp_path):
 
 @pytest.mark.parametrize("machines", FULL_NODES)
 def test_a_clone_that_reaches_all_but_its_original_does_not_write(tmp_path, machines):
-    """Rule 108. The clone of the leader wakes up as the leader of the present term."""
+    """The other nodes refuse a clone while its original answers. The clone of the leader wakes up as the leader of the
+    present term."""
     with site_and_clone(tmp_path, machines=machines) as (site, clone):
         for count, original in enumerate([site.followers()[0], site.leader()], 1):
             site.network.cut(between([clone.name], [original.name]))

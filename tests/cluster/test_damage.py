@@ -1,5 +1,5 @@
-"""Rule 13: a node whose files do not match the log sets them aside, and fetches the database from the other nodes.
-No program sees an empty database meanwhile."""
+"""A node whose files do not match the log sets them aside, and fetches the database from the other nodes. No program
+sees an empty database meanwhile."""
 
 import shutil
 import signal
@@ -56,7 +56,7 @@ def refuses(node, name):
 
 @pytest.mark.parametrize("how", [slow(signal.SIGTERM), signal.SIGKILL], ids=["stopped", "killed"])
 def test_damaged_databases_are_fetched_while_the_cluster_writes(cluster, db, how):
-    """Rule 13, converges: two databases are damaged at once, and one of them is written all the time."""
+    """converges: two databases are damaged at once, and one of them is written all the time."""
     quiet = f"quiet-{db}"
     cluster.create(quiet, "CREATE TABLE t(x)", FILL)
     cluster.create(db, *LOG_SCHEMA, "CREATE TABLE t(x)", FILL)
@@ -88,7 +88,7 @@ def test_damaged_databases_are_fetched_while_the_cluster_writes(cluster, db, how
 
 
 def test_a_damaged_database_stays_closed_until_it_is_fetched(cluster, db):
-    """Rule 13: without the other nodes, a node refuses to open its damaged database, and serves the rest."""
+    """Without the other nodes, a node refuses to open its damaged database, and serves the rest."""
     sound = f"sound-{db}"
     for name in (db, sound):
         cluster.create(name, "CREATE TABLE t(x)", FILL)
@@ -124,7 +124,7 @@ def test_a_damaged_database_stays_closed_until_it_is_fetched(cluster, db):
 
 @pytest.mark.parametrize("damage", ["record", "folder", "header"])
 def test_a_database_is_fetched_when_the_log_was_purged(cluster, db, damage):
-    """Rule 13: the log was purged after the database was created, so a replay cannot restore it."""
+    """The log was purged after the database was created, so a replay cannot restore it."""
     cluster.create(db, "CREATE TABLE t(x)", FILL)
     node = cluster.followers()[0]
     for _ in range(12):
@@ -149,8 +149,8 @@ def test_a_database_is_fetched_when_the_log_was_purged(cluster, db, damage):
 
 
 def test_a_database_that_came_by_a_snapshot_is_fetched_again(cluster, db):
-    """Rule 13: nobody has written to the database since the snapshot. The other nodes know it as of its last
-    transaction, and this node as of the snapshot, which is later."""
+    """Nobody has written to the database since the snapshot. The other nodes know it as of its last transaction, and
+    this node as of the snapshot, which is later."""
     node = cluster.followers()[0]
     cluster.kill(node)
     cluster.create(db, "CREATE TABLE t(x)", FILL)
@@ -168,7 +168,7 @@ def test_a_database_that_came_by_a_snapshot_is_fetched_again(cluster, db):
 
 
 def test_a_single_node_serves_its_undamaged_databases(make_cluster):
-    """Rule 13: no node has the lost database, so it stays closed until it is removed. It can then be created again."""
+    """No node has the lost database, so it stays closed until it is removed. It can then be created again."""
     alone = make_cluster(nodes=1)
     (node,) = alone.nodes
     for name in ("rotten.db", "sound.db"):
@@ -194,7 +194,7 @@ def try_write(node, name):
 
 
 def test_a_database_is_fetched_when_a_staged_transaction_is_lost(cluster, db):
-    """Rule 13: the log refers to a file that is gone, so the database is fetched, from its first transaction on."""
+    """The log refers to a file that is gone, so the database is fetched, from its first transaction on."""
     # It is large enough to be staged, and smaller than raft.log_purge_bytes.
     big = "INSERT INTO t SELECT randomblob(20000) FROM pragma_function_list LIMIT 60"
     cluster.create(db, "BEGIN", "CREATE TABLE t(x)", big, "COMMIT")

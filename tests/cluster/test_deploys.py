@@ -16,7 +16,7 @@ from harness.exit_codes import DATA, NO_INPUT, RELEASE_FAILED, UNAVAILABLE, USAG
 from harness.shop import Customer, Queue
 
 
-def test_rule_157_a_client_loses_nothing_in_good_broken_and_unhealthy_updates(shop, measured):
+def test_a_client_loses_nothing_in_good_broken_and_unhealthy_updates(shop, measured):
     with Customer(shop.add().port) as customer:
         until_served(customer, "v1")
         began = time.monotonic()
@@ -132,7 +132,7 @@ def test_a_release_that_fails_after_its_first_check_keeps_what_clients_wrote(sho
 
 
 @pytest.mark.parametrize("has_backup", [True, False])
-def test_rule_158_a_client_at_the_own_port_does_not_reach_a_release_that_fails(shop, has_backup):
+def test_a_client_at_the_own_port_does_not_reach_a_release_that_fails(shop, has_backup):
     if not has_backup:
         set_backup(shop.cluster)
     with Customer(shop.add(is_forwarded=False).own_port) as customer:
@@ -145,7 +145,7 @@ def test_rule_158_a_client_at_the_own_port_does_not_reach_a_release_that_fails(s
 
 
 @pytest.mark.parametrize(("protocol", "dies"), [("tcp", False), ("udp", False), ("tcp", True)])
-def test_rule_158_an_order_that_a_failing_release_has_fetched_stays(shop, cluster, protocol, dies):
+def test_an_order_that_a_failing_release_has_fetched_stays(shop, cluster, protocol, dies):
     """The log has to know of the connection before the release gets the order, because its machine may die next."""
     queue = Queue(protocol)
     with running(cluster, shop.add().words("update", *shop.version("bad", protocol, queue.port))):
@@ -157,7 +157,7 @@ def test_rule_158_an_order_that_a_failing_release_has_fetched_stays(shop, cluste
     assert outcomes(shop)[1] == "update failed" and Queue.ORDER in shop.column("orders")
 
 
-def test_rule_158_an_order_that_has_come_through_a_unix_socket_stays(shop, cluster):
+def test_an_order_that_has_come_through_a_unix_socket_stays(shop, cluster):
     with tempfile.TemporaryDirectory() as directory, socket.socket(socket.AF_UNIX) as queue:
         queue.bind(f"{directory}/queue")
         queue.listen()

@@ -105,7 +105,8 @@ def test_a_cursor_of_another_history_gets_a_state_event(cluster, db, after):
 
 
 def test_an_event_waits_until_a_reader_sees_its_rows(cluster, db):
-    """Rule 18: with a rollback journal, a reader keeps other nodes' transactions out."""
+    """A transaction counts as applied only when a new reader sees it. With a rollback journal, a reader keeps other
+    nodes' transactions out."""
     cluster.create(db, TABLE)
     leader, node = cluster.leader(), cluster.followers()[0]
     node.sql(db, "PRAGMA journal_mode = delete")

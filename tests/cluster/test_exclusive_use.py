@@ -124,7 +124,8 @@ def test_a_node_catches_up_while_a_journal_writer_holds_the_lock(make_cluster, s
 
 
 def test_a_checkpoint_does_not_overwrite_a_running_export(cluster, db, tmp_path):
-    """Rule 21: the holder requests no lock that would keep it from overwriting what the daemon reads."""
+    """A checkpoint in exclusive locking mode has to fail while the daemon reads the database. The holder requests no
+    lock that would keep it from overwriting what the daemon reads."""
     started(cluster, db)
     node = cluster.followers()[0]
     with node.client(db) as client, closing(UnixConnection(node.socket, 30)) as api:
@@ -376,7 +377,7 @@ def test_a_stale_wal_does_not_hide_newer_commits(cluster, db):
 
 
 def test_lock_holders_continue_after_a_failed_commit(cluster, db, tmp_path):
-    """Rule 8, Rule 20: the quorum is lost for a moment. Nothing of the failed transaction remains."""
+    """The quorum is lost for a moment. Nothing of the failed transaction remains."""
     kinds = {f"{at}-{db}": begin for at, begin in enumerate([*KINDS.values(), WITH_JOURNAL])}
     node = cluster.followers()[0]
     where = ["--dir", cluster.directory, "--node", node.name]
@@ -447,7 +448,8 @@ def test_a_waiting_program_learns_who_holds_the_database(cluster, db):
     ids=["journal-first", "cache-dropped"],
 )
 def test_leaving_wal_mode_as_the_manual_says_keeps_the_commits_of_others(cluster, db, pragmas):
-    """Rule 22: SQLite does not check its cached pages when it leaves WAL mode."""
+    """The commits of other nodes survive a switch to a rollback journal. SQLite does not check its cached pages when it
+    leaves WAL mode."""
     started(cluster, db)
     node, other = cluster.followers()
     with node.client(db) as client:
@@ -459,8 +461,7 @@ def test_leaving_wal_mode_as_the_manual_says_keeps_the_commits_of_others(cluster
 
 
 def test_the_change_counter_of_an_imported_file_does_not_repeat(cluster, db, tmp_path):
-    """Rule 22: the connection that left WAL mode remembers the counter, which is ahead of the number of
-    transactions."""
+    """The connection that left WAL mode remembers the counter, which is ahead of the number of transactions."""
     node, other = cluster.followers()
     tick = "UPDATE t SET x = x + 1;"
     make = "CREATE TABLE t(x); INSERT INTO t VALUES (0);"

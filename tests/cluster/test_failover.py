@@ -37,7 +37,7 @@ def test_writes_survive_a_killed_leader(cluster, db, measured):
 
 
 def test_writes_count_once_while_leaders_are_killed_repeatedly(cluster, db):
-    """Rules 5 and 6: each of many identical statements counts once or not at all."""
+    """Each of many identical statements counts once or not at all."""
     cluster.create(db, *LOG_SCHEMA)
     tick = "UPDATE counter SET n = n + 1"
     writers = []
@@ -105,8 +105,7 @@ def test_a_killed_follower_releases_its_lock(cluster, db, measured):
 
 
 def test_commits_survive_when_all_nodes_are_killed(cluster, db):
-    """no-lost-ack, Rules 9 to 13: everything acknowledged is there after the restart, and the
-    checksums agree."""
+    """no-lost-ack: everything acknowledged is there after the restart, and the checksums agree."""
     cluster.create(db, *LOG_SCHEMA)
     with cluster.writing(db, *cluster.nodes) as writers:
         wait_for(lambda: all(len(w.acknowledged()) > 20 for w in writers), what="some rows")
@@ -144,8 +143,8 @@ def test_the_first_reader_after_a_start_sees_the_last_commit(make_cluster, nodes
 
 @pytest.mark.parametrize("kills", [7, slow(24)])
 def test_a_killed_application_releases_its_locks(cluster, db, kills):
-    """Rule 2: the application is killed at any moment, even in COMMIT. Nothing uncommitted is visible, and
-    acknowledged rows stay."""
+    """The application is killed at any moment, even in COMMIT. Nothing uncommitted is visible, and acknowledged rows
+    stay."""
     cluster.create(db, *LOG_SCHEMA)
     writers = []
     for number in range(kills):

@@ -1,4 +1,4 @@
-"""A quorum is restored from older images, and goes on without the node that has the later rows (Rule 103).
+"""A quorum is restored from older images, and goes on without the node that has the later rows. That node has to halt.
 
 src/raft/tests/forks.rs has the schedules of the single rules.
 """
@@ -107,7 +107,8 @@ def test_the_operator_continues_with_the_data_of_the_leader(tmp_path):
 
 
 def test_a_node_that_keeps_a_restored_quorum_from_electing_names_the_way_out(tmp_path):
-    """Rule 106. n3 hears of a commit that it cannot fetch, and the only other machine that returns lacks it too."""
+    """A node helps to elect no candidate that lacks a commit which it has heard of. n3 hears of a commit that it cannot
+    fetch, and the only other machine that returns lacks it too."""
     site = Site(tmp_path)
     try:
         leader, restored, lagging = site.start().nodes

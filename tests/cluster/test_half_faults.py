@@ -1,5 +1,5 @@
-"""do-no-harm, route-around, Rule 78, Rule 79: disks, mounts and links that are slow, hung or full, as a client sees
-them."""
+"""do-no-harm, route-around: these tests show what a client sees of disks, mounts and links that are slow, hung or
+full."""
 
 import os
 from concurrent.futures import ThreadPoolExecutor
@@ -92,7 +92,7 @@ def test_the_application_and_the_leadership_leave_a_faulty_disk(site, name, faul
 
 
 def test_a_card_that_is_busy_with_other_work_keeps_the_application(site, name):
-    """Rule 122."""
+    """A disk that is only slow because another program keeps it busy has no fault, so the application does not move."""
     busy, observer, _ = site.nodes
     site.lead(busy)
     before = site.run_application(name, busy, *LEASE)
@@ -247,7 +247,8 @@ def test_nothing_moves_when_all_disks_hang(site, name):
 
 
 def test_the_leadership_stays_when_the_disks_of_a_quorum_hang(site, name):
-    """Rule 78: the election could not end, and no grant would be renewed meanwhile."""
+    """The application keeps running, because the leader does not hand over. The election could not end, and no grant
+    would be renewed meanwhile."""
     third, (holder, leader) = site.leader(), site.followers()
     before = site.run_application(name, holder, *LEASE)
     site.lead(leader)

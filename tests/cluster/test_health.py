@@ -50,7 +50,8 @@ def use_up_inodes(directory):
 
 
 def test_nodes_with_different_data_are_failing(tmp_path):
-    """Rule 112. n3 has another history with the same terms. At first its log shows that, and then only its data."""
+    """The nodes compare their logs and their databases, and report a difference. n3 has another history with the same
+    terms. At first its log shows that, and then only its data."""
     with taken_down([Machine(tmp_path, name) for name in ("n1", "n2", "n3")]) as nodes:
         n1, n2, n3 = nodes
         n1.init().start()
@@ -120,7 +121,8 @@ def guards_of(node, application):
 
 
 def test_a_database_from_another_history_than_its_log_is_failing(tmp_path):
-    """Rule 112. n3 has got app.db in a snapshot, ahead of its log, and a restored quorum continues that log differently."""
+    """A node also compares its databases with its own log. n3 has got app.db in a snapshot, ahead of its log, and a
+    restored quorum continues that log differently."""
     with taken_down([Machine(tmp_path, name) for name in ("n1", "n2", "n3")]) as nodes:
         n1, n2, n3 = nodes
 
@@ -207,7 +209,7 @@ def three(tmp_path_factory):
 
 
 def test_no_node_may_stop_while_another_has_no_room_or_no_inodes(three):
-    """Rule 113."""
+    """`can-stop` refuses while a node that would remain lacks disk space or inodes."""
     n1, n2, n3 = three
     wait_until_it_may_stop(n1, n2)
     n3.disk.fill(0.05)
@@ -222,7 +224,8 @@ def test_no_node_may_stop_while_another_has_no_room_or_no_inodes(three):
 
 
 def test_no_node_may_stop_while_another_cannot_write(three):
-    """Rule 113. The disk has room, and the files that exist can be synced."""
+    """`can-stop` refuses while a node that would remain cannot create a file. The disk has room, and the files that
+    exist can be synced."""
     n1, n2, n3 = three
     wait_until_it_may_stop(n1, n2)
     (obstacle := n3.data / "disk-probe").mkdir()
@@ -234,7 +237,7 @@ def test_no_node_may_stop_while_another_cannot_write(three):
 
 
 def test_no_node_may_stop_while_the_others_do_not_reach_each_other(three):
-    """Rule 113."""
+    """`can-stop` refuses while the nodes that would remain are cut off from each other."""
     n1, n2, n3 = three
     n1.take_lead()
     n1.network.cut(between([n2.name], [n3.name]))
@@ -252,7 +255,7 @@ def reaches(node, other):
 
 
 def test_the_leader_may_not_stop_while_only_it_can_back_up(three, tmp_path):
-    """Rule 113."""
+    """`can-stop` refuses the leader until each other node can read the backup's target."""
     n1, n2, n3 = three
     n1.take_lead()
     target = Target.in_directory(tmp_path / "backup")
@@ -263,7 +266,8 @@ def test_the_leader_may_not_stop_while_only_it_can_back_up(three, tmp_path):
 
 
 def test_a_follower_that_cannot_read_the_backup_is_a_risk(three, tmp_path):
-    """Rule 113. n3 has another key when it starts, and later its key changes."""
+    """A follower that could not continue the backup is reported. n3 has another key when it starts, and later its key
+    changes."""
     n1, n2, n3 = three
     n1.take_lead()
     right, wrong = (base64.b64encode(os.urandom(32)) for _ in range(2))
@@ -301,7 +305,7 @@ def test_a_member_that_is_connected_but_cannot_measure_itself_is_unknown(three):
 
 
 def test_one_of_two_nodes_may_stop_only_if_the_other_and_the_witness_can_write(tmp_path):
-    """Rule 113."""
+    """`can-stop` refuses while the disk of the other node is full, or the witness cannot write."""
     (card := tmp_path / "witness").mkdir()
     isolation.mount("tmpfs", card, "tmpfs", data="size=16m")
     n1, n2 = Machine(tmp_path, "n1"), Machine(tmp_path, "n2")
@@ -326,7 +330,7 @@ def test_one_of_two_nodes_may_stop_only_if_the_other_and_the_witness_can_write(t
 
 
 def test_five_nodes_spare_a_member_only_while_three_others_can_write(tmp_path):
-    """Rule 113."""
+    """`can-stop` refuses while fewer than a quorum of the remaining voters have working disks."""
     with taken_down([Machine(tmp_path, f"n{number}") for number in range(1, 6)]) as nodes:
         n1, n2, _, n4, n5 = nodes
         n1.init().start()

@@ -45,8 +45,7 @@ def test_every_node_writes(cluster, db, mode):
 
 
 def test_rollback_changes_nothing(cluster, db, mode):
-    """Rule 8: spilled pages reach no one, and a journal finalised after a ROLLBACK is no
-    transaction."""
+    """Spilled pages reach no one, and a journal finalised after a ROLLBACK is no transaction."""
     cluster.create(db, f"PRAGMA journal_mode = {mode}", "CREATE TABLE t(x)", FILL)
     for node in (cluster.leader(), cluster.followers()[0]):
         position = cluster.settle(db)
@@ -133,7 +132,7 @@ for _ in range(30):
 
 
 def test_the_journal_of_a_writer_that_has_gone_can_be_removed_at_once(cluster, db, mode):
-    """Rule 8: the program races with the daemon, which removes that journal too."""
+    """The program races with the daemon, which removes that journal too."""
     cluster.create(db, f"PRAGMA journal_mode = {mode}", "CREATE TABLE t(x)", FILL)
     node = cluster.leader()
     run(sys.executable, "-c", ABANDON_AND_REMOVE, node.db(db), mode)
@@ -142,7 +141,7 @@ def test_the_journal_of_a_writer_that_has_gone_can_be_removed_at_once(cluster, d
 
 
 def test_an_open_reader_sees_the_change(cluster, db, mode):
-    """Pages changed in place leave the kernel's and SQLite's caches (Rule 16)."""
+    """Pages that were changed in place leave the kernel's and SQLite's caches."""
     cluster.create(
         db, f"PRAGMA journal_mode = {mode}", "CREATE TABLE t(x)", "INSERT INTO t VALUES (0)"
     )
@@ -341,7 +340,7 @@ def test_a_journal_commit_without_a_quorum_times_out_early(cluster, db):
 
 
 def test_a_connection_switches_to_wal_while_it_keeps_its_lock(cluster, db):
-    """Rule 3: the daemon has the wal-index before SQLite opens it, which would truncate it otherwise."""
+    """The daemon has the wal-index before SQLite opens it, which would truncate it otherwise."""
     cluster.create(db, "CREATE TABLE t(x)")
     modes = ["locking_mode = exclusive", "journal_mode = wal", "locking_mode = normal"]
     cluster.followers()[0].sql(db, *[f"PRAGMA {mode}" for mode in modes], FILL, FILL)

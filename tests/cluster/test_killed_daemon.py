@@ -1,4 +1,4 @@
-"""Rule 75: a killed daemon dies without anybody's help, even while it waits for its own mount."""
+"""A killed daemon dies without anybody's help, even while it waits for its own mount."""
 
 import os
 import platform

@@ -35,8 +35,8 @@ def test_a_long_reader_keeps_its_snapshot_and_blocks_no_writer(cluster, db, comm
 
 @pytest.mark.parametrize("commits", [400, slow(1200)])
 def test_readers_see_whole_transactions_in_order(cluster, db, commits):
-    """invisible-until-committed, Rule 18: on every node, each read sees the counter and the rows of one moment, and
-    never an older moment than the previous read. Meanwhile the WALs fill and are checkpointed."""
+    """invisible-until-committed: on every node, each read sees the counter and the rows of one moment, and never an
+    older moment than the previous read. Meanwhile the WALs fill and are checkpointed."""
     cluster.create(db, "PRAGMA journal_mode = wal", *LOG_SCHEMA, "CREATE TABLE pad(x)")
     cluster.nodes[0].sql(
         db,

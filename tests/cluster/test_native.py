@@ -1,4 +1,4 @@
-"""The native library: cached read locks and batched frames (Rules 38 to 42)."""
+"""Tests of the native library, which caches read locks and batches the frames of a transaction."""
 
 import errno
 import os
@@ -78,7 +78,7 @@ def test_reads_make_no_requests(cluster, node, db, reader):
 
 
 def test_a_cached_lock_blocks_others_only_while_it_is_used(node, db, reader):
-    """Rule 38."""
+    """A cached read lock holds during a transaction, and gives way when it is idle."""
     assert is_unread(node, db)
     reader("begin()")
     assert is_read(node, db)
@@ -88,7 +88,7 @@ def test_a_cached_lock_blocks_others_only_while_it_is_used(node, db, reader):
 
 
 def test_a_read_snapshot_survives_commits_and_checkpoints(cluster, node, db, reader):
-    """Rule 38: the daemon moves the read marks of idle locks only."""
+    """The daemon moves the read marks of idle locks only."""
     node.sql(db, "CREATE TABLE other(x)", "PRAGMA wal_checkpoint(TRUNCATE)")
     # The reader gets the first mark, which the daemon tries first.
     cluster.leader().sql(db, INSERT)
@@ -101,11 +101,12 @@ def test_a_read_snapshot_survives_commits_and_checkpoints(cluster, node, db, rea
 
 
 def test_cached_locks_match_the_daemon_after_a_local_checkpoint(cluster, node, db, reader):
-    """Rule 39."""
+    """A reader that has run a checkpoint itself still holds a read lock in the daemon's table in its next
+    transaction."""
     reader("import time; second = lambda: int(time.monotonic())")
 
     def reads_twice_in_one_second():
-        """In a new second, the library would ask the daemon in any case (Rule 41)."""
+        """In a new second, the library would ask the daemon in any case."""
         began = reader("db.commit(); second()")
         # Both times it reads under the first mark.
         for code in (
@@ -123,7 +124,7 @@ def test_cached_locks_match_the_daemon_after_a_local_checkpoint(cluster, node, d
 
 
 def test_a_child_does_not_release_the_lock_of_its_parent(node, db, reader):
-    """Rule 40."""
+    """A child inherits no lock cache at `fork`, so ending its copy of a transaction leaves the parent's lock."""
     status = reader("""
         begin()
         if os.fork() == 0:
@@ -165,7 +166,7 @@ def test_the_next_daemon_knows_the_locks(cluster, node, db, reader, is_reading):
 
 
 def test_cached_reads_end_when_the_daemon_is_gone(cluster, node, reader):
-    """Rule 41."""
+    """The library asks the daemon at least once a second, so reads soon wait while the daemon is paused."""
     cluster.pause(node)
     with pytest.raises(Hung):
         wait_for(
@@ -255,7 +256,8 @@ def script_of(seed):
 
 @pytest.mark.parametrize("psow", [0, 1])
 def test_batched_frames_produce_the_same_database(cluster, node, db, library, tmp_path, psow):
-    """Rule 42. Without power-safe overwrite, SQLite pads each transaction."""
+    """A script gives the same output and content as on a plain disk. Without power-safe overwrite, SQLite pads each
+    transaction."""
     plain = shell(tmp_path / db, "CREATE TABLE t(x)", INSERT, *script_of(psow))
     ours = shell(f"file:{node.db(db)}?psow={psow}", f".load {library}", *script_of(psow))
     assert ours.stdout == plain.stdout
@@ -271,7 +273,7 @@ def compiled(source, directory, *options):
 
 
 def test_a_commit_is_sent_whatever_the_order_and_the_split_of_its_writes(tmp_path):
-    """Rule 42."""
+    """The daemon gets the WAL that was written, for every order and split of a transaction's writes."""
     done = run(compiled("frame_orders.c", tmp_path), check=False)
     assert (done.returncode, done.stdout) == (0, "0 of 1282320 transactions have failed\n")
 
@@ -279,7 +281,7 @@ def test_a_commit_is_sent_whatever_the_order_and_the_split_of_its_writes(tmp_pat
 def test_a_commit_after_a_large_savepoint_arrives_if_the_order_changes(
     cluster, node, db, library, tmp_path
 ):
-    """Rule 42: the frames after the rollback lie within the file, so their pages come first."""
+    """The frames after the rollback lie within the file, so their pages come first."""
     page_first = compiled("page_first.c", tmp_path, "-shared", "-fPIC", "-ldl")
     script = f"""
         PRAGMA synchronous = full; PRAGMA cache_size = 10;
@@ -294,7 +296,7 @@ def test_a_commit_after_a_large_savepoint_arrives_if_the_order_changes(
 
 
 def test_a_commit_waits_for_the_majority(cluster, node, reader):
-    """Rule 42."""
+    """With batched frames, COMMIT still does not return while the other nodes are paused."""
     reader(f"db.execute('BEGIN'); _ = db.execute('{INSERT}')")
     others = [one for one in cluster.nodes if one is not node]
     for other in others:

@@ -113,8 +113,8 @@ def test_a_commit_during_quorum_loss_is_on_all_nodes_or_none(cluster, db):
 
 
 def test_readers_work_after_an_application_dies_in_its_commit(cluster, db):
-    """Rule 3: whatever the application leaves half done in the wal-index, new readers can start without the write
-    lock, which nobody can grant."""
+    """Whatever the application leaves half done in the wal-index, new readers can start without the write lock, which
+    nobody can grant."""
     cluster.create(db, "PRAGMA journal_mode = wal", *LOG_SCHEMA, "INSERT INTO log VALUES ('a', 1)")
     leader, others = cluster.leader(), cluster.followers()
     client = leader.client(db)

@@ -83,7 +83,7 @@ def test_ntfy_and_a_chat_hear_once_of_a_lost_leader_and_of_its_return(cluster, t
 
 
 def test_a_node_without_a_quorum_tells_and_the_history_has_the_true_times(cluster):
-    """Rule 175."""
+    """The surviving node reports the lost quorum, and afterwards all nodes have the outage with its true times."""
     survivor = cluster.leader()
     with Inbox(survivor) as inbox, inbox.incident("no_quorum") as message:
         before_ms = now_ms()
@@ -183,7 +183,8 @@ def test_a_release_that_fails_is_told_once_and_one_that_passes_is_not(cluster, t
 
 
 def test_a_reboot_is_quiet_and_the_history_survives_it(cluster, tmp_path):
-    """Rule 177. This is the file's last test on its cluster, because the quiet outlasts a start."""
+    """A planned stop sends no message. This is the file's last test on its cluster, because the quiet outlasts a
+    start."""
     stopped = cluster.leader()
     node = cluster.followers()[0]
     with Inbox(node) as inbox:
@@ -213,7 +214,8 @@ def test_a_reboot_is_quiet_and_the_history_survives_it(cluster, tmp_path):
 
 
 def test_only_the_file_names_a_command_which_gets_a_mail(tmp_path):
-    """Rule 178. A receiver that fails is tried again, and the others hear of that."""
+    """Only a node's configuration file can name a command for messages. A receiver that fails is tried again, and the
+    others hear of that."""
     mailbox = tmp_path / "mail"
     command = [sys.executable, "-c", f"open({str(mailbox)!r}, 'ab').write(open(0, 'rb').read())"]
     with Inbox() as inbox, taken_down([Machine(tmp_path, "n1", PROGRAM)]) as (node,):

@@ -358,7 +358,7 @@ def test_two_members_that_do_not_reach_each_other(three):
 
 
 def test_each_side_of_a_partition_tells_what_it_knows(three):
-    """Rule 175. Each node reaches only the receiver in its own namespace."""
+    """One node on each side of a partition sends messages. Each node reaches only the receiver in its own namespace."""
     n1, _, n3 = three
     network = n1.network
     with network.call_inside("n1", Inbox) as majority, network.call_inside("n3", Inbox) as minority:
@@ -374,7 +374,8 @@ def test_each_side_of_a_partition_tells_what_it_knows(three):
 
 
 def test_a_reboot_of_all_machines_is_quiet(make_cluster, tmp_path):
-    """Rule 177. One node is back long before the others, and the application's machines are the last."""
+    """A planned stop of all machines sends no message. One node is back long before the others, and the application's
+    machines are the last."""
     cluster = make_cluster()
     first, *others = cluster.nodes
     target = Target.in_directory(tmp_path / "backup")

@@ -26,7 +26,8 @@ def test_the_primary_file_cannot_be_written(node):
 
 @pytest.mark.parametrize("size", [512, 4096])
 def test_the_kernel_keeps_nothing_of_a_refused_write(cluster, filled, size):
-    """Rule 16: the kernel copies the bytes into its cache before it asks the daemon."""
+    """The daemon has to invalidate the bytes of a write that it refuses. The kernel copies the bytes into its cache
+    before it asks the daemon."""
     node = cluster.leader()
     node.sql(filled, "PRAGMA wal_checkpoint(truncate)")
     before = run("sha256sum", node.db(filled)).stdout

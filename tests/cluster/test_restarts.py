@@ -367,8 +367,8 @@ def test_a_daemon_can_be_killed_while_it_resumes(cluster, node, db):
 
 @pytest.mark.parametrize("passthrough", ["auto", "off"])
 def test_a_reader_that_outlives_the_mount_gets_errors_and_no_stale_rows(make_cluster, passthrough):
-    """Rule 16. Its read lock cannot be released any more, so SQLite uses it again without asking, and
-    the kernel still has the pages that it read."""
+    """A reader must not go on with old rows after the mount has ended. Its read lock cannot be released any more, so
+    SQLite uses it again without asking, and the kernel still has the pages that it read."""
     cluster = make_cluster(settings={"passthrough: auto": f"passthrough: {passthrough}"})
     make(cluster, "app.db")
     node, leader = cluster.followers()[0], cluster.leader()

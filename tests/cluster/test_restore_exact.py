@@ -98,7 +98,8 @@ def write_version(node, app, number):
 
 
 def test_a_damaged_block_changes_nothing_unless_it_is_skipped(node, app, target, restore, tmp_path):
-    """Rule 77."""
+    """A restore checks all that it needs before it changes its destination. With `--skip-damaged`, it restores the rest
+    and names what it has left out."""
     at, old, copy = write_version(node, app, 1), describe(app), tmp_path / "copy"
     (block,) = target.directory.glob(f".litefs-files/blocks/*-{hash_of(app / 'b')}")
     write_version(node, app, 2)

@@ -293,7 +293,7 @@ def check_is_one_state(directory):
 
 @pytest.mark.parametrize("is_guarded", [False, True], ids=["all-nodes", "write-behind"])
 def test_restored_rows_and_files_are_consistent_at_any_time(cluster, db, tmp_path, is_guarded):
-    """Rules 51 and 135."""
+    """A restore takes all databases and files of a directory from one moment, even though programs kept writing."""
     target, directory, times = Target.in_directory(tmp_path / "backup"), db.removesuffix(".db"), []
     directory = application_name(directory)
     run("mkdir", cluster.leader().mount / directory)
@@ -343,7 +343,7 @@ def test_restored_rows_and_files_are_consistent_at_any_time(cluster, db, tmp_pat
 
 
 def test_a_restore_has_the_last_small_writes_into_a_large_file(cluster, target, db, tmp_path):
-    """Rules 85 and 135: they are patches of a block, and only records when the backup is asked for."""
+    """The writes are patches of a block, and exist only as records in the log when the backup is asked for."""
     node, name = cluster.followers()[0], application_name(db)
     large, copy = node.mount / name / "large", tmp_path / "copy"
     patch = ["dd", "if=/dev/urandom", f"of={large}", "bs=100", "count=1", "conv=notrunc"]

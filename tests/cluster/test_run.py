@@ -145,7 +145,7 @@ def test_a_reset_arrives_as_a_reset_in_both_directions(app):
 
 
 def test_a_download_that_was_sent_whole_survives_a_move(app):
-    """Rule 60."""
+    """When the application moves, a forwarded connection still delivers the bytes that are on their way."""
     first, second = app.start(count=2)
     with begin(second, "/download") as client:
         wait_for_line(first, "download sent")
@@ -194,7 +194,7 @@ def test_the_proxy_protocol_names_the_client(cluster, app):
 
 
 def test_other_nodes_read_the_directory_and_cannot_write_it(cluster, app):
-    """Rule 53, Rule 55."""
+    """Only the node that runs an application may change its directory, until the application is stopped."""
     other, name = cluster.node("n2"), app.name
     run("mkdir", "-p", other.mount / name / "below")
     other.sql(f"{name}/own.db", "CREATE TABLE t(x)")
@@ -298,7 +298,7 @@ def test_a_stopped_guard_hands_over_and_kills_an_instance_that_ignores_it(cluste
 
 
 def test_a_failing_health_check_moves_the_application(cluster, app):
-    """Rule 61."""
+    """The instance whose health check fails gets SIGTERM, and the application starts on another machine."""
     first, second = (app.guard(node) for node in cluster.nodes[:2])
     for guard in (first, second):
         guard.options += ["--health", f"http://127.0.0.1:{guard.to}/health"]
@@ -366,7 +366,8 @@ def test_reload_signals_reach_the_application(cluster, app):
 
 
 def test_starts_that_fail_everywhere_raise_an_alert_and_go_on(cluster, app, tmp_path):
-    """Rule 61."""
+    """An application that fails to start on all machines is reported as failed, and starts by itself once the cause is
+    gone."""
     repaired = tmp_path / "repaired"
     for node in cluster.nodes[:2]:
         guard = app.guard(node)
@@ -409,7 +410,7 @@ def test_a_drained_machine_has_neither_applications_nor_the_leadership(cluster, 
 
 
 def test_a_drained_machine_is_the_last_resort(cluster, app):
-    """Rule 118."""
+    """A drained machine gets the application when no other can take it, and gives it back as soon as one can."""
     lease = ["--lease", "10s"]
     first, second = app.start(*lease, count=2)
     try:
@@ -438,7 +439,7 @@ def test_application_and_leader_return_to_the_preferred_machine(cluster, app):
 
 
 def test_an_older_version_does_not_take_over(cluster, app):
-    """Rule 62."""
+    """A machine with an older version of the application does not run it, until the operator resets the version."""
     (newer,) = app.start("--app-version", "1.10.0", count=1)
     older = app.guard(cluster.nodes[1], "--app-version", "1.9.4").start()
     assert "older version than 1.10.0" in app.steer("move", "--to", "n2", check=False).stderr

@@ -1,4 +1,4 @@
-"""Rule 167: a command writes only where a failover loses nothing, as the user it should be, and says when it fails."""
+"""A command writes only where a failover loses nothing, as the user it should be, and says when it fails."""
 
 import errno
 import json
@@ -258,7 +258,7 @@ def test_a_new_command_runs_as_the_owner_of_its_data(cluster, app, name):
 
 
 def test_an_added_application_does_not_run_on_a_machine_with_an_older_version(cluster, app, name):
-    """Rule 169."""
+    """A machine is a standby only if its stated version is at least the highest one that has run on the data."""
 
     def state(node, version):
         app("update", "--yes", "--node", node, "--app-version", version)

@@ -83,7 +83,8 @@ def test_the_application_fails_over_when_the_leader_loses_power(site, name):
 
 
 def test_a_paused_machine_wakes_up_and_writes_nothing(site, name):
-    """Rule 53, Rule 55. The clock of a paused virtual machine stands still, so its guard sleeps on while the instance runs."""
+    """An instance cannot write after its grant has ended. The clock of a paused virtual machine stands still, so its
+    guard sleeps on while the instance runs."""
     holder = site.followers()[0]
     # With a lock, the node would kill the instance before the grant has to refuse its writes.
     guard, before = start(site, name, holder, extra=["--no-lock"])
@@ -121,7 +122,8 @@ def test_a_daemon_that_freezes_in_a_commit_does_not_delay_the_failover(site, nam
 
 
 def test_the_instance_and_the_address_end_with_a_killed_guard(site, name):
-    """Rule 57, Rule 59. Nothing is left on the machine that could remove the address."""
+    """Neither the instance nor the floating address outlives the lease. Nothing is left on the machine that could
+    remove the address."""
     holder = site.followers()[0]
     guard, before = start(site, name, holder, extra=["--child"])
     wait_for(lambda: holder.has(ADDRESS), LONG, "the address")
@@ -138,7 +140,7 @@ def test_the_instance_and_the_address_end_with_a_killed_guard(site, name):
 
 
 def test_a_frozen_guard_loses_its_instance(site, name):
-    """Rule 57."""
+    """The instance of a frozen guard is killed when its lease ends, and another machine takes over."""
     holder = site.followers()[0]
     guard, before = start(site, name, holder)
     holder.signal(signal.SIGSTOP, [guard.process.pid])
@@ -148,8 +150,9 @@ def test_a_frozen_guard_loses_its_instance(site, name):
 
 @pytest.mark.parametrize("has_file_lock", [True, False])
 def test_an_orphan_loses_its_locks_and_the_next_guard_kills_it(site, name, has_file_lock):
-    """Rule 55, Rule 56. Its node lives, and would renew its file lock and keep its write lock for ever. The holder of a
-    lost file lock is killed by that node, so only an orphan without one is left for the guard."""
+    """An orphan of an earlier epoch does not keep the next instance out. Its node lives, and would renew its file lock
+    and keep its write lock for ever. The holder of a lost file lock is killed by that node, so only an orphan without
+    one is left for the guard."""
     holder = site.followers()[0]
     guard, before = start(
         site, name, holder, extra=["--child"] + ["--no-lock"] * (not has_file_lock)
@@ -215,7 +218,8 @@ def test_the_instance_restarts_on_a_new_mount(site, name):
 
 
 def test_the_application_moves_when_its_node_cannot_reach_the_leader(site, name):
-    """Rule 60. It could not commit either, so the application moves, and each forwarder has another view meanwhile."""
+    """The node cannot commit either, so the application moves. Each forwarder has another view meanwhile, and
+    afterwards all of them reach the new instance."""
     third, (holder, leader) = site.leader(), site.followers()
     _, before = start(site, name, holder)
     site.lead(leader)
@@ -234,7 +238,7 @@ def test_the_application_moves_when_its_node_cannot_reach_the_leader(site, name)
 
 
 def test_a_forwarder_closes_its_connections_to_a_frozen_instance(site, name):
-    """Rule 60."""
+    """A forwarded connection is closed when the epoch that it belongs to ends."""
     holder, third = site.followers()
     start(site, name, holder, address=None)
     with site.call(
@@ -249,7 +253,7 @@ def test_a_forwarder_closes_its_connections_to_a_frozen_instance(site, name):
 
 
 def test_clients_reach_the_instance_across_a_cut_between_two_followers(site, name):
-    """Rule 60."""
+    """A forwarder that is cut off from the active machine reaches the instance by a detour."""
     third, (holder, leader) = site.leader(), site.followers()
     _, before = start(site, name, holder, *LONG_LEASE, standbys=[third], address=None)
     site.lead(leader)
@@ -279,7 +283,7 @@ class SlowRelay(socketserver.ThreadingUnixStreamServer):
 
 
 def test_a_grant_whose_answer_comes_late_starts_nothing(site, name, tmp_path):
-    """Rule 57: the lease counts from the report, and not from its answer."""
+    """The lease counts from the report, and not from its answer."""
     first, second = site.followers()
     with SlowRelay(tmp_path / "relay", first) as relay:
         late = site.guard(first, name)
@@ -301,7 +305,8 @@ def test_a_grant_whose_answer_comes_late_starts_nothing(site, name, tmp_path):
 
 
 def test_handles_of_an_earlier_epoch_stay_fenced_when_the_application_returns(site, name):
-    """Rule 54: it moves from A to B and back, while a program on A has an unpublished draft and an open database."""
+    """The application moves from A to B and back, while a program on A has an unpublished draft and an open database.
+    Those handles never write again."""
     holder, other = site.followers()
     start(site, name, holder, standbys=[other])
     with Program(holder.mount / name) as program, holder.client(f"{name}/counts.db", 0.2) as client:
@@ -355,7 +360,8 @@ UNUSED_HANDLES = {
 
 
 def test_a_handle_stays_fenced_when_it_is_first_used_after_the_return(site, name):
-    """Rule 54: the first use opens another file, or turns a file into a database or back."""
+    """A handle of an earlier epoch never writes again. The first use opens another file, or turns a file into a
+    database or back."""
     holder, other = site.followers()
     start(site, name, holder, *LONG_LEASE, standbys=[other])
     directory = holder.mount / name
@@ -402,7 +408,8 @@ def test_without_a_quorum_the_instance_is_killed_or_only_reads(site, name, keeps
 
 @pytest.mark.parametrize(("address", "peer"), [(ADDRESS, "10.77.0.4"), ("fd77::50", "fd77::4")])
 def test_the_address_follows_a_move_and_is_never_a_source(site, name, address, peer):
-    """Rule 59. The client has the old machine in its ARP cache, and only an announcement changes that in time."""
+    """The floating address is announced after a move, and is never the source of a new connection. The client has the
+    old machine in its ARP cache, and only an announcement changes that in time."""
     first, second = site.followers()
     start(site, name, first, *LONG_LEASE, standbys=[second], address=address)
     assert site.answer(host=address)["node"] == first.name
@@ -453,7 +460,7 @@ def test_a_stranger_with_the_same_address_is_reported(site, name, address):
 
 
 def test_an_address_that_a_stranger_has_got_meanwhile_is_not_taken(site, name):
-    """Rule 163. The application has run with this address, so it used to be taken for its own."""
+    """A guard does not take an address that another machine uses, even if the application has run with it before."""
     holder = site.node("n1")
     guard, _ = start(site, name, holder, *LONG_LEASE, standbys=[])
     holder.ask_cli("app", "stop", name)
@@ -475,7 +482,8 @@ def two_networks(site):
 
 @pytest.mark.parametrize("options", [[], ["--interface", "eth1"]])
 def test_the_address_does_not_displace_the_machines_own(site, name, two_networks, options):
-    """Rule 59. A network manager takes the machine's own address away for a moment."""
+    """The floating address never becomes the primary address of its network. A network manager takes the machine's own
+    address away for a moment."""
     holder = site.node("n1")
     guard, before = start(
         site, name, holder, *LONG_LEASE, *options, standbys=[], address=f"{FRONT}/24"
@@ -549,7 +557,8 @@ def test_a_second_supervisor_of_a_node_waits_for_the_first(tmp_path):
 
 
 def test_a_forwarded_client_keeps_its_address(site, name):
-    """Rule 168. A client of another family than the instance's port gets an address that stands for none."""
+    """The instance sees a forwarded client's own address, and localhost only for a local client. A client of another
+    family than the instance's port gets an address that stands for none."""
     holder = site.nodes[0]
     site.run_application(name, holder)
     for number, machine in enumerate(site.nodes, 1):

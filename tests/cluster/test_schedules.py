@@ -1,5 +1,4 @@
-"""Sequences of events that broke a promise on paper or in a prototype, as far as real processes can reproduce them.
-Each test names the rule that prevents the failure."""
+"""Sequences of events that broke a promise on paper or in a prototype, as far as real processes can reproduce them."""
 
 import shutil
 import signal
@@ -24,8 +23,9 @@ def settings():
 
 @pytest.mark.parametrize("touched", [False, True], ids=["lock only", "page changed"])
 def test_a_lock_holder_that_was_frozen_cannot_commit(cluster, db, touched):
-    """Rule 1. An application on F holds the lock. F freezes and loses the lock, G commits, and F wakes up. The
-    application's COMMIT must fail, and its next UPDATE must not use the old page."""
+    """A transaction whose node has lost the cluster's write lock has to fail. An application on F holds the lock. F
+    freezes and loses the lock, G commits, and F wakes up. The application's COMMIT must fail, and its next UPDATE must
+    not use the old page."""
     cluster.create(db, *COUNT)
     leader, frozen = cluster.leader(), cluster.followers()[0]
     with frozen.client(db) as app:
@@ -83,8 +83,8 @@ def test_a_reader_that_was_frozen_keeps_its_snapshot_and_cannot_write(cluster, d
 
 
 def test_a_commit_on_a_deposed_leader_counts_at_most_once(cluster, db):
-    """Rules 5 and 6: the leader freezes while a local COMMIT is in flight. Another node takes over and writes the
-    same bytes, and the old leader wakes up. Each increment counts exactly as its application was told."""
+    """The leader freezes while a local COMMIT is in flight. Another node takes over and writes the same bytes, and the
+    old leader wakes up. Each increment counts exactly as its application was told."""
     cluster.create(db, *COUNT)
     for _ in range(3):
         leader, other = cluster.leader(), cluster.followers()[0]
@@ -107,8 +107,8 @@ def test_a_commit_on_a_deposed_leader_counts_at_most_once(cluster, db):
 
 
 def test_an_application_outlives_its_mount(cluster, db):
-    """Rule 3, stale wal-index: the application keeps its connection and its mapping of the old shm after the daemon
-    and the mount are gone. Its statements fail and do no harm, and a new connection works."""
+    """The application keeps its connection and its mapping of the old shm after the daemon and the mount are gone. Its
+    statements fail and do no harm, and a new connection works."""
     cluster.create(db, *COUNT)
     for victim in (cluster.followers()[0], cluster.leader()):
         with victim.client(db) as app:
@@ -145,8 +145,8 @@ def test_an_application_outlives_a_clean_restart(cluster, db):
 
 
 def test_a_node_that_was_down_for_long_gets_a_snapshot(cluster, db):
-    """converges, Rules 13 and 19: the log no longer reaches back, so the node gets whole databases. One that was
-    deleted meanwhile disappears, and a new one appears."""
+    """converges: the log no longer reaches back, so the node gets whole databases. One that was deleted meanwhile
+    disappears, and a new one appears."""
     other, gone = f"other-{db}", f"gone-{db}"
     cluster.create(db, "PRAGMA journal_mode = wal", "CREATE TABLE t(x)")
     cluster.create(gone, "CREATE TABLE t(x)")
@@ -172,8 +172,8 @@ def test_a_node_that_was_down_for_long_gets_a_snapshot(cluster, db):
     ("restarts", "ticks"), [(0, 1), (5, 1100)], ids=["same boot", "lower boot"]
 )
 def test_a_follower_that_starts_from_an_old_copy_catches_up(cluster, db, tmp_path, restarts, ticks):
-    """converges: the leader sends entries again that the follower has acknowledged before. Rule 5: its clock is behind
-    its boot number, so it repeats one. The log keeps 1024 verdicts, and refuses lower ids."""
+    """converges: the leader sends entries again that the follower has acknowledged before. The follower's clock is
+    behind its boot number, so it repeats one. The log keeps 1024 verdicts, and refuses lower ids."""
     cluster.create(db, *COUNT)
     leader, follower = cluster.leader(), cluster.followers()[0]
     cluster.kill(follower, signal.SIGTERM)
@@ -194,8 +194,8 @@ def test_a_follower_that_starts_from_an_old_copy_catches_up(cluster, db, tmp_pat
 
 
 def test_nodes_restart_after_a_purge_and_a_deletion(cluster, db):
-    """Rule 13: the replayed log begins in the middle of a database's life, and ends after its deletion. Its files
-    are gone, but every node must still start."""
+    """The replayed log begins in the middle of a database's life, and ends after its deletion. Its files are gone, but
+    every node must still start."""
     other, gone = f"other-{db}", f"gone-{db}"
     cluster.create(gone, "PRAGMA journal_mode = wal", "CREATE TABLE t(x)")
     cluster.create(other, "PRAGMA journal_mode = wal", "CREATE TABLE t(x)")
@@ -273,7 +273,7 @@ def test_ofd_locks_end_with_their_file(cluster, db):
 
 @pytest.mark.parametrize("copy", [0, 1])
 def test_a_damaged_header_of_the_wal_index_is_repaired(cluster, db, copy):
-    """Rule 3: SQLite would recover the wal-index by itself, and here it may not."""
+    """Only the daemon repairs a wal-index. SQLite would recover the wal-index by itself, and here it may not."""
     cluster.create(db, "PRAGMA journal_mode = wal", "CREATE TABLE t(x)")
     node = cluster.followers()[0]
     damage = f"import os, sys; os.pwrite(os.open(sys.argv[1], os.O_RDWR), b'x' * 16, {48 * copy})"
@@ -287,8 +287,8 @@ def test_a_damaged_header_of_the_wal_index_is_repaired(cluster, db, copy):
 
 
 def test_an_idle_holder_does_not_stop_its_node(cluster, db):
-    """readers-go-on: nothing is applied while a holder that has lost its lock is active (Rule 1), so this node
-    cannot purge its log. The purge waits, and the node keeps running."""
+    """readers-go-on: nothing is applied while a holder that has lost its lock is active, so this node cannot purge its
+    log. The purge waits, and the node keeps running."""
     cluster.create(db, *COUNT)
     cluster.create(f"other-{db}", "CREATE TABLE t(x)")
     leader, frozen = cluster.leader(), cluster.followers()[0]
@@ -381,8 +381,8 @@ def test_freezing_each_node_in_turn_loses_no_row(cluster, db):
 
 
 def test_many_databases_survive_a_crash_during_checkpoints(cluster):
-    """Rule 11: each database has its own record of what is durable. After a crash of all nodes during checkpoints,
-    each is recovered from its file and the log."""
+    """Each database has its own record of what is durable. After a crash of all nodes during checkpoints, each is
+    recovered from its file and the log."""
     names = [f"crash{number}.db" for number in range(4)]
     for name in names:
         cluster.create(name, *LOG_SCHEMA, "CREATE TABLE pad(x)",

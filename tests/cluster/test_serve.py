@@ -167,7 +167,7 @@ def applications(containers, version):
 
 @pytest.mark.parametrize("engine", ["embedded", "litefs"])
 def test_containers_form_a_cluster_and_migrate_one_at_a_time(containers, engine):
-    """Rule 190."""
+    """Only one container migrates at a time, and none serves before the migration has ended."""
     gate = containers[0].directory.parent / "gate"
     gate.touch()
     for one in reversed(containers):
@@ -203,7 +203,7 @@ def test_containers_form_a_cluster_and_migrate_one_at_a_time(containers, engine)
 
 @pytest.mark.parametrize("engine", ["embedded", "litefs"])
 def test_a_container_with_an_empty_volume_neither_founds_nor_serves_too_early(containers, engine):
-    """Rule 83."""
+    """The first container founds a cluster only if all others have answered that they are blank."""
     n1, n2, n3 = containers
     for one in containers:
         one.run(f"--engine={engine}")
@@ -301,7 +301,7 @@ def test_a_failing_application_is_reported_and_its_node_stays(containers, engine
 
 
 def test_one_peer_grows_to_three_once_it_lists_them(containers):
-    """Rule 83: with the short list and an empty volume, n1 would found a second cluster beside them."""
+    """With the short list and an empty volume, n1 would found a second cluster beside them."""
     n1, n2, n3 = containers
     n1.run(names=["n1"])
     assert n1.served() == "1"

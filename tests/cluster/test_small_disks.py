@@ -1,4 +1,4 @@
-"""Files on disks that are small, and of different sizes (Rule 52)."""
+"""On disks that are small and of different sizes, file content is committed only while it fits."""
 
 import os
 import re

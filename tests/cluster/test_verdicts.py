@@ -1,4 +1,4 @@
-"""The answer to a COMMIT is true, because the COMMIT waits for its verdict (Rules 144 and 145)."""
+"""The answer to a COMMIT is true, because the COMMIT waits for its verdict."""
 
 import signal
 from contextlib import ExitStack
@@ -84,7 +84,7 @@ def test_a_commit_waits_for_its_verdict_while_all_else_goes_on(cluster, db, payi
 
 
 def test_a_commit_that_could_only_wait_in_an_unlink_fails_for_good(cluster, paying):
-    """Rule 145: without a sync, the first sign of this COMMIT locks the directory. So it is not proposed."""
+    """Without a sync, the first sign of this COMMIT locks the directory. So it is not proposed."""
     node = cluster.leader()
     client, name = paying(node, "unsynced", *WAITING["delete"], "PRAGMA synchronous = off")
     lose_quorum(cluster, node)

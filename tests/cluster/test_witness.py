@@ -124,7 +124,8 @@ def test_a_stale_node_waits_for_the_holder_or_for_a_recovery(tmp_path):
 
 
 def test_a_witness_that_cannot_write_is_noticed_moved_and_replaced_during_an_outage(tmp_path):
-    """Rule 110. The holder is killed right after each change, and can write again only if it finds its witness."""
+    """`can-stop` refuses while the witness cannot write. The holder is killed right after each change, and can write
+    again only if it finds its witness."""
     with two_nodes(tmp_path) as (holder, absent, _, witness):
         with witness.unable_to_write():
             refused = holder.ask_cli("member", "can-stop", absent.name, check=False)
@@ -155,7 +156,7 @@ def give_small_disk(disks, machine):
 
 
 def test_a_full_disk_of_one_node_does_not_stop_small_files_on_the_other(tmp_path):
-    """Rule 52, route-around. The files take more than the room that is left, so the writer ends up working alone."""
+    """route-around: the files take more than the room that is left, so the writer ends up working alone."""
     disks = []
     with two_nodes(tmp_path, partial(give_small_disk, disks)) as (writer, full, _, _):
         disks[0].fill(free_share=0.02)
@@ -172,7 +173,7 @@ def test_a_full_disk_of_one_node_does_not_stop_small_files_on_the_other(tmp_path
 
 
 def test_a_node_whose_disk_is_full_leaves_the_vote_to_its_partner(tmp_path):
-    """Rule 101."""
+    """A node with a full disk does not borrow the witness's vote, so its partner can work alone when it returns."""
     disks = []
     with two_nodes(tmp_path, partial(give_small_disk, disks)) as (intact, full, _, _):
         disks[0].fill(free_share=0.02)
@@ -183,7 +184,7 @@ def test_a_node_whose_disk_is_full_leaves_the_vote_to_its_partner(tmp_path):
 
 
 def test_blocks_that_only_the_absent_node_has_are_not_lost(tmp_path):
-    """Rule 98."""
+    """A block that only the absent node has is not reported as lost, and is readable again when that node returns."""
     disks = []
     with two_nodes(tmp_path, partial(give_small_disk, disks)) as (first, second, _, _):
         second.stop()
@@ -204,7 +205,7 @@ def test_blocks_that_only_the_absent_node_has_are_not_lost(tmp_path):
 
 
 def test_a_file_that_only_a_dead_node_has_stops_neither_the_backup_nor_its_replacement(tmp_path):
-    """Rule 119, nothing-discarded: the file returns if the dead node's disk does."""
+    """nothing-discarded: the file returns if the dead node's disk does."""
     disks, target = [], Target.in_directory(tmp_path / "backup")
     with two_nodes(tmp_path, partial(give_small_disk, disks)) as (dead, second, third, _):
         second.stop()
@@ -239,7 +240,7 @@ def test_a_file_that_only_a_dead_node_has_stops_neither_the_backup_nor_its_repla
 
 
 def stored_state(witness):
-    """The floor is left out, because it follows the log of the witness's own cluster at any time (Rule 107)."""
+    """The floor is left out, because it follows the log of the witness's own cluster at any time."""
     state = json.loads((witness.data / "witness.json").read_text())
     del state["record"]["floor"]
     return state

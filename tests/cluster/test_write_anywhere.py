@@ -10,7 +10,7 @@ TICK = "UPDATE counter SET n = n + 1"
 
 @pytest.mark.parametrize("count", [2, 3])
 def test_no_increment_is_lost(cluster, db, count):
-    """one-history, Rule 15: each writer has its own rows, and all share the counter. Every writer makes progress."""
+    """one-history: each writer has its own rows, and all share the counter. Every writer makes progress."""
     cluster.create(db, *LOG_SCHEMA)
     with cluster.writing(db, *cluster.nodes[:count]) as writers:
         wait_for(lambda: all(len(w.acknowledged()) >= 40 for w in writers), 20, "progress of each")
@@ -20,7 +20,7 @@ def test_no_increment_is_lost(cluster, db, count):
 
 
 def test_identical_statements_on_all_nodes_each_count(cluster, db):
-    """Rule 5: equal bytes on an equal base are still two transactions."""
+    """Equal bytes on an equal base are still two transactions."""
     cluster.create(db, *LOG_SCHEMA)
     with cluster.writing(db, *cluster.nodes, statement=TICK) as writers:
         wait_for(lambda: all(len(w.acknowledged()) >= 30 for w in writers), 20, "progress of each")
@@ -30,7 +30,8 @@ def test_identical_statements_on_all_nodes_each_count(cluster, db):
 
 
 def test_several_applications_on_each_node(cluster, db):
-    """This uses the local queue and the cluster's queue together (Rule 15: a recall goes before local waiters)."""
+    """This uses the local queue and the cluster's queue together. Every writer makes progress, because a recall goes
+    before local waiters."""
     cluster.create(db, *LOG_SCHEMA)
     with cluster.writing(db, *cluster.nodes * 2, timeout=15 * TIMEOUT_FACTOR) as writers:
         wait_for(lambda: all(len(w.acknowledged()) >= 10 for w in writers), 30, "progress of each")

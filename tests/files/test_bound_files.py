@@ -1,4 +1,5 @@
-"""A database file that is bound alone into a container, and connections that only look like that (Rule 138)."""
+"""A connection to a database file that is bound alone into a container must not use a WAL there. Connections that only
+look like that have to work."""
 
 import os
 import signal

@@ -79,7 +79,7 @@ def test_a_connection_reads_its_own_state_after_a_copy(programs, directory, tmp_
 def test_no_program_moves_an_open_database_out_of_the_mount(
     programs, program_on, settle, tmp_path, is_open_here
 ):
-    """Rule 36: the move is a copy of the main file and a removal, which would delete the commits in the WAL."""
+    """The move is a copy of the main file and a removal, which would delete the commits in the WAL."""
     a, b, _ = programs
     holder = program_on(a.node) if is_open_here else b
     holder(

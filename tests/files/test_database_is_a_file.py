@@ -221,7 +221,7 @@ def test_a_database_has_one_mtime_on_all_nodes(cluster, programs, program_on, se
 
 
 def test_a_database_that_is_being_deleted_is_whole_or_gone(programs, settle):
-    """database-is-a-file, Rule 50: what another node sees for a moment would stay if the deleting node failed then."""
+    """database-is-a-file: what another node sees for a moment would stay if the deleting node failed then."""
     a, b, c = programs
     names = [f"{number}.db" for number in range(8)]
     for name in names:

@@ -63,7 +63,8 @@ COPIES = {
 
 @pytest.mark.parametrize("tool", COPIES)
 def test_a_copy_becomes_a_database_with_its_wal_or_journal(programs, crashed, settle, tool):
-    """Rule 35."""
+    """A copied file becomes a database at SQLite's first lock, together with its WAL or journal, and keeps its
+    inode."""
     if not shutil.which(tool):
         pytest.skip(f"there is no {tool}")
     a, b, c = programs
@@ -113,7 +114,7 @@ def test_all_nodes_begin_with_one_file_at_once(
 def test_a_database_is_moved_or_replaced_unless_it_is_open(
     programs, directory, settle, tmp_path, command, path, count
 ):
-    """Rule 36."""
+    """The command fails with EBUSY while a program on another node has the database open, and succeeds afterwards."""
     a, b, c = programs
     command = f"OUT={tmp_path}/out.db; {command}"
     a("os.mkdir('old')")
@@ -134,7 +135,7 @@ def test_a_database_is_moved_or_replaced_unless_it_is_open(
 
 
 def test_a_program_moves_a_database_that_it_alone_has_open(programs, program_on, settle):
-    """Rule 36. PocketBase's restore does so."""
+    """A process may rename a database in WAL mode that no other process has open, as PocketBase's restore does."""
     a, b, _ = programs
     connect = "db = sqlite3.connect('app.db', isolation_level=None)"
     a(f"{connect}; _ = db.executescript('PRAGMA journal_mode = wal; {TABLE}; {ROWS}')")

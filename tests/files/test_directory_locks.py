@@ -1,4 +1,4 @@
-"""flock on a directory, which the kernel does not pass on (Rule 143)."""
+"""A flock on a directory holds for the whole cluster, although the kernel does not pass it on."""
 
 import json
 import signal

@@ -1,4 +1,4 @@
-"""file-before-row, Rule 73: an application stores uploads on one node, and reads them on a node that catches up."""
+"""file-before-row: an application stores uploads on one node, and reads them on a node that catches up."""
 
 import re
 

@@ -60,7 +60,8 @@ def test_a_job_runs_once_and_a_waiter_can_be_ended(programs, is_database):
 def test_a_lock_outlives_the_daemon_and_ends_with_the_node(
     cluster, programs, program_on, settle, set_aside
 ):
-    """Rule 37, lock-protects: the lease has the length that it has in production."""
+    """lock-protects: a lock survives a restart of the daemon, and ends with the lease of a paused node. The lease has
+    the length that it has in production."""
     a, b, c = programs
     a(TRY)
     c("flock(f := open('other', 'a'), LOCK_EX)")
@@ -85,7 +86,8 @@ def test_a_lock_outlives_the_daemon_and_ends_with_the_node(
 def test_a_lock_shows_the_newest_version_if_the_daemon_dies_before_it_tells_the_kernel(
     cluster, goes_on, programs, settle
 ):
-    """Rule 70. The daemon drops the kernel's pages through its helper process, which is stopped here."""
+    """A daemon that resumes a mount treats the cached pages of open files as outdated. The daemon drops the kernel's
+    pages through its helper process, which is stopped here."""
     a, b, _ = programs
     a("write('counter', '1')")
     descriptor = a("f = os.open('counter', os.O_RDWR); os.pread(f, 1, 0); f")

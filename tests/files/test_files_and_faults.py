@@ -70,7 +70,7 @@ def test_no_write_is_lost_while_daemons_are_killed(
 
 
 def test_the_draft_of_a_failed_close_is_published_later(cluster, programs, directory, set_aside):
-    """Rule 34: nobody has changed these files meanwhile, so their late drafts are published."""
+    """Nobody has changed these files meanwhile, so their late drafts are published."""
     a, b, c = programs
     a("write('old', 'old'); write('log', 'one '); write('report', ''); write('open', 'whole')")
     for other in (b, c):

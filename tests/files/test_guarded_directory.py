@@ -1,4 +1,4 @@
-"""In the directory of a running application, its node is the sole writer, and takes shortcuts (Rules 84 to 87)."""
+"""In the directory of a running application, its node is the sole writer, and takes shortcuts."""
 
 import os
 import signal
@@ -13,7 +13,7 @@ from harness.tiers import slow
 
 
 def test_a_new_file_takes_one_commit(programs, guard_on, settle):
-    """Rule 86."""
+    """The name, the content and the mode of a new file reach the log in one entry."""
     a, b, _ = programs
     guard_on(a.node)
     a("write('first', '')")
@@ -32,7 +32,8 @@ def test_a_new_file_takes_one_commit(programs, guard_on, settle):
 
 
 def test_a_new_name_counts_at_once_and_reaches_the_others_without_a_close(programs, guard_on):
-    """Rule 86, written-back."""
+    """written-back: a new name exists at once on its node. It reaches the others with a sync or a close, or else within
+    5 s."""
     a, b, _ = programs
     guard_on(a.node)
     a("os.mkdir('d'); kept = [open('d/new', 'x')]")
@@ -50,7 +51,7 @@ def test_a_new_name_counts_at_once_and_reaches_the_others_without_a_close(progra
 
 
 def test_a_hard_link_does_not_lead_around_the_grant(directory, programs, guard_on, settle):
-    """one-instance, Rule 55: the file's first name lies outside the directory."""
+    """one-instance: the grant covers all names of a file, even if its first name lies outside the directory."""
     a, b, _ = programs
     outside = f"../{directory}-upload"
     guard_on(a.node)
@@ -67,7 +68,7 @@ def test_a_hard_link_does_not_lead_around_the_grant(directory, programs, guard_o
 
 
 def test_no_file_belongs_to_two_applications(directory, programs, guard_on):
-    """Rule 55: no node could write such a file once they run on different machines."""
+    """No node could write such a file once they run on different machines."""
     a, _, _ = programs
     name = f"{directory}-other"
     guard_on(a.node)
@@ -124,7 +125,8 @@ def test_each_call_is_done_once_while_the_daemon_is_killed(
 
 
 def test_a_new_file_whose_epoch_has_ended_is_set_aside(cluster, programs, fail_over, set_aside):
-    """Rule 86, one-instance, nothing-discarded."""
+    """one-instance, nothing-discarded: after a failover, the unpublished file goes to lost+found, and its close
+    fails."""
     a, b, _ = programs
     a("write('first', '')")
     a(f"new = open('new', 'xb', 0); new.write(b'late'); pause_process({a.node.pid})")
@@ -139,7 +141,7 @@ def test_a_new_file_whose_epoch_has_ended_is_set_aside(cluster, programs, fail_o
 
 
 def test_cached_names_end_before_the_next_epoch_is_shown(cluster, directory, programs, fail_over):
-    """Rule 87, file-before-row. When the node wakes up, it still believes that it is the sole writer."""
+    """file-before-row: when the node wakes up, it still believes that it is the sole writer."""
     a, b, _ = programs
     a("write('old', 'x')")
     fail_over()
@@ -154,7 +156,7 @@ def test_cached_names_end_before_the_next_epoch_is_shown(cluster, directory, pro
 
 
 def test_an_append_changes_few_pages_and_no_open_version(programs, guard_on):
-    """Rule 85."""
+    """An append is stored as a patch and not as a copy of the last piece, and an open reader keeps its version."""
     a, b, _ = programs
     guard_on(a.node)
     a("lines = [os.urandom(20_000).hex()]; write('log', lines[0])")
@@ -171,7 +173,7 @@ def test_an_append_changes_few_pages_and_no_open_version(programs, guard_on):
 
 
 def test_a_lock_and_a_reader_write_nothing_to_the_disk(cluster, programs, guard_on):
-    """Rule 84. The periodic jobs run every 2 s."""
+    """The sole writer's locks need no lease, so holding one causes no commits. The periodic jobs run every 2 s."""
     a, b, _ = programs
     guard_on(a.node)
     a("write('f', 'x'); flock(lock := open('lock', 'w'), LOCK_EX); lock.flush()")
@@ -197,7 +199,7 @@ def test_a_lock_and_a_reader_write_nothing_to_the_disk(cluster, programs, guard_
 
 @pytest.mark.slow
 def test_a_lock_ends_with_its_node_if_no_epoch_follows(cluster, programs, guard_on):
-    """Rule 84, lock-protects: the other nodes begin a lease for the lost node, and end it."""
+    """lock-protects: the other nodes begin a lease for the lost node, and end it."""
     a, b, _ = programs
     guard_on(a.node, *SHORT_LEASE)
     a("flock(lock := open('lock', 'w'), LOCK_EX)")
@@ -210,7 +212,7 @@ def test_a_lock_ends_with_its_node_if_no_epoch_follows(cluster, programs, guard_
 
 
 def test_a_lock_is_not_trusted_for_long_without_a_quorum(cluster, programs, guard_on):
-    """Rules 37 and 84."""
+    """Although the sole writer's lock has no lease, its holder gets EIO once the quorum has been gone for long."""
     a, b, c = programs
     guard_on(a.node)
     a("flock(lock := open('lock', 'w'), LOCK_EX)")
@@ -229,7 +231,8 @@ def test_a_reader_closes_without_the_daemon(cluster, programs, guard_on):
 
 
 def test_the_record_locks_of_a_reader_end_with_its_close(programs, program_on, guard_on):
-    """Rule 127. The kernel reports that close only after it has returned."""
+    """The next lock request does not find the lock of a reader that has closed the file. The kernel reports that close
+    only after it has returned."""
     a, _, _ = programs
     guard_on(a.node)
     assert (

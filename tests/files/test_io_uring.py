@@ -1,4 +1,4 @@
-"""The mount over io_uring (Rules 128 to 130). The step `io-uring` also runs the tests of restarts and locks that way."""
+"""The mount over io_uring. The step `io-uring` also runs the tests of restarts and locks that way."""
 
 import json
 import os
@@ -187,7 +187,7 @@ def test_a_core_that_is_offline_causes_no_work(start_confined, cpuset, tmp_path)
 
 
 def test_a_waiting_call_ends_after_a_restart_into_a_cpuset(start_confined, cpuset, program_in):
-    """The next daemon cannot make a request on the call's core, so nothing would move its queue (Rule 130)."""
+    """The next daemon cannot make a request on the call's core, so nothing would move its queue."""
     cluster = start_confined("exec")
     [node] = cluster.nodes
     caller = program_in(node.mount)

@@ -30,7 +30,8 @@ def bytes_read(node):
 
 
 def test_content_is_read_once_for_each_version(programs, settle):
-    """Rule 70. Both versions have the same size and time, so only the mount can tell them apart."""
+    """The kernel keeps a file's pages only until its version changes. Both versions have the same size and time, so
+    only the mount can tell them apart."""
     a, b, _ = programs
     for letter in "ab":
         a(f"""
@@ -46,7 +47,7 @@ def test_content_is_read_once_for_each_version(programs, settle):
 
 @pytest.mark.parametrize("by", ["barrier", "lock"])
 def test_cached_names_and_attributes_end_with_a_barrier_or_a_lock(programs, settle, by):
-    """Rule 71."""
+    """After a barrier or a lock, a node shows no outdated name or mode from the kernel's cache."""
     a, b, _ = programs
     a("os.mkdir('d'); write('d/0', 'x'); write('lock', '')")
     settle()
@@ -63,7 +64,7 @@ def test_cached_names_and_attributes_end_with_a_barrier_or_a_lock(programs, sett
 
 
 def test_a_barrier_ends_cached_names_whose_change_was_not_announced(cluster, programs, settle):
-    """Rule 71. The node is paused while the name changes, so it caches the old one when it wakes up."""
+    """The node is paused while the name changes, so it caches the old one when it wakes up."""
     a, b, _ = programs
     a("os.makedirs('d/0')")
     settle()

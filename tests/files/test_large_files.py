@@ -30,7 +30,7 @@ def short_expiry():
 
 @pytest.fixture(autouse=True)
 def no_blocks_are_left(short_expiry, cluster, directory, settle):
-    """Each test begins without blocks, and shows at its end that their space comes back (Rule 65)."""
+    """Each test begins without blocks, and shows at its end that their space comes back."""
     yield
     cluster.heal()
     settle()
@@ -94,7 +94,7 @@ def test_content_is_stored_once_and_outside_the_tree(cluster, programs, settle):
     a, b, _ = programs
     size, pages = 9 * MIB + 5, a.node.databases(tree=True)[TREE]["pages"]
     write_in_one_version(a, "f", f"random.Random('f').randbytes({size})")
-    # Rule 63: the file has been published.
+    # The file has been published, so a quorum has each of its three blocks.
     assert sum(len(blocks_of(node)) for node in cluster.nodes) >= 2 * 3
     settle()
     write_in_one_version(b, "copy", "open('f', 'rb').read()")
@@ -107,7 +107,7 @@ def test_content_is_stored_once_and_outside_the_tree(cluster, programs, settle):
 
 
 def test_a_block_whose_hash_is_known_is_sent_to_the_nodes_that_lack_it(cluster, programs):
-    """Rule 63. The tree has the block's row, as it has when a writer died before it sent anything."""
+    """The tree has the block's row, as it has when a writer died before it sent anything."""
     a, b, _ = programs
     write_random(a, "f", MIB)
     until_all_have(cluster, 1)
@@ -118,7 +118,7 @@ def test_a_block_whose_hash_is_known_is_sent_to_the_nodes_that_lack_it(cluster, 
 
 
 def test_a_node_keeps_a_block_whose_row_it_may_not_have_applied_yet(cluster, programs):
-    """Rule 65."""
+    """The sweep leaves a block whose id is beyond those that the node's tree has reached."""
     a = programs[0]
     write_random(a, "f", MIB)
     until_all_have(cluster, 1)
@@ -158,7 +158,7 @@ def test_changes_of_every_kind_to_a_large_file(programs, settle, turns):
 
 
 def test_appended_content_moves_into_blocks_while_the_file_is_open(cluster, programs, settle):
-    """Rule 67."""
+    """Appended content is packed into blocks while the file stays open, and no byte is lost."""
     a, b, c = programs
     a("model = bytearray(); log = os.open('log', os.O_CREAT | os.O_WRONLY | os.O_APPEND)")
     append = "model += (more := os.urandom(30_000)); os.write(log, more); os.fsync(log)"
@@ -180,7 +180,7 @@ def test_appended_content_moves_into_blocks_while_the_file_is_open(cluster, prog
 
 
 def test_patches_move_into_blocks_while_a_program_keeps_writing(cluster, programs, settle):
-    """Rule 67."""
+    """The patches of a file are packed into a new block while a program writes, and no write is lost."""
     a, b, _ = programs
     write_in_one_version(a, "f", "(model := bytearray(os.urandom(256 << 10)))")
     until_all_have(cluster, 1)
@@ -276,7 +276,8 @@ def test_a_block_that_no_node_has_comes_from_the_backup_or_is_an_error(cluster, 
 
 
 def test_voters_change_only_when_a_quorum_of_them_has_the_blocks(tmp_path, program_in):
-    """Rule 66. The second node cannot store blocks at first, because a file is in the place of their directory."""
+    """The voters change only when a quorum of the new ones has every block. The second node cannot store blocks at
+    first, because a file is in the place of their directory."""
     with taken_down([Machine(tmp_path, name, PROGRAM) for name in ("n1", "n2")]) as (first, second):
         first.init().start()
         with program_in(first.mount) as program:
@@ -403,7 +404,7 @@ def stored(target):
 def test_the_backup_uploads_each_block_once_and_restores_it(
     cluster, programs, program_in, directory, target, tmp_path
 ):
-    """Rule 68."""
+    """A new leader uploads only the blocks that the backup lacks, and each way to restore gives the files back."""
     a, _, leader = programs
     write_random(a, "before", 5 * MIB)
     with backing_up(cluster.nodes, target):

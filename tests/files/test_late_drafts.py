@@ -30,7 +30,7 @@ def wait_for_no_majority(node):
 def test_a_failed_close_loses_against_newer_acknowledged_writes(
     cluster, programs, program_on, settle, set_aside
 ):
-    """newest-wins, Rule 44: that holds for an overwrite, for another range of the file, and for an append."""
+    """newest-wins: that holds for an overwrite, for another range of the file, and for an append."""
     a, b, c = programs
     modes = {"counter": "r+b", "ranges": "r+b", "log": "ab"}
     b("write('counter', '0'); write('ranges', '. .'); write('log', '1 ')")
@@ -101,7 +101,7 @@ def test_a_log_that_is_synced_after_each_append_loses_no_append(cluster, program
 def test_a_process_whose_lease_has_ended_publishes_nothing(
     cluster, programs, program_on, settle, set_aside
 ):
-    """lock-protects, Rule 45: that holds for the locked file and for other files, also if the next holder leaves them alone."""
+    """lock-protects: that holds for the locked file and for other files, also if the next holder leaves them alone."""
     a, b, _ = programs
     bystander = program_on(a.node)
     names = ["locked", "changed", "untouched"]
@@ -129,7 +129,7 @@ def test_a_process_whose_lease_has_ended_publishes_nothing(
 def test_the_next_daemon_knows_that_a_process_has_lost_its_lock(
     cluster, goes_on, programs, program_on, settle
 ):
-    """lock-protects, Rule 37. One process locks by itself, and the other as a script does, with `flock 9`."""
+    """lock-protects: one process locks by itself, and the other as a script does, with `flock 9`."""
     a, b, _ = programs
     script = program_on(a.node)
     for program in (a, script):

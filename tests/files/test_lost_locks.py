@@ -1,4 +1,4 @@
-"""A program that has lost its lock is killed, or else changes nothing more on the mount (lock-protects, Rule 142)."""
+"""A program that has lost its lock is killed, or else changes nothing more on the mount (lock-protects)."""
 
 import os
 import signal

@@ -61,7 +61,7 @@ def test_generated_steps_behave_as_on_a_local_disk(programs, program_in, tmp_pat
 
 
 def test_only_one_node_can_create_a_name(programs):
-    """Rule 31."""
+    """When all nodes create a name exclusively at once, exactly one succeeds. Without `O_EXCL`, all of them do."""
     for number in range(20):
         for code, wanted in [
             (f"write('{number}.lock', '', 'x')", ["EEXIST", "EEXIST", "ok"]),
@@ -74,7 +74,7 @@ def test_only_one_node_can_create_a_name(programs):
 
 
 def test_an_open_file_keeps_its_version(programs, settle):
-    """Rule 32."""
+    """A reader keeps the version that it has opened, while another node rewrites and removes the file."""
     a, b, _ = programs
     a("write('f', '1' * 900_000)")
     settle()

@@ -1,4 +1,4 @@
-"""Programs that use SQLite's format or its locks, but not both, and files that are not quite databases (Rule 35)."""
+"""Programs that use SQLite's format or its locks, but not both, and files that are not quite databases."""
 
 import sqlite3
 from contextlib import closing

@@ -1,4 +1,4 @@
-"""With --write-behind=all, a COMMIT that is not synced returns before a quorum has it (Rules 201 to 211)."""
+"""With --write-behind=all, a COMMIT that is not synced returns before a quorum has it."""
 
 import json
 import signal
@@ -105,7 +105,8 @@ def rows_set_aside(node, path):
 def test_a_commit_needs_no_quorum_but_a_later_one_waits(
     cluster, directory, programs, guard_on, tmp_path
 ):
-    """Rules 203, 204 and 207."""
+    """Without a quorum, a commit returns and is visible on its node, but no checkpoint or export takes it. Once it is
+    overdue, the next commit waits."""
     a, b, c = programs
     guard_on(a.node, *PATIENT)
     a("db = connect('a.db'); insert(db, 1); sync()")
@@ -139,7 +140,7 @@ def test_no_other_mode_lets_a_commit_return_early(cluster, programs, guard_on, m
 def test_with_full_a_commit_waits_and_stays_invisible(
     cluster, directory, programs, guard_on, native_on, is_native
 ):
-    """Rule 210."""
+    """With `synchronous=FULL`, a COMMIT waits for the quorum, and other connections do not see it meanwhile."""
     reader, b, c = programs
     guard_on(reader.node, *PATIENT)
     a = native_on(reader.node) if is_native else reader
@@ -185,7 +186,7 @@ def test_commits_share_entries_and_the_wal_is_reused(cluster, directory, program
     ],
 )  # fmt: skip
 def test_what_waits_for_a_quorum_overtakes_no_commit(directory, programs, fail_over, later):
-    """Rule 201."""
+    """Once a later call that waits for a quorum has returned, the pending commit before it survives a failover."""
     a, b, _ = programs
     a(f"""
         db, full, outside = connect('a.db'), connect('b.db', 'FULL'), connect('../{directory}.db')
@@ -196,7 +197,8 @@ def test_what_waits_for_a_quorum_overtakes_no_commit(directory, programs, fail_o
 
 
 def test_a_barrier_takes_the_pending_commits_to_a_quorum(programs, fail_over):
-    """Rule 207. Without the barriers, commits would share entries, and the last ones would be lost."""
+    """A barrier first waits for what is pending. Without the barriers, commits would share entries, and the last ones
+    would be lost."""
     a, b, _ = programs
     a(f"""
         import http.client, json, socket
@@ -213,7 +215,8 @@ def test_a_barrier_takes_the_pending_commits_to_a_quorum(programs, fail_over):
 
 
 def test_a_commit_and_the_changes_of_files_around_it_arrive_in_their_order(programs, guard_on):
-    """Rule 201. The rename is sent after 20 ms, when the next commit is often still pending."""
+    """Pending commits and changes of files form one ordered history. The rename is sent after 20 ms, when the next
+    commit is often still pending."""
     a, b, _ = programs
     guard_on(a.node, *PATIENT)
     a("db = connect('a.db'); insert(db, 0); write('0', ''); sync()")
@@ -232,7 +235,8 @@ def test_a_commit_and_the_changes_of_files_around_it_arrive_in_their_order(progr
 def test_commits_whose_epoch_has_ended_are_set_aside_and_undone(
     cluster, directory, programs, fail_over, tmp_path
 ):
-    """Rules 202 and 205, nothing-discarded."""
+    """nothing-discarded: after a failover, the old node undoes its pending commits, keeps a copy, and fences the
+    writer."""
     a, b, _ = programs
     a("db, reader = connect('a.db'), connect('a.db'); insert(db, 1); sync()")
     write_without_the_leader(cluster, programs, "insert(db, 'x' * 9000); insert(db, 2)")
@@ -251,7 +255,7 @@ def test_commits_whose_epoch_has_ended_are_set_aside_and_undone(
 def test_a_killed_daemon_keeps_its_pending_commits(
     cluster, goes_on, directory, programs, guard_on, is_sent
 ):
-    """Rule 206."""
+    """A restarted daemon commits each pending transaction exactly once, whether or not it had been sent."""
     a, b, c = programs
     guard_on(a.node, *PATIENT)
     a("dbs = [connect(name) for name in ('a.db', 'b.db')]; sync()")
@@ -274,7 +278,7 @@ def test_a_killed_daemon_keeps_its_pending_commits(
 
 @pytest.mark.parametrize("is_rebooted", [False, True], ids=["crash", "reboot"])
 def test_a_daemon_that_has_lost_its_mount_keeps_a_prefix(tmp_path, is_rebooted):
-    """Rules 206 and 211. A reboot takes the commit, so the removal after it must not arrive."""
+    """A reboot takes the commit, so the removal after it must not arrive."""
     holder, other = machines = [Machine(tmp_path, name) for name in ("n1", "n2")]
     with taken_down(machines), ExitStack() as running:
         holder.init().start()
@@ -305,7 +309,7 @@ def test_a_daemon_that_has_lost_its_mount_keeps_a_prefix(tmp_path, is_rebooted):
 
 
 def test_a_planned_move_takes_all_commits_along(programs, guard_on):
-    """Rule 207."""
+    """Every commit that has returned on the old machine is on the new one after a planned move."""
     a, b, _ = programs
     guard = guard_on(a.node, *SHORT_LEASE, *ALL_BEHIND)
     a("""
@@ -324,7 +328,7 @@ def test_a_planned_move_takes_all_commits_along(programs, guard_on):
 def test_programs_with_and_without_the_library_share_a_database(
     cluster, programs, guard_on, native_on
 ):
-    """Rule 209. The WAL is restarted several times beneath a write lock that the library keeps."""
+    """The WAL is restarted several times beneath a write lock that the library keeps."""
     a, b, _ = programs
     guard_on(a.node, *PATIENT)
     a("db = connect('a.db'); db.execute('CREATE TABLE log(x)'); insert(db, 0)")
@@ -348,7 +352,7 @@ def test_programs_with_and_without_the_library_share_a_database(
 
 
 def test_the_library_keeps_the_write_lock_only_for_a_moment(programs, guard_on, native_on):
-    """Rule 209. A barrier waits for the end of the hold, which no request of the program announces."""
+    """A barrier waits for the end of the hold, which no request of the program announces."""
     a, _, _ = programs
     guard_on(a.node, *PATIENT)
     native = native_on(a.node)
@@ -402,7 +406,8 @@ def connect(guard):
 def test_the_gate_holds_an_answer_until_a_quorum_has_the_change(
     cluster, directory, serve_rows, change, mode, through
 ):
-    """Rule 208. Without the leader, a change cannot be committed before an election."""
+    """The client gets no answer before a quorum has the change. Without the leader, a change cannot be committed before
+    an election."""
     guards = serve_rows(*LONG_LEASE, *mode)
     holder, leader = guards[0].node, cluster.leader()
     leader.paused = True
@@ -432,7 +437,7 @@ def test_each_answered_write_to_an_open_file_survives_the_machine(
 
 
 def test_the_gate_closes_a_connection_whose_change_is_lost(cluster, directory, serve_rows):
-    """Rules 205 and 208."""
+    """If a failover loses a pending commit, its client gets a reset instead of an answer, and the row is set aside."""
     first, second = serve_rows(*SHORT_LEASE, *ALL_BEHIND, "--keep-running")
     leader = cluster.leader()
     with connect(first) as client:

@@ -1,4 +1,4 @@
-"""What small writes into large files cost, and for how long replaced content stays (Rule 200)."""
+"""What small writes into large files cost, and for how long replaced content stays."""
 
 import os
 import shutil

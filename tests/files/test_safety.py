@@ -72,7 +72,7 @@ def test_safety_follows_the_backup_and_the_members(machines, tmp_path):
 
 
 def test_no_machine_may_be_wiped_while_another_lacks_blocks(machines):
-    """Rule 76."""
+    """`can-stop --wipe` asks all members for their blocks anew, and refuses while another one lacks some."""
     n1, _, n3 = machines
     assert can_stop(n1, "n2", "--wipe", "--wait").returncode == 0
     n3.disk = SmallDisk(n3.directory / "disk")

@@ -1,4 +1,4 @@
-"""A node that is slow with the tree: it takes turns with a busy one (Rule 15), and shows no empty database."""
+"""A node that is slow with the tree takes turns with a busy one, and shows no empty database."""
 
 from contextlib import contextmanager
 
@@ -48,7 +48,7 @@ def test_a_node_that_applies_slowly_commits(programs, slow, tmp_path):
 def test_a_node_that_applies_slowly_shows_a_database_whole_or_gone(
     programs, slow, settle, tmp_path, call
 ):
-    """database-is-a-file, Rule 50: the tree gets the entry's change after the deletion, and after its announcement has
+    """database-is-a-file: the tree gets the entry's change after the deletion, and after its announcement has
     expired."""
     (wal,), log, writer = slow.node.data.glob("dbs/*/wal"), tmp_path / "trace", programs[-1]
     writer("_ = calls.sql('app.db', 'rwc', 'CREATE TABLE t(x)')")

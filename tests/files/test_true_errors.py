@@ -1,4 +1,4 @@
-"""After an error of `close`, `fsync` or `rename`, the change is never made (Rules 144 and 145)."""
+"""After an error of `close`, `fsync` or `rename`, the change is never made."""
 
 import signal
 import subprocess

@@ -1,4 +1,5 @@
-"""Rule 119 beside full nodes: one file has a block that nobody provides. test_witness.py has the case of two nodes."""
+"""Beside full nodes, one file has a block that nobody provides, which must not hold up the rest. test_witness.py has
+the case of two nodes."""
 
 import os
 import shutil

@@ -72,7 +72,8 @@ def three_voters(machines):
 
 
 def test_a_promotion_that_waits_stops_neither_writes_nor_another_promotion(machines):
-    """Rule 66."""
+    """A promotion waits until a quorum of the new voters has every block. Writes go on meanwhile, and it can be
+    cancelled."""
     n1, n2, n3, _ = machines
     join(n2, n1)
     change(n1, "promote", "n2")
@@ -91,7 +92,7 @@ def test_a_promotion_that_waits_stops_neither_writes_nor_another_promotion(machi
 
 
 def test_a_removal_that_waits_can_be_cancelled_or_finished_by_a_new_node(three_voters):
-    """Rule 66."""
+    """A removal waits while the remaining voters lack blocks, until it is cancelled or a new node has them."""
     n1, n2, n3, n4 = three_voters
     change(n1, "remove", "n3")
     # It has one of the two copies, so it has to remain a full member, also when it connects again.

@@ -1,4 +1,4 @@
-"""In the directory of a running application, changes are records in the log, and may be written behind (Rules 131 to 137)."""
+"""In the directory of a running application, changes are records in the log, and may be written behind."""
 
 import pytest
 from guarded import BEHIND, SHORT_LEASE, stop, tree_bytes, write_without_the_leader
@@ -36,7 +36,7 @@ def test_by_default_a_quorum_has_each_change_when_it_returns(cluster, programs, 
 
 
 def test_other_nodes_show_a_record_at_once(programs, guard_on):
-    """Rule 49."""
+    """Right after each write, `stat` on another node shows the new size."""
     a, b, _ = programs
     guard_on(a.node)
     there = b("os.getcwd()")
@@ -48,7 +48,8 @@ def test_other_nodes_show_a_record_at_once(programs, guard_on):
 
 
 def test_a_change_needs_no_quorum_but_the_next_one_waits(cluster, programs, guard_on):
-    """Rule 136."""
+    """With write-behind, a change returns without a quorum. Once it has waited for 100 ms, the next change and a sync
+    fail."""
     a, b, c = programs
     guard_on(a.node, *LONG_LEASE, *BEHIND, "--keep-running")
     a("os.mkdir('first'); os.fsync(here := os.open('.', os.O_RDONLY))")
@@ -86,7 +87,8 @@ def test_a_change_reaches_the_others_without_any_call(programs, guard_on):
     ids=["commit", "commit-outside", "file", "directory"],
 )
 def test_a_barrier_waits_for_all_earlier_changes(directory, programs, fail_over, barrier):
-    """Rule 134. The node is stopped long before it would send the changes by itself."""
+    """The changes before a sync or a COMMIT survive a failover. The node is stopped long before it would send the
+    changes by itself."""
     a, b, _ = programs
     a(f"""
         db, outside = [sqlite3.connect(name, isolation_level=None) for name in ('a.db', '../{directory}.db')]
@@ -102,7 +104,7 @@ def test_a_barrier_waits_for_all_earlier_changes(directory, programs, fail_over,
 
 
 def test_a_killed_daemon_keeps_the_changes_that_only_it_had(cluster, goes_on, programs, guard_on):
-    """Rule 131."""
+    """A change is in its node's journal before its call returns, so the restarted daemon shows it and sends it."""
     a, b, _ = programs
     guard_on(a.node, *LONG_LEASE, *BEHIND, "--keep-running")
     a("os.mkdir('first'); os.fsync(os.open('.', os.O_RDONLY))")
@@ -115,7 +117,8 @@ def test_a_killed_daemon_keeps_the_changes_that_only_it_had(cluster, goes_on, pr
 
 @pytest.mark.parametrize("options", [BEHIND])
 def test_changes_whose_epoch_has_ended_are_set_aside(cluster, programs, fail_over, set_aside):
-    """Rule 133, one-instance, nothing-discarded."""
+    """one-instance, nothing-discarded: a change that was uncommitted at a failover never takes effect. Its content goes
+    to lost+found, and a later sync fails."""
     a, b, _ = programs
     a("write('f', 'old'); os.fsync(here := os.open('.', os.O_RDONLY))")
     write_without_the_leader(cluster, programs, "write('f', 'late'); reader = open('f')")
@@ -139,7 +142,7 @@ def test_a_planned_move_takes_all_changes_along(programs, guard_on):
 
 @pytest.mark.parametrize("place", ["in an application", "elsewhere"])
 def test_scattered_writes_take_about_their_size(programs, guard_on, settle, place):
-    """Rule 85."""
+    """Small writes into a large file are stored as patches, and an open reader keeps its version."""
     a, b, _ = programs
     if place == "in an application":
         guard_on(a.node)

@@ -33,7 +33,7 @@ def age_in_metrics(node):
 
 
 def test_what_is_written_to_open_files_outlives_their_machine(cluster, programs, settle):
-    """written-back, Rule 48: the program neither syncs nor closes."""
+    """written-back: the program neither syncs nor closes."""
     a, b, c = programs
     a(f"for name in {list(WAYS)}: write(name, 'old')")
     for name, (code, _) in WAYS.items():

@@ -87,7 +87,8 @@ RAISES = {
 @pytest.mark.parametrize("lead", [1, 2])
 @pytest.mark.parametrize("way", RAISES)
 def test_a_write_in_place_on_an_outdated_version_fails(programs, settle, set_aside, way, lead):
-    """newest-wins, Rule 140. With a lead of one, both nodes write the same number."""
+    """newest-wins: a write in place loses if another node has changed the same bytes, even to the same value. With a
+    lead of one, both nodes write the same number."""
     a, b, c = programs
     a("write('counter', '0')")
     settle()
@@ -107,7 +108,7 @@ def test_a_write_in_place_on_an_outdated_version_fails(programs, settle, set_asi
 
 
 def test_a_merge_does_not_make_an_old_read_pass_for_a_new_one(programs, settle):
-    """newest-wins, Rule 140: each program fills a slot of its own, syncs it, and then raises the count that it has read."""
+    """newest-wins: each program fills a slot of its own, syncs it, and then raises the count that it has read."""
     a, b, c = programs
     a("write('table', '0..')")
     settle()
@@ -152,7 +153,7 @@ LMDB_KEYS = "[key.decode() for key, _ in store.begin().cursor()]"
 
 
 def test_lmdb_without_its_locks_keeps_each_commit_that_has_succeeded(programs, settle):
-    """newest-wins, Rule 140: the two programs keep the store open, and take turns."""
+    """newest-wins: the two programs keep the store open, and take turns."""
     a, b, c = programs
     for program in (a, b):
         program("import lmdb; store = lmdb.open('store', lock=False)")
@@ -167,7 +168,8 @@ def test_lmdb_without_its_locks_keeps_each_commit_that_has_succeeded(programs, s
 
 @pytest.mark.parametrize("writemap", [False, True])
 def test_lmdb_is_used_on_one_node_at_a_time(programs, program_on, settle, set_aside, writemap):
-    """Rule 141: a second program on the first node works."""
+    """A program on another node cannot open the store while it is in use, but a second program on the first node
+    can."""
     a, b, _ = programs
     neighbour = program_on(a.node)
     opens = f"""
@@ -191,7 +193,7 @@ def test_lmdb_is_used_on_one_node_at_a_time(programs, program_on, settle, set_as
 def test_a_program_with_a_copy_of_shared_memory_writes_nothing_beside_it(
     programs, program_on, settle
 ):
-    """Rule 141: these are the calls of a writer of LMDB that never reads. Its data file is the newest one."""
+    """These are the calls of a writer of LMDB that never reads. Its data file is the newest one."""
     a, b, c = programs
     a("write('memory', '..'); write('data', '..')")
     for program in (a, b):

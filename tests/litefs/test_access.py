@@ -76,7 +76,7 @@ SHARED = (f'owner: "{OWNER}"', f'group: "{GROUP}"')
     ids=["default", "shared", "readable"],
 )
 def test_the_settings_of_the_mount_hold(node, litefs, settings, expected):
-    """Rule 184."""
+    """With LiteFS, the mount's owner, group and mode decide what each local user can do."""
     set_up(node, litefs, *settings).start()
     node.sql("app.db", "CREATE TABLE t(x)", "INSERT INTO t VALUES (1)")
     wait_for(lambda: "app.db" in node.databases(), LONG, "the API to list the database")

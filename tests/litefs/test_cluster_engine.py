@@ -62,7 +62,7 @@ def test_join_takes_the_engine_from_the_cluster(machines):
 
 @pytest.mark.parametrize("engine, other", [("litefs", "embedded"), ("embedded", "litefs")])
 def test_a_node_with_another_engine_never_votes(machines, engine, other):
-    """Rule 183. It is refused while it says so, and stops if its file is changed afterwards."""
+    """A node with another engine is refused while it says so, and stops if its file is changed afterwards."""
     n1, n2 = machines
     secret = token(found(n1, engine))
     asked = n2.cli("join", secret, "--server", n1.mesh, "--engine", other, *n2.place())

@@ -104,7 +104,7 @@ def test_the_usual_template_migrates_once_for_each_version(machines, tmp_path):
     refused = n1.ask_cli("switchover", "--to", far.name, check=False)
     assert "litefs.candidate: false" in refused.stderr
 
-    # Rule 186: two machines are deployed at once, and the second one waits for the first one's migration.
+    # Two machines are deployed at once, and the second one waits for the first one's migration.
     assert n2.stop() == 0
     (n2.directory / "hold").touch()
     install(n2, 3).start(ready=False)

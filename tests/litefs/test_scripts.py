@@ -39,7 +39,7 @@ def test_a_command_writes_right_after_its_promotion(cluster, db, litefs):
 
 
 def test_a_learner_is_not_the_primary(cluster, db, litefs):
-    """Rule 185. It hands over when it is demoted, and neither a script nor LiteFS's own handoff promotes it."""
+    """A primary hands over when it is demoted, and neither a script nor LiteFS's own handoff promotes a learner."""
     learner, voter = cluster.leader(), cluster.followers()[0]
     cluster.command("member", "demote", learner.name, "--config", voter.config)
     try:

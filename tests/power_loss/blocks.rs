@@ -6,7 +6,7 @@ use litefs_py_blocks::{Block, BlockError, BlockStore, Content, GROUP_IDS};
 
 use crate::cuts::{Effort, Notes, Subject, everywhere};
 
-/// no-lost-ack, Rule 63: a block that was stored or confirmed stays, and no block is there in part.
+/// no-lost-ack: a block that was stored or confirmed stays, and no block is there in part.
 #[test]
 fn a_stored_block_survives_a_cut_at_every_operation() {
     everywhere("blocks", &Store, Effort::asked(1, 5));

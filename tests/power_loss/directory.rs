@@ -10,7 +10,7 @@ use litefs_py_node::{DataDirectory, DataDirectoryError};
 
 use crate::cuts::{Effort, Notes, Subject, everywhere};
 
-/// nothing-discarded, Rule 5: no boot number repeats, and another node's history is neither adopted nor set aside only
+/// nothing-discarded: no boot number repeats, and another node's history is neither adopted nor set aside only
 /// in part.
 #[test]
 fn the_data_directory_survives_a_cut_at_every_operation() {

@@ -13,7 +13,7 @@ use litefs_py_store::{Database, PageFile, Store};
 use crate::cuts::{Effort, Notes, Subject, everywhere};
 use crate::transactions::{Locks, Transaction, history, snapshot};
 
-/// one-history, Rule 9: into a database that is open in WAL mode, and into one with a rollback journal.
+/// one-history: a snapshot is installed into a database that is open in WAL mode, and into one with a rollback journal.
 #[test]
 fn a_database_that_is_installed_survives_a_cut_at_every_operation() {
     for wal in [true, false] {
@@ -65,7 +65,7 @@ impl Install {
     }
 }
 
-/// one-history, Rule 9: no database had that name before.
+/// one-history: no database had that name before.
 #[test]
 fn a_first_install_survives_a_cut_at_every_operation() {
     everywhere("newcomer", &Newcomer(Install::new(true)), Effort::asked(2, 20).sparing(3));

@@ -44,8 +44,7 @@ fn nodes_recover_from_hundreds_of_power_losses() {
     }
 }
 
-/// Rules 131 to 136 and 201 to 211: with write-behind, a directory and its databases are as they were at one moment, with all
-/// that was synced or answered.
+/// With write-behind, a directory and its databases are as they were at one moment, with all that was synced or answered.
 #[test]
 fn an_application_with_write_behind_recovers_a_prefix_of_its_changes() {
     let mut rng = StdRng::seed_from_u64(number("POWER_LOSS_SEED").unwrap_or(1));
@@ -181,7 +180,7 @@ fn power(cluster: &mut Cluster, nodes: &[usize], rng: &mut StdRng) -> usize {
     nodes.len()
 }
 
-/// Rule 7: a node ends if a sync of one of these fails. Any other file is a copy that it can do without or get again:
+/// A node ends if a sync of one of these fails. Any other file is a copy that it can do without or get again:
 /// a staged transaction, a draft, the history of leaders.
 const DURABLE_TRUTH: [&str; 3] = ["/data/raft/log/", "/data/raft/state", "/data/dbs/"];
 

@@ -17,7 +17,7 @@ use litefs_py_raft::{
 use crate::cuts::{Effort, Notes, Subject, everywhere};
 
 /// no-lost-ack, one-history: every acknowledged entry is in the log, even one that was accepted from unsynced data, and
-/// a term has only one leader. Rules 10, 11 and 19.
+/// a term has only one leader.
 #[test]
 fn raft_survives_a_cut_at_every_operation() {
     everywhere("raft", &Group::new(), Effort::asked(4, 1000).sparing(2));

@@ -11,7 +11,7 @@ use sha2::{Digest, Sha256};
 
 use crate::cuts::{Effort, Notes, Subject, everywhere};
 
-/// no-lost-ack, Rule 19: a log entry that names a file is acknowledged when the file is "there".
+/// no-lost-ack: a log entry that names a file is acknowledged when the file is "there".
 #[test]
 fn staged_files_survive_a_cut_at_every_operation() {
     everywhere("staged", &Staged, Effort::asked(1, 5).sparing(3));

@@ -1,7 +1,6 @@
 //! The store: database files, records, checkpoints, what is pinned, what is deleted or set aside.
 //!
-//! The log is assumed to be durable, as the Raft log is. It is purged as Rule 11 says, up to what every database has
-//! durably.
+//! The log is assumed to be durable, as the Raft log is. It is purged only up to what every database has durably.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -16,7 +15,7 @@ use litefs_py_store::{CheckpointMode, Database, JournalMode, Snapshot, Store};
 use crate::cuts::{Effort, Notes, Subject, everywhere};
 use crate::transactions::{Locks, Transaction, history};
 
-/// no-lost-ack, nothing-discarded; Rules 7 to 9 and 11 to 13.
+/// no-lost-ack, nothing-discarded: after a power cut at any operation, the store recovers the databases that the log describes.
 #[test]
 fn the_store_survives_a_cut_at_every_operation() {
     everywhere("store", &Databases::new(), Effort::asked(3, 40));
@@ -145,7 +144,7 @@ impl Life<'_> {
         }
     }
 
-    /// Rule 11. Pages that a reader keeps out of the file are written beside it.
+    /// Makes the databases durable, as is needed before a purge. Pages that a reader keeps out of the file are written beside it.
     fn make_durable(&mut self) {
         let last = self.log.last().map_or(0, |(last, _)| *last);
         for database in self.store.databases() {
@@ -271,7 +270,7 @@ impl Life<'_> {
         there.into_iter().map(|(name, (index, number))| (name, index, number)).collect()
     }
 
-    /// Rule 13: the bytes are what the position says, and the position is what the log says.
+    /// Checks that the bytes are what the position says, and that the position is what the log says.
     fn check(&self, going: bool, gone: bool) {
         let expected = self.expected(u64::MAX);
         for database in self.store.databases() {

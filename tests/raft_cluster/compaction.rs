@@ -7,7 +7,7 @@ use crate::world::{World, until};
 
 const SMALL: Compaction = Compaction { after: 1 << 30, keep: 4_000, most: 40_000 };
 
-/// Rule 11, and a restart finds all of it again.
+/// The log is purged only up to what the databases have durably, and a restart finds all data again.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_compacted_node_starts_again() {
     let mut world = World::new(1, 1);
@@ -84,7 +84,7 @@ async fn a_node_too_far_behind_gets_a_snapshot() {
     assert_eq!(world.running[&behind].replica.state.lock().snapshots, 0);
 }
 
-/// A snapshot of databases larger than a frame. Rule 73: the tree is read last, so it has the files of all their rows.
+/// The databases of this snapshot are larger than a frame. The tree is read last, so it has the files of all their rows.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_new_node_gets_large_databases() {
     let mut world = World::new(1, 2);

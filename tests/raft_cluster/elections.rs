@@ -28,7 +28,7 @@ async fn three_nodes_elect_and_agree() {
     let command = world.commit(leader, "a.db", payload);
     let refused = world.node(follower).submit(leader, term, command).await;
     assert_eq!(refused, Err(ProposeError::NotLeader { leader: Some(leader) }));
-    // A proposal for an earlier term never gets into the log (Rule 6).
+    // A proposal for an earlier term never gets into the log.
     let payload = litefs_py_logic::cluster::Payload::Inline(vec![1].into());
     let command = world.commit(leader, "a.db", payload);
     world.node(leader).submit(leader, term - 1, command.clone()).await.unwrap();

@@ -1,4 +1,4 @@
-//! Rule 19: payloads beside the log.
+//! Large payloads are staged in files beside the log, which are kept as long as an entry refers to them.
 
 use std::time::Duration;
 

@@ -277,7 +277,7 @@ impl World {
     pub async fn write(&mut self, name: &str, bytes: usize) -> EntryId {
         let payload = Payload::Inline(Bytes::from(vec![self.sequence as u8; bytes]));
         let command = self.commit(self.leader().await, name, payload);
-        // With the default timers a leader can be replaced, or refuse a proposal, which is then repeated (Rule 5).
+        // With the default timers a leader can be replaced, or refuse a proposal, which is then repeated.
         let patience = if self.election == NEVER { SOON } else { Duration::from_secs(1) };
         until("a commit", || async {
             let leader = self.leader().await;

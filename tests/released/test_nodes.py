@@ -151,7 +151,8 @@ def test_the_releases_of_an_application_come_back_with_their_data(places, archiv
 
 @pytest.mark.parametrize("archive", UNRAISED, ids=lambda path: path.parent.name)
 def test_the_version_waits_for_every_member_and_imports_its_files(places, archive):
-    """Rules 150 and 153. n3 has missed the backup's claims, and would refuse the target without them."""
+    """The cluster's version is raised only while all members are connected, and imports the files of all of them. n3
+    has missed the backup's claims, and would refuse the target without them."""
     n1, n2, n3 = places.values()
 
     def wait_until_it_waits_for(words):

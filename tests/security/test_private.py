@@ -83,7 +83,8 @@ def test_a_refused_import_of_a_private_file_leaves_nothing(node, tmp_path):
 
 
 def test_a_user_cannot_take_away_what_another_has_in_the_top_directory(node):
-    """Rule 181."""
+    """In the top directory, only its owner or root removes or renames a directory, or a file that others may not
+    write."""
     top = node.mount
     for user, name in ((SHOP, "shop"), (BLOG, "blog")):
         assert as_user(user, "mkdir", "-m", "770", top / name).returncode == 0
@@ -138,7 +139,7 @@ def read_as(user, groups, url):
 
 
 def test_without_a_token_a_user_learns_only_the_names_that_it_could_list(node):
-    """Rule 182. The owner of a directory needs no rights to the top one, as an added application has none."""
+    """The owner of a directory needs no rights to the top one, as an added application has none."""
     for directory, mode, user in (("patients", 0o700, SHOP), ("public", 0o755, 0)):
         (node.mount / directory).mkdir(mode)
         os.chown(node.mount / directory, user, user)
@@ -164,7 +165,7 @@ def test_without_a_token_a_user_learns_only_the_names_that_it_could_list(node):
 
 
 def test_reports_that_may_name_any_file_are_for_root(node):
-    """Rule 182."""
+    """Another user than root is refused the reports that may name files, and sees problems without their texts."""
     code = ["--output", "/dev/null", "--write-out", "%{http_code}"]
     for path in ("/nodes", "/doctor", "/restore", "/diverged", "/members/n1/can-stop"):
         assert [ask(node, user, path, *code) for user in (0, BLOG)] == ["200", "403"], path

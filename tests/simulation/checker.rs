@@ -7,13 +7,13 @@
 //!   each list that is read where it must be already.
 //! - invisible-until-committed: nobody reads more rows than transactions were committed, unless they form groups; and
 //!   every list that is read is the beginning of the last one.
-//! - A read index covers every entry that was applied before the read began (Rule 72).
-//! - A write lock is given to one node at a time (Rule 14).
+//! - A read index covers every entry that was applied before the read began.
+//! - A write lock is given to one node at a time.
 //! - Nothing of a transaction that was rolled back is ever seen.
-//! - A clone does not write (Rule 108).
+//! - A clone does not write.
 //!
 //! In a *window*, which the faults of machines open, the history may fork. From then on, the invariants that span two nodes or
-//! two lives of a node end. What remains is Rule 103: no two nodes go on serving that have applied different entries.
+//! two lives of a node end. One remains: no two nodes go on serving that have applied different entries.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -76,7 +76,7 @@ pub struct Ledger {
     seen: BTreeMap<(String, usize), u64>,
     /// Nodes that lost power after their disk had faked a sync. The invariants do not apply to them.
     pub damaged: BTreeSet<usize>,
-    /// The databases that a node reports as being of another history than its log (Rule 112), each with that node.
+    /// The databases that a node reports as being of another history than its log, each with that node.
     pub contradicting: BTreeSet<(String, usize)>,
     pub acknowledged: u64,
     pub refused: u64,
@@ -176,7 +176,7 @@ impl Ledger {
     pub fn check_read_index(&mut self, node: usize, index: u64, applied_before: u64) {
         if index < applied_before {
             let why = format!("n{node} reads at {index}, after entry {applied_before} was applied");
-            self.forks("Rule 72", &why);
+            self.forks("a read index covers all applied entries", &why);
         }
     }
 
@@ -206,7 +206,7 @@ impl Ledger {
         if self.done_with.get(&(name.to_owned(), node)).is_some_and(|done| *done >= ticket) {
             return;
         }
-        // Rule 55: the write lock of an application's database ends with the grant.
+        // The write lock of an application's database ends with the grant.
         let is_revocable = name.starts_with(crate::instances::NAME);
         let is_recent = |at: &u64| machine().now < at + 2_000_000_000;
         // A request can arrive after its node has died. The leader grants it, and frees that lock without a message.
@@ -220,7 +220,7 @@ impl Ledger {
         {
             let why =
                 format!("the lock of {name} is n{other}'s in term {term}, and given to n{node}");
-            self.broken_unless_forked("Rule 14: granted once", &why);
+            self.broken_unless_forked("granted once", &why);
         }
     }
 
@@ -374,7 +374,7 @@ impl Ledger {
     /// Records an acknowledged transaction, and measures the stall before it.
     pub fn made(&mut self, node: usize, began: u64) {
         if node == CLONE && !self.is_in_window {
-            self.broken("Rule 108", "a clone has acknowledged a transaction");
+            self.broken("one process speaks for a node", "a clone has acknowledged a transaction");
         }
         self.commit_times.push((began, self.nodes[node].applied));
         let now = machine().now;

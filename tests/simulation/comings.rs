@@ -2,7 +2,7 @@
 //!
 //! - Players repeat operations of SQLite that were recorded (tests/record), on a database of their own: what
 //!   lies in its file then has to be what SQLite had left, byte for byte. Of a WAL no recording can be
-//!   repeated: its wal-index is memory, which was not recorded, and which the daemon goes by (Rule 4).
+//!   repeated: its wal-index is memory, which was not recorded, and which the daemon goes by.
 //! - Scratchers, on every node, make one database, fill it, VACUUM it, and delete it.
 //!
 //! The databases that both leave behind have to be the same on all nodes at the end.

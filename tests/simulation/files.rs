@@ -2,7 +2,7 @@
 //!
 //! A program on each node writes a file, renames it, and appends its number to a list that all share. A number whose
 //! append was answered is in the list once (no-lost-ack). Whoever reads a number finds its file, whole. And of the
-//! nodes that create one name, only one succeeds (Rule 31).
+//! nodes that create one name, only one succeeds.
 //!
 //! Between these rounds it writes rising numbers into its own slot of a shared file, and counts under a lock:
 //! - newest-wins: no slot ever shows less than was acknowledged for it, and no failed write replaces a later one.
@@ -58,7 +58,7 @@ static CREATED: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
 
 type Result<T> = std::result::Result<T, FileError>;
 
-/// Every third file is a block. Half of these have one of a few contents, so nodes register the same block (Rule 63).
+/// Every third file is a block. Half of these have one of a few contents, so nodes register the same block.
 fn content(number: u64) -> Vec<u8> {
     match number % 6 {
         0 => number.to_be_bytes().repeat(9000),
@@ -105,7 +105,7 @@ fn round(sim: &Sim, files: &Files, node: usize) -> Result<()> {
     let to = (ROOT, name.as_bytes());
     block_on(files.names.rename(from, to, Renaming::Replace, (UNSEEN, UNSEEN)))?;
 
-    // The block that this replaces expires, and the nodes remove it while others arrive (Rules 64 and 65).
+    // The block that this replaces expires, and the nodes remove it while others arrive.
     if number.is_multiple_of(2) {
         let replaced = Entry { size: 0, ..create(sim, files, &format!("replaced-{node}"))? };
         write(files, &replaced, &(!number).to_be_bytes().repeat(9000), None)?;

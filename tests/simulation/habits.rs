@@ -1,4 +1,4 @@
-//! Applications that take a database for themselves, or change its journal mode (Rules 20 to 22).
+//! Applications that take a database for themselves, or change its journal mode.
 
 use rusqlite::Connection;
 
@@ -44,7 +44,8 @@ impl Habits {
         let mode = chance().pick(&["wal", "wal", "delete", "truncate", "persist"]).unwrap();
         if pragma(connection, "locking_mode")? == "exclusive" {
             // `sqlite3PagerCloseWal` keeps cached pages that others have changed since the last read. That loses their
-            // commits on a plain disk too. Rule 22 helps only a connection that releases its lock afterwards.
+            // commits on a plain disk too. The node's own change counter helps only a connection that releases its lock
+            // afterwards.
             connection.execute_batch("pragma shrink_memory")?;
         }
         let before = pragma(connection, "journal_mode")?;

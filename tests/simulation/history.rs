@@ -1,6 +1,5 @@
 //! The instances of the application change their directory in one known order, most of them with write-behind. Each new
-//! instance checks that it finds a prefix of that history, with all that was synced or came before a COMMIT (Rules 131 to 137, and
-//! 201 to 211).
+//! instance checks that it finds a prefix of that history, with all that was synced or came before a COMMIT.
 //!
 //! Step `n` writes the file `new`, renames it to `n`, writes `n` into its slot of the file `slots`, removes `n - 2`,
 //! and inserts `n` into one of two databases without a sync.

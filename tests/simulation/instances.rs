@@ -2,7 +2,7 @@
 //!
 //! A program on each node takes the grant from whoever has it, without waiting for any lease. Its instance then counts
 //! in memory, into a database and into a file. No instance is ever stopped: it goes on until a write fails, and keeps
-//! its handles even then. So only the fences keep the counts in order: Rule 53, Rule 54, Rule 55, Rule 56.
+//! its handles even then. So only the checks of the epoch and the fencing of handles keep the counts in order.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -65,7 +65,7 @@ pub fn begin(sim: &Arc<Sim>, up: &Up) {
         let mut history = None;
         while !app::is_quiet() {
             if app::chance().one_in(12) {
-                // Rule 56: only the end of its process keeps an instance from changing names in a later epoch.
+                // Only the end of its process keeps an instance from changing names in a later epoch.
                 history = None;
                 if let Some(instance) = guard.take_grant().and_then(|epoch| guard.start(epoch)) {
                     history = guard.resume_history(&instance);

@@ -1,4 +1,4 @@
-//! A node's kernel as its applications see it: open files, locks, and the page cache of the database file. Rule 16: the
+//! A node's kernel as its applications see it: open files, locks, and the page cache of the database file. The
 //! daemon has to invalidate the pages that it changes, or readers see old ones.
 
 use std::collections::BTreeMap;
@@ -21,7 +21,7 @@ use crate::requests::{Daemon, Requests};
 
 const PAGE: u64 = 4096;
 
-/// Ignores the daemon's invalidations, to show that the simulation detects their absence (Rule 16).
+/// Ignores the daemon's invalidations, to show that the simulation detects their absence.
 pub static DEAF: AtomicBool = AtomicBool::new(false);
 
 /// One mount.
@@ -276,7 +276,7 @@ impl Process {
         self.step();
         let pid = self.pid;
         let look_up = move |files: &Arc<dyn DatabaseFiles>| {
-            // Rule 138.
+            // As on the mount, a lookup beside the database proves that the process sees its directory.
             if kind != FileKind::Database && files.unproven_processes().contains(&pid) {
                 files.prove_reach(pid);
             }

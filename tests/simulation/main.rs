@@ -11,7 +11,7 @@
 //! docs/internals/testing.md has the kinds of seed, and the switches with which some seeds have to fail.
 //!
 //! Promises: no-lost-ack, one-history, invisible-until-committed, one-primary, caught-up,
-//! nothing-discarded, bounded-answer, readers-go-on, converges. Rules 1 to 22 and 103 to 110
+//! nothing-discarded, bounded-answer, readers-go-on, converges. It also covers forks, old copies and clones
 //! ([`checker`] says what is looked at).
 #![allow(clippy::unwrap_used, clippy::cast_precision_loss)]
 // The simulation replaces functions of the C library, whose numbers have C's types.

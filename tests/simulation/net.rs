@@ -169,7 +169,7 @@ impl Inner {
 
     fn is_cut(&self, from: usize, to: usize) -> bool {
         match (from, to) {
-            // Rule 108, as `is_clone` in src/mesh/shared.rs keeps it.
+            // A node refuses a clone while it is connected to the original, as `is_clone` in src/mesh/shared.rs does.
             (CLONE, other) | (other, CLONE) => {
                 !self.twin.reached.contains(&other) || self.connections[other][self.twin.original]
             }

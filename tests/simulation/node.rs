@@ -37,7 +37,7 @@ use crate::os::threads;
 use crate::requests::Daemon;
 use crate::witness::SimWitness;
 
-/// The exit code of a node that has halted (Rule 103).
+/// The exit code of a node that has halted, because a leader's history has forked from its own.
 pub const HALTED: i32 = 78;
 
 const COMPARISON_INTERVAL: Duration = Duration::from_millis(50);
@@ -350,7 +350,7 @@ fn run(sim: &Arc<Sim>, life: Life) {
     }
 }
 
-/// Rule 112: the daemon's status makes this comparison, which may find something only after a fork.
+/// Compares the node's files with its log, as the daemon's status does. That may find something only after a fork.
 async fn compare_with_log(sim: Arc<Sim>, up: Up) {
     loop {
         tokio::time::sleep(COMPARISON_INTERVAL).await;
@@ -361,7 +361,7 @@ async fn compare_with_log(sim: Arc<Sim>, up: Up) {
         ledger.contradicting.retain(|(_, node)| *node != up.life.node);
         for name in names {
             let why = format!("n{}: the files of {name} contradict its log", up.life.node);
-            ledger.forks("Rule 112", &why);
+            ledger.forks("files match the log", &why);
             ledger.contradicting.insert((name.to_string(), up.life.node));
         }
     }

@@ -1,8 +1,7 @@
 """SQLite's mptester through the mount: several processes on one database, some of which crash.
 
 On one node as on the plain file system; and with its processes on all three nodes, each of another
-version of SQLite. crash01 leaves transactions half-written nine times (no-lost-ack, one-history;
-Rules 2 and 8).
+version of SQLite. crash01 leaves transactions half-written nine times (no-lost-ack, one-history).
 
 What the product refuses is taken out of the scripts here, piece by piece, so that the rest of them
 still runs; `REFUSED` says what and why, and that it is refused is tried too. SQLite cannot run the

@@ -1,4 +1,4 @@
-"""Three versions of SQLite, which each lock, spill and order the writes of a frame in their own way (no-lost-ack, Rule 20)."""
+"""Three versions of SQLite, which each lock, spill and order the writes of a frame in their own way (no-lost-ack)."""
 
 import pytest
 from conftest import run_in, same_everywhere
@@ -41,7 +41,7 @@ def test_all_kinds_of_exclusive_use(cluster_for, sqlite):
 
 @pytest.mark.parametrize("has_library", [False, True], ids=["plain", "library"])
 def test_spilled_and_padded_transactions(cluster_for, sqlite, has_library):
-    """Without power-safe overwrite, SQLite pads each commit to a sector with copies of its last frame. Rule 42."""
+    """Without power-safe overwrite, SQLite pads each commit to a sector with copies of its last frame."""
     cluster, db = cluster_for("wal"), f"padded-{sqlite.name}-{has_library}.db"
     cluster.create(db, "PRAGMA page_size = 1024", *SCHEMA)
     node, other = cluster.followers()

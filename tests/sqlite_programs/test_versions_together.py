@@ -2,7 +2,7 @@
 
 Applications bring their own SQLite. Each client counts a row into a table and into a counter in one
 transaction, looks whether both agree, and checkpoints in every mode; each version has its own way with
-the WAL, the wal-index and its checkpoints. one-history, no-lost-ack; Rules 2 to 4, and the turns that
+the WAL, the wal-index and its checkpoints. This tests one-history and no-lost-ack, and the turns that
 checkpoints and writers take for versions with the WAL-reset bug (3.7.0 to 3.51.2).
 """
 

@@ -122,7 +122,7 @@ def database_file(node, name):
 @fault("rot-while-stopped", 1)
 def rot_while_stopped(world, rng):
     """Corrupts a database while its node is down. The start finds what the log does not overwrite, sets it aside,
-    reports it, and fetches the database from the other nodes (Rule 13)."""
+    reports it, and fetches the database from the other nodes."""
     node, how = some_node(world, rng), rng.choice([signal.SIGKILL, signal.SIGTERM])
     names = sorted(node.positions() or ())
     world.daemons.kill(node, hold=True, how=how)
@@ -131,7 +131,7 @@ def rot_while_stopped(world, rng):
     world.note(database=rot.name, pages=rot.pages(), how=how.name)
     if how == signal.SIGKILL:
         # A file that the daemon was just writing has no known checksum (src/store/directory/resume.rs). The next daemon finds the
-        # damage only when it has written that transaction again, and then exits (Rule 7).
+        # damage only when it has written that transaction again, and then exits.
         node.expected_error = f"error={rot.name}: diverged: the position after a transaction"
     world.daemons.release(node)
     try:

@@ -61,7 +61,7 @@ def test_the_promises_hold_under_a_nemesis(tmp_path, seconds, which, first, leas
 
 
 def test_an_operator_who_wipes_all_machines_in_turn_loses_nothing(tmp_path):
-    """Rule 76."""
+    """An operator wipes one machine after the other, and no data is lost."""
     if reason := isolation.why_not(newest_build()):
         pytest.skip(reason)
     options = ["--procedures", "wipe-in-turn", "--seed", 1, "--directory", tmp_path]

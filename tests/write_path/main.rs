@@ -64,7 +64,7 @@ fn every_node_writes() {
     });
 }
 
-/// invisible-until-committed, Rule 6: a COMMIT waits while the log takes nothing, and nobody reads its
+/// invisible-until-committed: a COMMIT waits while the log takes nothing, and nobody reads its
 /// transaction. That a leader did not take it is no verdict.
 #[test]
 fn a_commit_waits_for_the_log() {
@@ -96,7 +96,7 @@ fn a_commit_waits_for_the_log() {
     });
 }
 
-/// Rules 1 and 18: what another node commits waits for the application that holds the write lock here
+/// What another node commits waits for the application that holds the write lock here
 /// and has lost the cluster's. Nothing of that application's gets into the log any more, and a barrier
 /// says that the entry is not to be seen yet.
 #[test]
@@ -265,7 +265,7 @@ fn a_new_database_begins_after_all_that_was_applied() {
     });
 }
 
-/// Rule 10: after a power loss, files that are gone without a deletion in the log would look like damage.
+/// After a power loss, files that are gone without a deletion in the log would look like damage.
 #[test]
 fn a_deleted_database_stays_on_disk_until_the_commit_mark_is_durable() {
     with_cluster(1, Settings { turn_to_wal: false, ..Settings::default() }, |cluster| {
@@ -495,7 +495,7 @@ fn a_writer_is_known_by_name() {
     });
 }
 
-/// Rule 5: a large transaction whose file is long on its way is not forgotten over the many small ones
+/// A large transaction whose file is long on its way is not forgotten over the many small ones
 /// that its node commits meanwhile.
 #[test]
 fn a_large_transaction_is_not_forgotten_over_many_small_ones() {

@@ -97,7 +97,7 @@ fn miss_two_rows(cluster: &Cluster) -> State {
     state
 }
 
-/// Rule 102: the state knows nothing of this COMMIT's base, and must not refuse it.
+/// The state knows nothing of this COMMIT's base, and must not refuse it.
 #[test]
 fn a_commit_on_a_database_that_is_newer_than_the_state_is_not_refused() {
     with_cluster(2, patient(), |cluster| {
@@ -116,7 +116,7 @@ fn a_commit_on_a_database_that_is_newer_than_the_state_is_not_refused() {
     });
 }
 
-/// Rule 102: the leader repeats a snapshot whose answer was lost. A COMMIT holds the lock until the log goes on.
+/// The leader repeats a snapshot whose answer was lost. A COMMIT holds the lock until the log goes on.
 #[test]
 fn a_snapshot_does_not_wait_for_a_commit_that_only_the_log_can_decide() {
     with_cluster(2, patient(), |cluster| {
@@ -131,7 +131,7 @@ fn a_snapshot_does_not_wait_for_a_commit_that_only_the_log_can_decide() {
     });
 }
 
-/// Rule 102: the node still has the cluster's lock, but lacks its own indeterminate transaction. Writers that took the
+/// The node still has the cluster's lock, but lacks its own indeterminate transaction. Writers that took the
 /// lock again and again would all fail, and keep the snapshot out.
 #[test]
 fn no_writer_begins_on_a_database_that_waits_for_a_snapshot() {
@@ -157,7 +157,7 @@ fn no_writer_begins_on_a_database_that_waits_for_a_snapshot() {
     });
 }
 
-/// Rule 102: the pages that need not be sent are found while a COMMIT with a rollback journal waits for the snapshot.
+/// The pages that need not be sent are found while a COMMIT with a rollback journal waits for the snapshot.
 #[test]
 fn local_pages_are_compared_while_a_commit_keeps_readers_out() {
     with_cluster(2, Settings { turn_to_wal: false, ..patient() }, |cluster| {
@@ -179,7 +179,7 @@ fn local_pages_are_compared_while_a_commit_keeps_readers_out() {
     });
 }
 
-/// Rule 73: the node's tree matches the state, but a row and its file were written while the snapshot was sent.
+/// The node's tree matches the state, but a row and its file were written while the snapshot was sent.
 #[test]
 fn a_tree_that_matches_the_state_is_installed_if_it_has_changed_since() {
     with_cluster(2, Settings::default(), |cluster| {
@@ -199,7 +199,7 @@ fn a_tree_that_matches_the_state_is_installed_if_it_has_changed_since() {
     });
 }
 
-/// Rule 73: the tree is installed although the node's own change of it waits for a verdict that the state lacks.
+/// The tree is installed although the node's own change of it waits for a verdict that the state lacks.
 #[test]
 fn a_row_does_not_precede_its_file_while_the_node_changes_another_file() {
     with_cluster(2, patient(), |cluster| {

@@ -1,6 +1,6 @@
 # machines: n1 n2
 # engines: embedded
-# Rule 195: a large database is converted while its service still writes it, and has every commit afterwards.
+# A large database is converted while its service still writes it, and has every commit afterwards.
 
 # It writes until it is stopped or on the mount, and lists its commits outside its directory. Its arguments are its name, its
 # journal mode, and how it ends.

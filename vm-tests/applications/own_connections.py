@@ -1,7 +1,7 @@
 # machines: n1 n2
 # engines: embedded
 # wants: docker
-# Rule 158: a release fetches a job by a connection of its own, acknowledges it, and fails. The job has to stay.
+# A release fetches a job by a connection of its own, acknowledges it, and fails. The job has to stay.
 
 # With arguments, it fetches one job from that queue, and exits. Without a queue, it writes what no client has asked for.
 WORKER = """

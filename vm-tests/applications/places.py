@@ -1,7 +1,7 @@
 # machines: n1 n2
 # engines: embedded
 # wants: docker
-# Rules 125 and 167: the plan accounts for each place, nothing stays behind unnoticed, and a standby is the same in what
+# The plan accounts for each place, nothing stays behind unnoticed, and a standby is the same in what
 # matters. n2 has containerd's image store, and n1 the classic one.
 
 # It appends to the file of each request below /put, and otherwise reads that.

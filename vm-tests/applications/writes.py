@@ -1,7 +1,7 @@
 # machines: n1
 # engines: embedded
 # wants: docker
-# Rule 167: a service and a command cannot write what a failover would lose, and data in a container's layer is reported.
+# A service and a command cannot write what a failover would lose, and data in a container's layer is reported.
 
 # It writes to the path of each request, and keeps the files of its arguments open.
 WRITER = """

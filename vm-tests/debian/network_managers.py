@@ -1,6 +1,6 @@
 # machines: n1 n2
 # engines: embedded
-# Rule 59, do-no-harm: the floating address survives what ifupdown and systemd-networkd do to its interface, and the machine
+# do-no-harm: the floating address survives what ifupdown and systemd-networkd do to its interface, and the machine
 # keeps its own address and routes. n1 is a cluster of one, and n2 is the client.
 OWN, FLOATING = "192.168.1.1", "192.168.1.50"
 GUARD = (

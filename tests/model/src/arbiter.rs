@@ -57,7 +57,7 @@ impl World {
         }
     }
 
-    /// What Rule 14 and Rule 15 say about a grant, looked at from outside.
+    /// Checks that a lock is granted only after the term's first entry, with no proposal in flight, and in turn.
     fn check_grant(&mut self, leader: usize, term: u64, node: usize, ticket: Ticket) {
         let Some(reign) = self.nodes[leader].reign.as_mut() else { return };
         if reign.granted.replace((node, ticket)) == Some((node, ticket)) {

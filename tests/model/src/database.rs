@@ -115,7 +115,7 @@ impl World {
     fn begin_write(&mut self, node: usize) {
         let state = &mut self.nodes[node];
         let database = &mut state.database;
-        // Rule 4: from the live wal-index.
+        // The base comes from the live wal-index.
         let base = database.head;
         database.writing = Some(Writing::on(base, counter(database.cached.unwrap_or(base))));
         state.app = App::Writing;
@@ -275,7 +275,7 @@ impl World {
         }
     }
 
-    /// Whether [`Self::apply_queued`] would apply something: nobody holds the write lock here (Rule 1).
+    /// Whether [`Self::apply_queued`] would apply something: nobody holds the write lock here.
     pub fn may_apply_queued(&self, node: usize) -> bool {
         let gate = &self.nodes[node].database.gate;
         let free = gate.hold.is_none() || self.is(Break::AppliesBeneathAHold);
@@ -355,7 +355,7 @@ impl World {
         self.step_gate(node, Event::Recalled { ticket, term });
     }
 
-    /// Whether the reservation's end would change something (Rule 15).
+    /// Whether the end of the reservation would change something, because the lock has been recalled.
     pub fn is_reserved_and_recalled(&self, node: usize) -> bool {
         let database = &self.nodes[node].database;
         database.gate.hold.is_none()

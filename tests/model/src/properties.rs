@@ -174,17 +174,17 @@ pub const ONE_HISTORY: &str = "one-history";
 pub const NO_LOST_UPDATE: &str = "one-history: no update is lost";
 pub const INVISIBLE: &str = "invisible-until-committed";
 pub const FENCED: &str = "one-primary: a proposal is in the term that it was meant for";
-pub const RULE_1: &str = "Rule 1: nothing changes beneath a hold";
-pub const RULE_5: &str = "Rule 5: one increment, one answer";
-pub const RULE_6: &str = "Rule 6: what was refused is never applied";
-pub const RULE_8: &str = "Rule 8: nobody else reads an overlay";
-pub const RULE_14_FIRST: &str = "Rule 14: granted after the term's first entry";
-pub const RULE_14_FLIGHT: &str = "Rule 14: granted with no proposal in flight";
-pub const RULE_14_ONCE: &str = "Rule 14: granted once";
-pub const RULE_15_TURN: &str = "Rule 15: one queue";
-pub const RULE_15_RECALL: &str = "Rule 15: a recall beats local waiters";
-pub const RULE_20: &str = "Rule 20: one transaction a hold";
-pub const RULE_20_GOES_ON: &str = "Rule 20: exclusive use outlasts a failed COMMIT";
+pub const UNCHANGED_BENEATH_A_HOLD: &str = "nothing changes beneath a hold";
+pub const ONE_ANSWER: &str = "one increment, one answer";
+pub const REFUSAL_IS_FINAL: &str = "what was refused is never applied";
+pub const OVERLAY_IS_PRIVATE: &str = "nobody else reads an overlay";
+pub const GRANTED_AFTER_FIRST_ENTRY: &str = "granted after the term's first entry";
+pub const GRANTED_WITH_NOTHING_IN_FLIGHT: &str = "granted with no proposal in flight";
+pub const GRANTED_ONCE: &str = "granted once";
+pub const GRANTED_IN_TURN: &str = "one queue";
+pub const RECALL_BEATS_WAITERS: &str = "a recall beats local waiters";
+pub const ONE_TRANSACTION_A_HOLD: &str = "one transaction a hold";
+pub const EXCLUSIVE_USE_GOES_ON: &str = "exclusive use outlasts a failed COMMIT";
 
 pub const A_WRITE_SUCCEEDS: &str = "a write succeeds on each node";
 pub const CHANGED_IN_FLIGHT: &str = "a leader changes with a proposal in flight";
@@ -270,17 +270,17 @@ pub fn all() -> Vec<Property<Cluster>> {
         always!(NO_LOST_UPDATE, no_lost_update),
         always!(INVISIBLE, invisible_until_committed),
         always!(FENCED, fenced),
-        always!(RULE_1, nothing_changes_beneath_a_hold),
-        always!(RULE_5, one_increment_one_answer),
-        always!(RULE_6, a_refusal_is_final),
-        always!(RULE_8, nobody_reads_an_overlay),
-        always!(RULE_14_FIRST, granted_when_all_is_applied),
-        always!(RULE_14_FLIGHT, granted_with_nothing_in_flight),
-        always!(RULE_14_ONCE, granted_once),
-        always!(RULE_15_TURN, in_turn),
-        always!(RULE_15_RECALL, a_recall_beats_waiters),
-        always!(RULE_20, one_transaction_a_hold),
-        always!(RULE_20_GOES_ON, exclusive_use_goes_on),
+        always!(UNCHANGED_BENEATH_A_HOLD, nothing_changes_beneath_a_hold),
+        always!(ONE_ANSWER, one_increment_one_answer),
+        always!(REFUSAL_IS_FINAL, a_refusal_is_final),
+        always!(OVERLAY_IS_PRIVATE, nobody_reads_an_overlay),
+        always!(GRANTED_AFTER_FIRST_ENTRY, granted_when_all_is_applied),
+        always!(GRANTED_WITH_NOTHING_IN_FLIGHT, granted_with_nothing_in_flight),
+        always!(GRANTED_ONCE, granted_once),
+        always!(GRANTED_IN_TURN, in_turn),
+        always!(RECALL_BEATS_WAITERS, a_recall_beats_waiters),
+        always!(ONE_TRANSACTION_A_HOLD, one_transaction_a_hold),
+        always!(EXCLUSIVE_USE_GOES_ON, exclusive_use_goes_on),
         Property::sometimes(TWO_IN_ONE_HOLD, two_in_one_hold),
         Property::sometimes(A_WRITE_SUCCEEDS, a_write_succeeds),
         Property::sometimes(CHANGED_IN_FLIGHT, changed_in_flight),

@@ -23,7 +23,7 @@ impl World {
                 writing.base = live;
                 writing.read = counter(live);
             }
-            // EIO: Rule 1, Rule 20, and the verdict is sticky.
+            // EIO: the hold is doomed or has had its one transaction, and the verdict is sticky.
             _ => return,
         }
         if self.is(Break::AppliesBeneathAHold) {

@@ -101,8 +101,7 @@ impl World {
         }
     }
 
-    /// `raft::machine::Machine::entry`: the next committed entry goes into the state. Rule 10: this
-    /// node's own disk has it.
+    /// `raft::machine::Machine::entry`: the next committed entry goes into the state. This node's own disk already has it.
     pub fn apply(&mut self, node: usize) {
         let index = self.nodes[node].applied() + 1;
         let entry = self.nodes[node].raft.log[index - 1].clone();

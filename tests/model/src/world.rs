@@ -140,7 +140,7 @@ pub struct Database {
     pub to_remove: bool,
 }
 
-/// The one proposal that a node can have in progress (Rule 20).
+/// The one proposal that a node can have in progress.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct Waiting {
     pub command: Arc<Command>,

@@ -1,17 +1,18 @@
 //! The protocol broken in one place, and the property that notices: each property can fail. The
 //! schedules are those that shaped the rules.
 //!
-//! no-lost-ack, one-history, invisible-until-committed, one-primary; Rule 1, Rule 5, Rule 6,
-//! Rule 8, Rule 14, Rule 15, Rule 20, Rule 21, Rule 22.
+//! The breaks violate no-lost-ack, one-history, invisible-until-committed and one-primary, and the properties of write
+//! locks, verdicts, overlays and exclusive use.
 
 use model::application::Habit::{
     self, Journal, JournalAlone, LeavesWal, OwnIndex, SharedIndex, Wal,
 };
 use model::breaks::Break;
 use model::properties::{
-    FENCED, INVISIBLE, NO_LOST_ACK, NO_LOST_UPDATE, ONE_HISTORY, RULE_1, RULE_5, RULE_6, RULE_8,
-    RULE_14_FIRST, RULE_14_FLIGHT, RULE_14_ONCE, RULE_15_RECALL, RULE_15_TURN, RULE_20,
-    RULE_20_GOES_ON,
+    EXCLUSIVE_USE_GOES_ON, FENCED, GRANTED_AFTER_FIRST_ENTRY, GRANTED_IN_TURN, GRANTED_ONCE,
+    GRANTED_WITH_NOTHING_IN_FLIGHT, INVISIBLE, NO_LOST_ACK, NO_LOST_UPDATE, ONE_ANSWER,
+    ONE_HISTORY, ONE_TRANSACTION_A_HOLD, OVERLAY_IS_PRIVATE, RECALL_BEATS_WAITERS,
+    REFUSAL_IS_FINAL, UNCHANGED_BENEATH_A_HOLD,
 };
 use model::search::search;
 use model::world::{Bounds, Left, NOTHING};
@@ -48,12 +49,16 @@ fn noticed_within(bounds: Bounds, broken: Break, property: &'static str) {
 fn applying_beneath_a_holder_loses_an_update() {
     let left = Left { transactions: 2, lost: 1, ..NOTHING };
     noticed(Break::AppliesBeneathAHold, NO_LOST_UPDATE, left);
-    noticed(Break::AppliesBeneathAHold, RULE_1, left);
+    noticed(Break::AppliesBeneathAHold, UNCHANGED_BENEATH_A_HOLD, left);
 }
 
 #[test]
 fn a_hold_that_is_not_doomed_is_noticed() {
-    noticed(Break::DoesNotDoom, RULE_1, Left { transactions: 2, lost: 1, ..NOTHING });
+    noticed(
+        Break::DoesNotDoom,
+        UNCHANGED_BENEATH_A_HOLD,
+        Left { transactions: 2, lost: 1, ..NOTHING },
+    );
 }
 
 #[test]
@@ -66,7 +71,7 @@ fn a_commit_frame_before_its_verdict_is_seen() {
 #[test]
 fn a_position_taken_for_identity_gives_two_answers() {
     let left = Left { transactions: 2, lost: 1, ..NOTHING };
-    noticed(Break::TakesPositionForIdentity, RULE_5, left);
+    noticed(Break::TakesPositionForIdentity, ONE_ANSWER, left);
     noticed(Break::TakesPositionForIdentity, NO_LOST_ACK, left);
 }
 
@@ -81,7 +86,7 @@ fn a_transaction_on_another_base_loses_an_update() {
 #[test]
 fn an_answer_that_is_not_from_the_log_is_wrong_later() {
     let left = Left { transactions: 1, elections: 1, ..NOTHING };
-    noticed(Break::AnswersTooEarly, RULE_6, left);
+    noticed(Break::AnswersTooEarly, REFUSAL_IS_FINAL, left);
 }
 
 #[test]
@@ -99,39 +104,39 @@ fn a_proposal_of_another_term_is_noticed() {
 #[test]
 fn a_lock_granted_before_all_is_applied_is_noticed() {
     let left = Left { transactions: 1, elections: 1, ..NOTHING };
-    noticed(Break::GrantsBeforeFirstEntry, RULE_14_FIRST, left);
+    noticed(Break::GrantsBeforeFirstEntry, GRANTED_AFTER_FIRST_ENTRY, left);
 }
 
 #[test]
 fn a_lock_granted_with_a_proposal_in_flight_is_noticed() {
     let left = Left { transactions: 1, lost: 1, ..NOTHING };
-    noticed(Break::ForgetsProposals, RULE_14_FLIGHT, left);
+    noticed(Break::ForgetsProposals, GRANTED_WITH_NOTHING_IN_FLIGHT, left);
     let left = Left { transactions: 1, elections: 1, ..NOTHING };
-    noticed(Break::ForgetsEarlyProposals, RULE_14_FLIGHT, left);
+    noticed(Break::ForgetsEarlyProposals, GRANTED_WITH_NOTHING_IN_FLIGHT, left);
 }
 
 #[test]
 fn a_leader_that_asks_nobody_makes_two_holders() {
     let left = Left { transactions: 1, ..NOTHING };
-    noticed(Break::LeaderAsksNobody, RULE_14_ONCE, left);
+    noticed(Break::LeaderAsksNobody, GRANTED_ONCE, left);
 }
 
 #[test]
 fn a_leader_that_goes_first_is_noticed() {
     let left = Left { transactions: 2, elections: 1, ..NOTHING };
-    noticed(Break::LeaderGoesFirst, RULE_15_TURN, left);
+    noticed(Break::LeaderGoesFirst, GRANTED_IN_TURN, left);
 }
 
 #[test]
 fn waiters_that_beat_a_recall_are_noticed() {
     let left = Left { transactions: 2, ..NOTHING };
-    noticed(Break::WaitersBeatARecall, RULE_15_RECALL, left);
+    noticed(Break::WaitersBeatARecall, RECALL_BEATS_WAITERS, left);
 }
 
 #[test]
 fn a_second_transaction_in_one_hold_is_noticed() {
     let left = Left { transactions: 2, ..NOTHING };
-    noticed(Break::TwoTransactionsAHold, RULE_20, left);
+    noticed(Break::TwoTransactionsAHold, ONE_TRANSACTION_A_HOLD, left);
 }
 
 /// The node has lost what it had not flushed, although others may have committed it.
@@ -151,7 +156,11 @@ fn an_acknowledgement_before_the_flush_loses_a_transaction() {
 fn exclusive_use_that_goes_on_after_another_nodes_commit_is_noticed() {
     let left = Left { transactions: 3, lost: 1, ..NOTHING };
     for habit in [OwnIndex, SharedIndex, JournalAlone] {
-        noticed_within(bounds(2, habit, left), Break::NextTransactionIsNotDoomed, RULE_1);
+        noticed_within(
+            bounds(2, habit, left),
+            Break::NextTransactionIsNotDoomed,
+            UNCHANGED_BENEATH_A_HOLD,
+        );
     }
 }
 
@@ -159,7 +168,7 @@ fn exclusive_use_that_goes_on_after_another_nodes_commit_is_noticed() {
 fn exclusive_use_that_ends_with_one_failure_is_noticed() {
     let left = Left { transactions: 1, timeouts: 1, ..NOTHING };
     for habit in [OwnIndex, SharedIndex, JournalAlone] {
-        noticed_within(bounds(2, habit, left), Break::OneFailureDooms, RULE_20_GOES_ON);
+        noticed_within(bounds(2, habit, left), Break::OneFailureDooms, EXCLUSIVE_USE_GOES_ON);
     }
 }
 
@@ -167,8 +176,8 @@ fn exclusive_use_that_ends_with_one_failure_is_noticed() {
 fn an_overlay_that_stays_is_read() {
     let left = Left { transactions: 1, deaths: 1, timeouts: 1, ..NOTHING };
     for habit in [Journal, JournalAlone] {
-        noticed_within(bounds(2, habit, left), Break::KeepsLeftovers, RULE_8);
-        noticed_within(bounds(2, habit, left), Break::ShowsAnOpenOutcome, RULE_8);
+        noticed_within(bounds(2, habit, left), Break::KeepsLeftovers, OVERLAY_IS_PRIVATE);
+        noticed_within(bounds(2, habit, left), Break::ShowsAnOpenOutcome, OVERLAY_IS_PRIVATE);
     }
 }
 

@@ -58,7 +58,7 @@ enum Action {
 }
 
 struct Protocol {
-    /// Rule 39.
+    /// Whether a lock request first recalls the cached locks of the process that asks.
     recalls_from_asker: bool,
 }
 

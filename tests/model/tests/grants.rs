@@ -3,7 +3,7 @@
 //! Answers, expiries and transactions are delayed for any time, or lost. The leader changes. One guard may be paused, so that
 //! its instance runs on without looking at any clock.
 //!
-//! one-instance; Rule 53, Rule 56, Rule 57, Rule 58.
+//! The search shows one-instance: once an instance has started, no earlier one changes the application's directory.
 
 use std::time::Duration;
 

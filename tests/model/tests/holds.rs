@@ -1,7 +1,7 @@
 //! The protocol as it is: nothing that is forbidden is reachable, within these bounds.
 //!
 //! Searched exhaustively: no-lost-ack, one-history, invisible-until-committed, one-primary, and
-//! Rule 1, Rule 5, Rule 6, Rule 8, Rule 14, Rule 15, Rule 20, Rule 21 and Rule 22.
+//! the properties of write locks, verdicts, overlays and exclusive use.
 //! Each search leaves other faults room; all of
 //! them at once would be too many worlds. Those marked `ignore` take minutes: `make torture`.
 

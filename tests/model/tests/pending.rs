@@ -1,4 +1,4 @@
-//! Pending commits and records from their answer to the log, searched exhaustively (Rules 201, 202, 206 and 208).
+//! Pending commits and records from their answer to the log, searched exhaustively.
 //!
 //! What decides is the program's own code: `Pending` and `State`. An application changes two databases and its files. Its
 //! bundles and batches may be delayed, overtaken or abandoned, its daemon may crash, and its grant may expire.

@@ -1,5 +1,6 @@
-//! One connection, with the program's own [`Reach`], while other programs change the journal mode (Rule 138). The
-//! connection makes the calls of `sqlite3PagerSharedLock` (pager.c), and its file may be bound alone into a container.
+//! Checks that a connection whose file is bound alone into a container uses no WAL there. The model has one connection,
+//! with the program's own [`Reach`], while other programs change the journal mode. The connection makes the calls of
+//! `sqlite3PagerSharedLock` (pager.c).
 
 use litefs_py_logic::life_cycle::{Evidence, Reach};
 use stateright::{Checker, Model, Property};

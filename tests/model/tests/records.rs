@@ -1,4 +1,4 @@
-//! Records of files from their making to their fold, searched exhaustively (Rules 132, 133 and 135).
+//! Records of files from their making to their fold, searched exhaustively.
 //!
 //! What decides is the program's own code: `State`, `ReceivedBatches` and `Marks`. A writer makes records, which are only
 //! their numbers here. Its batches, the transactions of the tree and the notes of folds may be delayed, overtaken or lost.

@@ -180,7 +180,7 @@ impl World {
         }
     }
 
-    /// Rule 106: a process that has heard of a commit which no disk has any more elects nobody, until an operator restarts it.
+    /// A process that has heard of a commit which no disk has any more elects nobody, until an operator restarts it.
     pub(super) fn restart_if_leaderless(&mut self) {
         if self.sim.ledger.lock().unwrap().windows > 0 && self.leader().is_none() {
             self.nodes().for_each(|node| self.kill(node, false));

@@ -28,7 +28,7 @@ enum NotConverged {
     #[error("the witness has no vote, or has lent it")]
     Witness,
     #[error(
-        "Rule 103: n{one} and n{other} both serve, and have applied different entries at {index}"
+        "a silent fork: n{one} and n{other} both serve, and have applied different entries at {index}"
     )]
     SilentFork { one: usize, other: usize, index: u64 },
     #[error("a reader hangs")]
@@ -154,7 +154,7 @@ impl World {
             }
         }
         let mut results = std::mem::take(&mut *results.lock().unwrap());
-        // Rule 112: a node refuses a copy of another history, until an operator replaces it. All that is served is compared.
+        // A node refuses a copy of another history, until an operator replaces it. All that is served is compared.
         let is_foreign = |copy: &_| self.sim.ledger.lock().unwrap().contradicting.contains(copy);
         results.retain(|copy, read| !(read.is_err() && is_foreign(copy)));
         let has_restored = self.sim.ledger.lock().unwrap().windows > 0;

@@ -1,4 +1,4 @@
-//! Rule 72: a leader is replaced while the network holds its followers' answers, and gets them during a read.
+//! A leader is replaced while the network holds its followers' answers, and gets them during a read.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -277,7 +277,11 @@ impl World {
             info!("n{node} ended by itself: {code}");
             if code == node::HALTED {
                 add(&COUNTS.halts);
-                self.sim.ledger.lock().unwrap().forks("Rule 103", &format!("n{node} has halted"));
+                self.sim
+                    .ledger
+                    .lock()
+                    .unwrap()
+                    .forks("one-history", &format!("n{node} has halted"));
                 self.kill(node, true);
                 self.status[node] = Status::Halted;
                 continue;

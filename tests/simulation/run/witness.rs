@@ -62,7 +62,7 @@ impl World {
         }
     }
 
-    /// Rule 93: a node that has never worked alone gets an empty disk, at any moment of its partner's loan or outside of
+    /// A node that has never worked alone gets an empty disk, at any moment of its partner's loan or outside of
     /// one. The partner has everything, and must go on.
     fn wipe(&mut self) {
         let is_expendable = |node: &usize| {
