@@ -3,7 +3,7 @@
 //! The node calls [`Mount::start`] with a [`MountConfig`] when it starts, and [`Mount::stop`] when it stops. The module
 //! `restart` has the other way to begin and to end, in which one daemon takes the mount over from another.
 //!
-//! Mounting settles two things with the kernel. The first is whether requests arrive through `/dev/fuse` or io_uring. The
+//! Mounting settles two things with the kernel. The first is whether requests arrive through `/dev/fuse` or `io_uring`. The
 //! second is whether SQLite's `-shm` files use FUSE *passthrough*, with which the kernel maps a file of the data
 //! directory in their place. Otherwise the daemon has to open them on its own mount. A daemon that is killed could then
 //! wait for its own answer, so a *helper* process answers the kernel in its place.

@@ -183,7 +183,7 @@ pub(crate) fn report(error: &io::Error) {
 }
 
 /// The kernel's cache of ordinary files. Each open version of a file is an [`Instance`], and has its own inode.
-pub(super) struct FileCache {
+pub(crate) struct FileCache {
     notifier: Notifier,
     connection: Arc<Connection>,
     mount_point: PathBuf,
