@@ -27,5 +27,5 @@ def begin_attempt(request: HttpRequest, written: Written) -> Attempt:
 
 def attempt_of(request: HttpRequest) -> Attempt:
     """Returns the request's attempt, which is empty if the middleware has not begun one."""
-    attempt: Attempt = vars(request).setdefault(_ATTRIBUTE, Attempt())
-    return attempt
+    attempt: Attempt | None = vars(request).get(_ATTRIBUTE)
+    return attempt or begin_attempt(request, Written())

@@ -66,8 +66,9 @@ class LitefsMiddleware:
                 token = cookie.reach(conf.mount(), token, conf.litefs().wait_timeout)
         except (NodeDown, WaitTimeout) as error:
             return forwarding.do(request, forwarding.rules().failed(error))
-        for mode in _modes(request):
-            with _attempt(request, mode, self._routes) as raised:
+        is_write = forwarding.is_write(request)
+        for mode in _modes(is_write):
+            with _attempt(request, is_write, mode, self._routes) as raised:
                 response = self.get_response(request)
             _detect_session_failure(request, response, raised)
             _fail_if_committed(request, response)
@@ -89,8 +90,9 @@ class LitefsMiddleware:
                 token = await cookie.reach_async(conf.mount(), token, conf.litefs().wait_timeout)
         except (NodeDown, WaitTimeout) as error:
             return forwarding.do(request, forwarding.rules().failed(error))
-        for mode in _modes(request):
-            with _attempt(request, mode, self._routes) as raised:
+        is_write = forwarding.is_write(request)
+        for mode in _modes(is_write):
+            with _attempt(request, is_write, mode, self._routes) as raised:
                 response = await self.get_response(request)
             _detect_session_failure(request, response, raised)
             _fail_if_committed(request, response)
@@ -117,14 +119,14 @@ def _explain_refused_file(error: Exception) -> None:
         raise ImproperlyConfigured(f"cannot store {path}. {LITEFS_HOLDS_ONLY}.") from error
 
 
-def _modes(request: HttpRequest) -> tuple[str | None, ...]:
+def _modes(is_write: bool) -> tuple[str | None, ...]:
     """Returns the transaction mode for each attempt at a request. With None, the settings apply."""
-    return (None,) if forwarding.is_write(request) else (None, "IMMEDIATE")
+    return (None,) if is_write else (None, "IMMEDIATE")
 
 
 @contextmanager
 def _attempt(
-    request: HttpRequest, mode: str | None, routes: writes.WritingRoutes
+    request: HttpRequest, is_write: bool, mode: str | None, routes: writes.WritingRoutes
 ) -> Iterator[list[LitefsError]]:
     """Surrounds one attempt at a request, and yields the errors that the backend raises in it.
 
@@ -134,9 +136,7 @@ def _attempt(
         writes.watching() as written,
         errors.watching() as raised,
         transaction.mode(mode),
-        routes.watching(
-            lambda: _route(request), written, forwarding.is_write(request)
-        ) as only_reads,
+        routes.watching(lambda: _route(request), written, is_write) as only_reads,
         transaction.reading_while(only_reads),
     ):
         begin_attempt(request, written)

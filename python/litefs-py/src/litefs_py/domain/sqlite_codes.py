@@ -54,13 +54,14 @@ def could_not_write(error: BaseException) -> bool:
 
 def first_word(statement: str) -> str:
     """Returns the statement's first word in upper case. Comments do not count."""
-    found = _WORD.match(_after_comments(statement))
+    found = _WORD.match(statement) or _WORD.match(_after_comments(statement))
     return found[0].upper() if found else ""
 
 
 def is_read(statement: str) -> bool:
     """Whether a statement outside a transaction commits nothing."""
-    return first_word(statement) in _READS and not _pragma_writes(statement)
+    word = first_word(statement)
+    return not _pragma_writes(statement) if word == "PRAGMA" else word in _READS
 
 
 def changes_rows(statement: str) -> bool:
@@ -91,7 +92,7 @@ def only_reads(statement: str) -> bool:
     word = first_word(statement)
     if word == "WITH":
         return not writes_rows(statement)
-    return word in _WITHOUT_LOCK and not _pragma_writes(statement)
+    return not _pragma_writes(statement) if word == "PRAGMA" else word in _WITHOUT_LOCK
 
 
 def sets_pragma(statement: str) -> str | None:
