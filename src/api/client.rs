@@ -99,8 +99,7 @@ impl<T: DeserializeOwned> Received<T> {
 
 impl Client {
     /// A client of the Unix socket at this path.
-    // RENAME of_socket -> for_socket
-    pub fn of_socket(path: PathBuf) -> Self {
+    pub fn for_socket(path: PathBuf) -> Self {
         Self { address: Address::Socket(path), token: None }
     }
 
@@ -249,7 +248,7 @@ impl Client {
         let connecting = async {
             let stream: Box<dyn ByteStream> = match &self.address {
                 Address::Socket(path) => {
-                    Box::new(UnixStream::connect(ShortPath::of(path)?.as_path()).await?)
+                    Box::new(UnixStream::connect(ShortPath::for_socket(path)?.as_path()).await?)
                 }
                 Address::Tcp(authority) => Box::new(TcpStream::connect(authority).await?),
             };

@@ -135,7 +135,7 @@ fn read_start(after: &str, databases: &[String]) -> Result<EventStart, QueryErro
     let [name] = databases else {
         return Err(QueryError::PositionWithoutDatabase);
     };
-    let name = DatabaseName::of_path(name.clone())?;
+    let name = DatabaseName::from_path(name.clone())?;
     Ok(EventStart::AfterPosition(name, position))
 }
 
@@ -170,7 +170,7 @@ impl Frames {
 /// Encodes an event, given the id of the one after it. The events of one log entry share an id, and only the last frame
 /// has it. So a client that resumes between them misses none.
 fn frame((event, next_id): (&Event, Option<u64>)) -> sse::Event {
-    let mut frame = sse::Event::default().event(event.data.event_type().word());
+    let mut frame = sse::Event::default().event(event.data.event_type().as_str());
     if let Some(id) = event.id.filter(|id| Some(*id) != next_id) {
         frame = frame.id(id.to_string());
     }

@@ -18,9 +18,9 @@ use litefs_py_base::console::{
 };
 use litefs_py_base::engine::{
     BackupRefusal, BackupRequest, BackupStatus, BarrierPassed, BoxedFuture, CheckedDatabase, Copy,
-    DatabaseStatus, Disk, DiskCondition, JournalMode, Latency, Machine, MemberRole, MemberStatus,
-    Metrics, Quorum, RaftRole, Role, Safety, Status, StopCheck, Switchover, SwitchoverError,
-    Unavailable, Writer,
+    DatabaseStatus, DiskCondition, DiskMetrics, JournalMode, Latency, MachineMetrics, MemberRole,
+    MemberStatus, Metrics, Quorum, RaftRole, Role, Safety, Status, StopCheck, Switchover,
+    SwitchoverError, Unavailable, Writer,
 };
 use litefs_py_base::history::{Cause, LeaderChange};
 use litefs_py_base::local_user::{LocalUser, Rights};
@@ -176,8 +176,8 @@ impl Engine for FakeEngine {
     fn metrics(&self) -> Metrics {
         let commit_latency =
             Latency { count: 10, sum_seconds: 0.5, buckets: vec![(0.001, 4), (0.01, 5)] };
-        let machine = Machine {
-            disk: Some(Disk { bytes: 1 << 40, free: 1 << 30 }),
+        let machine = MachineMetrics {
+            disk: Some(DiskMetrics { bytes: 1 << 40, free: 1 << 30 }),
             certificates: vec![("node", 1_800_000_000)],
         };
         Metrics { committed: 9, indeterminate: 1, commit_latency, machine, ..Metrics::default() }

@@ -128,7 +128,7 @@ impl Text for u64 {
 
 impl Text for DatabaseName {
     fn parse(text: &str) -> Result<Self, String> {
-        Self::of_path(text.to_owned()).map_err(|why| why.to_string())
+        Self::from_path(text.to_owned()).map_err(|why| why.to_string())
     }
 
     fn show(&self) -> String {
@@ -152,7 +152,7 @@ impl Text for EventType {
     }
 
     fn show(&self) -> String {
-        self.word().to_owned()
+        self.as_str().to_owned()
     }
 
     fn schema(schemas: &mut SchemaGenerator) -> Value {

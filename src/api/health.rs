@@ -243,7 +243,7 @@ async fn health(_: CheckHealth, context: Context) -> Outcome<Reply<Health>> {
 async fn safe(_: CheckSafety, context: Context) -> Outcome<Reply<Health>> {
     let status = context.node.engine.status();
     let level = status.safety.level;
-    Ok(answer(&status, (level != SafetyLevel::Safe).then(|| level.words())))
+    Ok(answer(&status, (level != SafetyLevel::Safe).then(|| level.label())))
 }
 
 async fn liveness(_: CheckLiveness, context: Context) -> Outcome<Reply<Health>> {

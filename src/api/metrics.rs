@@ -182,12 +182,17 @@ fn counters(to: &mut DescriptorEncoder, engine: &dyn Engine) -> fmt::Result {
         "Databases set aside before their history was replaced",
         metrics.set_aside,
     )?;
-    counter(to, "rotten_pages", "Corrupt pages that were found on the disk", metrics.rotten)?;
+    counter(
+        to,
+        "rotten_pages",
+        "Corrupt pages that were found on the disk",
+        metrics.corrupt_pages,
+    )?;
     counter(
         to,
         "mended_pages",
         "Corrupt pages that were repaired from another node",
-        metrics.mended,
+        metrics.repaired_pages,
     )?;
     gauge(to, "log_bytes", "Size of the replicated log", metrics.log_bytes)?;
     if let Some(disk) = metrics.machine.disk {
@@ -464,7 +469,8 @@ fn safety(to: &mut DescriptorEncoder, safety: &Safety) -> fmt::Result {
     gauge(to, "safe", "1 when the cluster is known to be safe", u64::from(is_safe))?;
     let mut counts = BTreeMap::<_, u64>::new();
     for SafetyProblem { kind, subject, is_planned, .. } in &safety.problems {
-        *counts.entry([kind.word(), subject.clone(), is_planned.to_string()]).or_default() += 1;
+        *counts.entry([kind.json_name(), subject.clone(), is_planned.to_string()]).or_default() +=
+            1;
     }
     let problems = counts.iter().map(|([kind, subject, planned], count)| {
         ([("kind", &**kind), ("subject", &**subject), ("planned", &**planned)], *count)
@@ -554,7 +560,7 @@ pub(super) struct Process {
 
 impl Process {
     pub fn read() -> Self {
-        let stat = Stat::of("self");
+        let stat = Stat::read("self");
         let stat = stat.as_deref();
         let ticks = rustix::param::clock_ticks_per_second();
         let seconds = |count: u64| to_float(count) / to_float(ticks);

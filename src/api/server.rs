@@ -334,7 +334,7 @@ pub fn bind_socket(
 fn bind_new(path: &Path, group: Option<u32>) -> io::Result<std::os::unix::net::UnixListener> {
     let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
     let socket = socket_with(AddressFamily::UNIX, SocketType::STREAM, flags, None)?;
-    let short = ShortPath::of(path)?;
+    let short = ShortPath::for_socket(path)?;
     bind(&socket, &SocketAddrUnix::new(short.as_path())?)?;
     std::fs::set_permissions(path, Permissions::from_mode(0o660))?;
     if group.is_some() {

@@ -445,7 +445,7 @@ async fn a_long_path_and_a_stale_socket() {
     assert!(path.exists(), "stale");
     let listener = bind_socket(&path, None).unwrap();
     listener.set_nonblocking(false).unwrap();
-    let short = litefs_py_base::ShortPath::of(&path).unwrap();
+    let short = litefs_py_base::ShortPath::for_socket(&path).unwrap();
     let _client = std::os::unix::net::UnixStream::connect(short.as_path()).unwrap();
     listener.accept().unwrap();
     drop(

@@ -46,7 +46,7 @@ impl Peer {
         let (client, server) = (self.client, self.server);
         let look_up = async || {
             let found =
-                tokio::task::spawn_blocking(move || LocalUser::of_connection(client, server));
+                tokio::task::spawn_blocking(move || LocalUser::from_connection(client, server));
             found.await.ok().flatten().map(Arc::new).ok_or(())
         };
         match self.user.get_or_try_init(look_up).await {

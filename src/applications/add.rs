@@ -21,7 +21,7 @@ use crate::request::Request;
 use crate::start::{
     Placement, await_running, await_standbys, await_start, await_steadiness, not_running,
 };
-use crate::stored::{self, Stored};
+use crate::stored::{self, StoredDefinition};
 use crate::{original, plan, settings};
 use litefs_py_base::ClusterVersion;
 use litefs_py_base::applications::{ApplicationState, is_within};
@@ -46,7 +46,7 @@ pub(crate) fn settings_here(
     cluster: &Cluster<'_>,
     definition: &Definition,
 ) -> Result<Settings, Error> {
-    let refuse = |why: String| Err(Error::Usage(format!("cannot run {}: {why}", cluster.name)));
+    let refuse = |why: String| Err(Error::Usage(format!("cannot run {}: {why}", cluster.app_name)));
     let mut settings = settings::from_options(cluster, &definition.given, &definition.command)?;
     if let Workload::Units { is_derived, .. } = &mut settings.workload {
         *is_derived = definition.given.data.is_none() || !definition.given.replicate.is_empty();
@@ -69,7 +69,7 @@ pub(crate) fn settings_here(
 /// Fails if the cluster cannot run an application with these settings: its version is too old, the preferred member is
 /// unknown, or another application has the directory or the address.
 pub(crate) fn check_compatible(cluster: &Cluster<'_>, settings: &Settings) -> Result<(), Error> {
-    let refuse = |why: String| Err(Error::Usage(format!("cannot run {}: {why}", cluster.name)));
+    let refuse = |why: String| Err(Error::Usage(format!("cannot run {}: {why}", cluster.app_name)));
     let status = cluster.status()?;
     if settings.every_machine {
         status.cluster_version.require(ClusterVersion::V6, "--every-machine")?;
@@ -80,7 +80,7 @@ pub(crate) fn check_compatible(cluster: &Cluster<'_>, settings: &Settings) -> Re
     {
         return refuse(format!("there is no member {node:?}; litefs-py member list shows them"));
     }
-    for other in status.applications.iter().filter(|other| other.name != cluster.name) {
+    for other in status.applications.iter().filter(|other| other.name != cluster.app_name) {
         let ours = own.directory.as_bytes();
         let theirs = other.options.directory.as_bytes();
         if is_within(ours, theirs) || is_within(theirs, ours) {
@@ -118,7 +118,7 @@ pub enum Plan<'a> {
     Repeated,
     /// The definition and the data are on the mount already, so [`launch_stored`] starts it. The approval is the last one
     /// under this name.
-    Stored(Box<Stored>, Option<Approval>),
+    Stored(Box<StoredDefinition>, Option<Approval>),
     /// The application has to be taken over from this machine.
     Adopt(Box<Addition<'a>>),
 }
@@ -126,7 +126,7 @@ pub enum Plan<'a> {
 /// Finds out what adding the application takes. Apart from undoing an earlier addition that was interrupted, it changes
 /// nothing.
 pub fn plan<'a>(cluster: &'a Cluster<'a>, request: &'a Request) -> Result<Plan<'a>, Error> {
-    let name = cluster.name;
+    let name = cluster.app_name;
     cluster.check_service()?;
     cluster.await_other_operation()?;
     original::settle_earlier(cluster)?;
@@ -155,7 +155,10 @@ pub fn plan<'a>(cluster: &'a Cluster<'a>, request: &'a Request) -> Result<Plan<'
         )));
     }
     if let Some(id) = &request.definition {
-        return Ok(Plan::Stored(Box::new(Stored::find(cluster, request, id, None)?), last));
+        return Ok(Plan::Stored(
+            Box::new(StoredDefinition::find(cluster, request, id, None)?),
+            last,
+        ));
     }
     if !request.has_workload() {
         let stored = cluster
@@ -183,7 +186,7 @@ pub fn plan<'a>(cluster: &'a Cluster<'a>, request: &'a Request) -> Result<Plan<'
 
 /// Waits until an application that has been added already runs. Returns `None` if it is stopped.
 pub fn resume(cluster: &Cluster<'_>) -> Result<Option<Placement>, Error> {
-    cluster.serve_here()?;
+    cluster.enable_service()?;
     if cluster.application()?.is_some_and(|it| it.state == ApplicationState::Stopped) {
         return Ok(None);
     }
@@ -198,7 +201,7 @@ fn begin<'a>(cluster: &'a Cluster<'a>, last: Option<&Approval>) -> Result<Operat
 /// Adds an application from a definition that was found on the mount. Fails if the copy of its data is incomplete.
 pub fn launch_stored(
     cluster: &Cluster<'_>,
-    stored: &Stored,
+    stored: &StoredDefinition,
     last: Option<&Approval>,
 ) -> Result<Placement, Error> {
     let id = stored.store(cluster)?;
@@ -212,7 +215,7 @@ pub(crate) fn launch(
     id: &str,
     last: Option<&Approval>,
 ) -> Result<Placement, Error> {
-    cluster.serve_here()?;
+    cluster.enable_service()?;
     let operation = begin(cluster, last)?;
     operation.offer(id, &cluster.store().read(id)?)?;
     operation.pause()?;
@@ -230,7 +233,7 @@ pub(crate) fn launch(
 /// Waits for the standbys, or returns `failure` as an error. The application stays added in both cases.
 fn placement(cluster: &Cluster<'_>, failure: Option<String>) -> Result<Placement, Error> {
     match failure {
-        Some(why) => Err(not_running(cluster.name, &why)),
+        Some(why) => Err(not_running(cluster.app_name, &why)),
         None => await_standbys(cluster),
     }
 }
@@ -251,7 +254,7 @@ impl Addition<'_> {
     /// The plan as text for the user.
     pub fn describe(&self) -> String {
         let Self { cluster, adoption, ties, .. } = self;
-        let name = cluster.name;
+        let name = cluster.app_name;
         let after_failure = match adoption.obstacle_to_holding_clients() {
             None => "Clients wait for its first passed check. If it does not work as before, the original runs again.\nIf it connects to anything but itself before that, clients may come that way, so it stays added in any case.".to_owned(),
             Some(why) => format!(
@@ -275,7 +278,7 @@ impl Addition<'_> {
     /// kept.
     pub fn run(self) -> Result<Placement, Error> {
         let Self { cluster, request, last, mut definition, adoption, ties } = self;
-        cluster.serve_here()?;
+        cluster.enable_service()?;
         cluster.record_app_version(&request.given)?;
         cluster.with_step("storing the definition", || {
             adoption.store_project(&cluster.store(), &mut definition)
@@ -296,7 +299,7 @@ fn adopt(
     mut definition: Definition,
     last: Option<&Approval>,
 ) -> Result<(), Error> {
-    let name = cluster.name;
+    let name = cluster.app_name;
     let operation = begin(cluster, last)?;
     let undo_plan = adoption.undo_plan(operation.release, last.map_or(0, |it| it.revision));
     let begun = adoption.begin_transfer(&mut definition, &cluster.copy_progress());
@@ -307,7 +310,7 @@ fn adopt(
         .then(|| undo_plan.store(&cluster.installation()))
         .transpose()?;
     if !adoption.is_plain() {
-        cluster.observer.tell(&format!(
+        cluster.observer.print_line(&format!(
             "stopping {name}; if this is interrupted, the cluster finishes the addition or takes it back"
         ));
     }
@@ -335,7 +338,7 @@ fn adopt(
     let start = switched.and_then(|_| await_start(cluster, &operation, Some(adoption)));
     // This starts the original again if the cluster has taken the addition back, and otherwise removes the undo plan.
     if let Some(Err(failure)) = stored.map(|stored| original::settle(cluster, stored)) {
-        cluster.observer.tell(&format!("{failure}; {SERVICE} goes on with that"));
+        cluster.observer.print_line(&format!("{failure}; {SERVICE} goes on with that"));
     }
     let failure = match start? {
         StartOutcome::TakenBack { why } | StartOutcome::Halted { why, .. } => {

@@ -75,7 +75,7 @@ fn state_of(moment: &Moment, directory: &str) -> SavedState {
         entry: moment.index,
         until_entry: None,
         databases_checksum: databases_checksum(&positions_of(moment, directory)),
-        files_checksum: moment.positions.get(&DatabaseName::of_tree()).map(Position::to_string),
+        files_checksum: moment.positions.get(&DatabaseName::tree()).map(Position::to_string),
         is_code_replaced: false,
     }
 }
@@ -128,7 +128,7 @@ pub fn save(cluster: &Cluster<'_>, directory: &str) -> Result<(Before, SavedStat
         } else if began.elapsed() > SAVE_TIMEOUT {
             return Err(Error::TryAgain(format!(
                 "the databases of {} keep changing although it is stopped; stop whatever else writes to them",
-                cluster.name
+                cluster.app_name
             )));
         }
     }
@@ -220,7 +220,7 @@ impl BackedUpDirectory {
         let Some((source, contents)) = source.zip(contents) else {
             return Err(Error::Missing(format!(
                 "no target of the backup has the data of {} as of entry {} of the log",
-                cluster.name, saved.entry
+                cluster.app_name, saved.entry
             )));
         };
         Ok(Self { source, workspace, contents })
@@ -250,7 +250,7 @@ impl BackedUpDirectory {
     pub fn discarded(&self, mount: &Mount) -> Vec<Discarded> {
         let mut all = Vec::new();
         for (path, now) in &mount.databases {
-            if !path.starts_with(&self.contents.root) || mount.is_left(&self.contents, path) {
+            if !path.starts_with(&self.contents.root) || mount.is_left_alone(&self.contents, path) {
                 continue;
             }
             let transactions = match self.contents.items.get(path) {
@@ -311,11 +311,11 @@ mod tests {
 
     fn moment(index: u64, shop_txid: u64, tree_txid: u64) -> Moment {
         let at = |txid| Position { txid: Txid(txid), checksum: Checksum(Checksum::FLAG | txid) };
-        let name = |path| DatabaseName::of_path(path).unwrap();
+        let name = |path| DatabaseName::from_path(path).unwrap();
         let positions = [
             (name("shop/shop.db"), at(shop_txid)),
             (name("shopping/other.db"), at(index)),
-            (DatabaseName::of_tree(), at(tree_txid)),
+            (DatabaseName::tree(), at(tree_txid)),
         ];
         Moment {
             time_ms: 0,
@@ -336,6 +336,6 @@ mod tests {
         assert!(!has(moment(100, 6, 3)), "it is one transaction short");
         assert!(!has(moment(99, 7, 2)), "it may lack a file");
         assert!(!has(moment(110, 7, 4)), "it may have a file of the new release");
-        assert!(!has(Moment { missing: [DatabaseName::of_tree()].into(), ..moment(100, 7, 3) }));
+        assert!(!has(Moment { missing: [DatabaseName::tree()].into(), ..moment(100, 7, 3) }));
     }
 }

@@ -11,7 +11,7 @@ use std::path::PathBuf;
 use crate::add::{check_command, check_ports, launch, settings_here};
 use crate::backup::BackedUpDirectory;
 use crate::cluster::{Cluster, block_on};
-use crate::definition::{ClonePair, CloneWishes, Cloning, Definition, copy_all};
+use crate::definition::{CloneOptions, ClonePair, Cloning, Definition, copy_all};
 use crate::error::Error;
 use crate::start::Placement;
 use crate::{neighbours, plan, settings};
@@ -38,7 +38,7 @@ impl Source {
         if !original.config.backup.targets.is_empty() {
             return Ok(Self::Backup { at_ms });
         }
-        let name = original.name;
+        let name = original.app_name;
         let why = match original.application()? {
             _ if at_ms.is_some() => "--at needs a backup".to_owned(),
             Some(status) if status.state == ApplicationState::Stopped => {
@@ -60,16 +60,17 @@ impl Source {
                     None => BackedUpDirectory::find_present(original, directory)?,
                 };
                 backed_up.copy_to(original, new)?;
-                original.observer.tell(&format!("{new} has the data {}", backed_up.as_of()));
+                original.observer.print_line(&format!("{new} has the data {}", backed_up.as_of()));
             }
             Self::Stopped(before) => {
                 let [from, to] = [directory, new].map(|it| original.config.mount.path.join(it));
-                let copied = copy_all(original.name, &from, &to, &original.copy_progress());
+                let copied = copy_all(original.app_name, &from, &to, &original.copy_progress());
                 original.observer.progress("");
                 copied?;
                 // `grants` changes whenever the cluster lets a machine start the application.
                 if original.application()?.is_none_or(|now| now.grants != before.grants) {
-                    let why = format!("{} was started during the copy; try again", original.name);
+                    let why =
+                        format!("{} was started during the copy; try again", original.app_name);
                     return Err(Error::TryAgain(why));
                 }
             }
@@ -80,8 +81,8 @@ impl Source {
 
 /// The definition by which the original ran at that time, or runs now.
 fn definition_at(original: &Cluster<'_>, at_ms: Option<i64>) -> Result<Definition, Error> {
-    let name = original.name;
-    let (_, mut id) = original.defined()?;
+    let name = original.app_name;
+    let (_, mut id) = original.approved_definition_id()?;
     let history = original.history()?;
     if let Some(at_ms) = at_ms {
         let its = history.release_at(at_ms).and_then(|release| release.definition.clone());
@@ -120,9 +121,9 @@ impl<'a> ClonePlan<'a> {
         original: &'a Cluster<'a>,
         cluster: &'a Cluster<'a>,
         at_ms: Option<i64>,
-        clone_options: &CloneWishes,
+        clone_options: &CloneOptions,
     ) -> Result<Self, Error> {
-        let new = cluster.name;
+        let new = cluster.app_name;
         cluster.check_service()?;
         cluster.barrier()?;
         check_command(clone_options.command()).map_err(|why| Error::Usage(why.to_owned()))?;
@@ -144,7 +145,7 @@ impl<'a> ClonePlan<'a> {
         let definition = definition_at(original, at_ms)?;
         let directory = settings::from_definition(original, &definition)?.options.directory;
         let pair = ClonePair {
-            original: original.name,
+            original: original.app_name,
             directory: directory.as_ref(),
             name: new,
             data: data.clone(),
@@ -166,7 +167,7 @@ impl<'a> ClonePlan<'a> {
 
     /// The plan as text for the user.
     pub fn describe(&self) -> String {
-        let (name, new) = (self.original.name, self.cluster.name);
+        let (name, new) = (self.original.app_name, self.cluster.app_name);
         let mut notes = self.cloning.notes.clone();
         if let Some(origin) = &self.cloning.definition.origin {
             notes.push(match origin.outbound {
@@ -193,9 +194,9 @@ impl<'a> ClonePlan<'a> {
     /// Copies the data, stores the clone's definition, and returns its id. After a failure, both are removed.
     pub fn copy(&mut self) -> Result<String, Error> {
         let Self { original, cluster, .. } = *self;
-        cluster.serve_here()?;
+        cluster.enable_service()?;
         let store = cluster.store();
-        let stored = self.source.copy(original, &self.directory, cluster.name).and_then(|()| {
+        let stored = self.source.copy(original, &self.directory, cluster.app_name).and_then(|()| {
             cluster.with_step("storing the definition", || {
                 self.cloning.store_project(&original.store(), &store)
             })?;

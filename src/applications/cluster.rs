@@ -71,11 +71,9 @@ impl dyn Node {
 }
 
 /// Shows the user how the work goes on.
-// RENAME Observer -> ProgressObserver
-pub trait Observer: Sync {
+pub trait ProgressObserver: Sync {
     /// Prints a line that stays.
-    // RENAME tell -> print_line
-    fn tell(&self, line: &str);
+    fn print_line(&self, line: &str);
 
     /// Replaces the status line. An empty text removes it.
     fn progress(&self, text: &str);
@@ -111,12 +109,11 @@ pub const STOP_TIMEOUT: Duration = Duration::from_mins(11);
 /// The cluster as a command about one application sees it, through the node on this machine.
 pub struct Cluster<'a> {
     pub node: Arc<dyn Node>,
-    pub observer: &'static dyn Observer,
+    pub observer: &'static dyn ProgressObserver,
     /// The node's configuration.
     pub config: Config,
     /// The name of the application.
-    // RENAME name -> app_name
-    pub name: &'a str,
+    pub app_name: &'a str,
     /// This is set if the node belongs to a `dev` cluster, whose nodes share one machine and use no systemd.
     pub dev: Option<DevMachine>,
 }
@@ -137,8 +134,8 @@ pub fn warnings<'a>(status: &'a Status, name: Option<&'a str>) -> impl Iterator<
 impl Cluster<'_> {
     pub fn installation(&self) -> Installation {
         match &self.dev {
-            Some(dev) => Installation::without_service(&dev.installations, self.name),
-            None => Installation::new(self.name),
+            Some(dev) => Installation::without_service(&dev.installations, self.app_name),
+            None => Installation::new(self.app_name),
         }
     }
 
@@ -168,7 +165,7 @@ impl Cluster<'_> {
     }
 
     pub fn store(&self) -> Store {
-        Store::new(&self.config.mount.path, self.name)
+        Store::new(&self.config.mount.path, self.app_name)
     }
 
     pub fn status(&self) -> Result<Status, Error> {
@@ -190,7 +187,7 @@ impl Cluster<'_> {
 
     /// The application's status, or `None` if the cluster does not know it.
     pub fn application(&self) -> Result<Option<ApplicationStatus>, Error> {
-        Ok(self.status()?.applications.into_iter().find(|one| one.name == self.name))
+        Ok(self.status()?.applications.into_iter().find(|one| one.name == self.app_name))
     }
 
     /// The present approvals of all applications. This fails without a quorum.
@@ -199,12 +196,11 @@ impl Cluster<'_> {
     }
 
     pub fn approval(&self) -> Result<Option<Approval>, Error> {
-        Ok(self.approvals()?.remove(self.name))
+        Ok(self.approvals()?.remove(self.app_name))
     }
 
     /// The application's approval, and the id of the definition that it names. Fails if there is no approved definition.
-    // RENAME defined -> approved_definition_id
-    pub fn defined(&self) -> Result<(Approval, String), Error> {
+    pub fn approved_definition_id(&self) -> Result<(Approval, String), Error> {
         if let Some(approval) = self.approval()?
             && let Some(id) = approval.definition.clone()
         {
@@ -212,7 +208,7 @@ impl Cluster<'_> {
         }
         let why = format!(
             "{} was not added with litefs-py app add; litefs-py app list shows the applications",
-            self.name
+            self.app_name
         );
         Err(Error::Missing(why))
     }
@@ -227,14 +223,14 @@ impl Cluster<'_> {
     /// Ends the approval, so that all machines remove the application.
     pub fn withdraw(&self, approval: &Approval) -> Result<(), Error> {
         let ticket = self.issue_ticket()?;
-        let (name, revision) = (self.name.to_owned(), approval.revision);
+        let (name, revision) = (self.app_name.to_owned(), approval.revision);
         self.node
             .ask(&WithdrawApproval { name, revision, ticket: ticket.secret().to_owned() })
             .map(drop)
     }
 
     pub fn history(&self) -> Result<ReleaseHistory, Error> {
-        self.node.ask(&GetReleaseHistory { name: self.name.to_owned() })
+        self.node.ask(&GetReleaseHistory { name: self.app_name.to_owned() })
     }
 
     pub fn has_backup(&self) -> bool {
@@ -246,7 +242,7 @@ impl Cluster<'_> {
     pub fn current_definition(&self) -> Result<(Approval, Definition), Error> {
         self.check_service()?;
         self.await_other_operation()?;
-        let (approval, id) = self.defined()?;
+        let (approval, id) = self.approved_definition_id()?;
         self.barrier()?;
         Ok((approval, self.store().read(&id)?))
     }
@@ -258,7 +254,7 @@ impl Cluster<'_> {
             if began.elapsed() > STOP_TIMEOUT {
                 break;
             }
-            let (kind, seconds) = (other.kind.word(), began.elapsed().as_secs());
+            let (kind, seconds) = (other.kind.as_str(), began.elapsed().as_secs());
             self.observer.progress(&format!(
                 "waiting for the {kind} from {} to end: {seconds} s",
                 other.node
@@ -303,9 +299,9 @@ impl Cluster<'_> {
 
     /// Stops the application, and returns once this node has applied all that it has written.
     pub fn stop(&self) -> Result<(), Error> {
-        let _progress = self.observer.step(format!("waiting for {} to stop", self.name));
+        let _progress = self.observer.step(format!("waiting for {} to stop", self.app_name));
         let began = Instant::now();
-        let request = StopApplication { name: self.name.to_owned(), timeout: Timeout::MAX };
+        let request = StopApplication { name: self.app_name.to_owned(), timeout: Timeout::MAX };
         while self
             .node
             .ask(&request)?
@@ -314,7 +310,7 @@ impl Cluster<'_> {
             if began.elapsed() < STOP_TIMEOUT {
                 continue;
             }
-            return Err(Error::TryAgain(format!("{} has not stopped in time", self.name)));
+            return Err(Error::TryAgain(format!("{} has not stopped in time", self.app_name)));
         }
         self.barrier().map(drop)
     }
@@ -340,8 +336,7 @@ impl Cluster<'_> {
     }
 
     /// Enables and starts [`SERVICE`] on this machine, unless it is active.
-    // RENAME serve_here -> enable_service
-    pub fn serve_here(&self) -> Result<(), Error> {
+    pub fn enable_service(&self) -> Result<(), Error> {
         if self.is_service_active() {
             return Ok(());
         }
@@ -360,7 +355,7 @@ impl Cluster<'_> {
         let began = Instant::now();
         loop {
             let status = self.status()?;
-            let application = status.applications.iter().find(|one| one.name == self.name);
+            let application = status.applications.iter().find(|one| one.name == self.app_name);
             if is_wanted(&status, application) || began.elapsed() >= timeout {
                 self.observer.progress("");
                 return Ok(status);
@@ -384,7 +379,7 @@ impl Cluster<'_> {
         }
         let status = self.status()?;
         let runs = |one: &ApplicationStatus| {
-            one.name == self.name && one.state == ApplicationState::Running
+            one.name == self.app_name && one.state == ApplicationState::Running
         };
         let has_origin = status.members.iter().any(|one| one.name == added.node && one.reachable);
         Ok(has_origin && !status.applications.iter().any(runs))

@@ -70,7 +70,7 @@ pub fn check_can_save(cluster: &Cluster<'_>, settings: &Settings) -> Result<(), 
     }
     Err(Error::Config(format!(
         "the data of {} cannot be saved first, so nothing was stopped; set backup.targets, or make room for a copy in {}",
-        cluster.name,
+        cluster.app_name,
         copies.display()
     )))
 }
@@ -85,9 +85,9 @@ impl<'a> Deployment<'a> {
         present: &'a Definition,
     ) -> Result<Self, Error> {
         let settings = settings::from_definition(cluster, present)?;
-        let feature = format!("the {} of {}", kind.word(), cluster.name);
+        let feature = format!("the {} of {}", kind.as_str(), cluster.app_name);
         cluster.status()?.cluster_version.require(ClusterVersion::V6, &feature)?;
-        cluster.serve_here()?;
+        cluster.enable_service()?;
         let operation =
             Operation::begin(cluster, kind, Some(approval.revision), &present.software())?;
         Ok(Self {
@@ -167,8 +167,8 @@ impl<'a> Deployment<'a> {
         change: impl FnOnce(&Operation<'_>) -> Result<(), Error>,
     ) -> Result<Deployed, Error> {
         let cluster = self.cluster;
-        let (name, kind) = (cluster.name, self.kind.word());
-        cluster.observer.tell(&format!(
+        let (name, kind) = (cluster.app_name, self.kind.as_str());
+        cluster.observer.print_line(&format!(
             "stopping {name}; if this is interrupted, the cluster finishes the {kind} or takes it back"
         ));
         // Only a copy that this deployment has made is removed. A rollback may be about to use that of an earlier
@@ -240,7 +240,7 @@ impl Strategy {
 
     /// The lines of a plan that say why the release does not roll, or how it does.
     pub fn describe(self, cluster: &Cluster<'_>, is_code_replaced: bool) -> String {
-        let name = cluster.name;
+        let name = cluster.app_name;
         let after_failure = if is_code_replaced {
             "you have to bring the earlier code back, because it was replaced at the same path"
         } else {
@@ -273,7 +273,7 @@ fn roll_out(
     is_code_replaced: bool,
 ) -> Result<(), Error> {
     let cluster = operation.cluster;
-    let Cluster { observer, name, .. } = cluster;
+    let Cluster { observer, app_name: name, .. } = cluster;
     let mut saved = None;
     if cluster.has_backup() {
         let point = revert::point_before(name, operation.release)?;
@@ -281,10 +281,11 @@ fn roll_out(
             Some(cluster.with_step("making a restore point", || {
                 backup::save_as(cluster, directory, &point)
             })?);
-        observer.tell(&format!("the restore point {} has the data from before", point.as_str()));
+        observer
+            .print_line(&format!("the restore point {} has the data from before", point.as_str()));
     }
-    let word = kind.word();
-    observer.tell(&format!(
+    let word = kind.as_str();
+    observer.print_line(&format!(
         "replacing the instances of {name}; if this is interrupted, the cluster finishes the {word} or takes it back"
     ));
     operation.roll(saved)?;
@@ -297,7 +298,7 @@ fn roll_out(
                 && !announced.contains(&node)
             {
                 observer.progress("");
-                observer.tell(&format!("starting on {node}"));
+                observer.print_line(&format!("starting on {node}"));
                 announced.push(node);
             }
         }

@@ -93,7 +93,7 @@ impl DevMachine {
         for (_, values) in texts.iter_mut().filter(|(name, _)| *name != "listen") {
             *values = values.iter().map(|value| adapt(value)).collect();
         }
-        Ok((Options::of_texts(&texts)?, command.iter().map(|word| adapt(word).into()).collect()))
+        Ok((Options::from_texts(&texts)?, command.iter().map(|word| adapt(word).into()).collect()))
     }
 
     /// Fails if an address is in use. The guards of the nodes share their ports with each other, so they would not notice

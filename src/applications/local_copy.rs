@@ -24,7 +24,7 @@ use crate::error::Error;
 use litefs_py_base::releases::{Before, SavedState};
 use litefs_py_base::{DatabaseName, durable, hex};
 use litefs_py_guard::error::{GuardError, failed};
-use litefs_py_guard::tree::{Extent, join, remove_all, walk};
+use litefs_py_guard::tree::{TreeSize, join, remove_all, walk};
 use litefs_py_store::{SqliteFile, beside};
 
 /// The copy is made only if this much stays free beside it, because the node needs the disk too.
@@ -38,7 +38,7 @@ pub fn has_room_to_undo(data: &Path, beside: &Path) -> bool {
     let disk = beside.ancestors().find_map(|path| rustix::fs::statvfs(path).ok());
     disk.is_some_and(|disk| {
         let reserve = RESERVE_BYTES.min(disk.f_blocks.saturating_mul(disk.f_frsize) / 4);
-        disk.f_bavail.saturating_mul(disk.f_frsize) > Extent::at(data).bytes + reserve
+        disk.f_bavail.saturating_mul(disk.f_frsize) > TreeSize::at(data).bytes + reserve
     })
 }
 
@@ -239,7 +239,7 @@ impl LocalCopy {
         }
         Err(Error::TryAgain(format!(
             "the databases of {} cannot be copied exactly; stop whatever else writes to them",
-            cluster.name
+            cluster.app_name
         )))
     }
 }

@@ -8,7 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::cluster::Cluster;
-use crate::definition::{Adoption, Claims, Definition, Store};
+use crate::definition::{Adoption, Definition, HostResources, Store};
 use crate::error::Error;
 use litefs_py_base::applications::ApplicationState;
 
@@ -19,13 +19,15 @@ pub type Ties = BTreeMap<String, String>;
 fn others(cluster: &Cluster<'_>) -> Result<BTreeMap<String, Definition>, Error> {
     let mut all = BTreeMap::new();
     for (name, approval) in
-        cluster.approvals()?.into_iter().filter(|(name, _)| name != cluster.name)
+        cluster.approvals()?.into_iter().filter(|(name, _)| name != cluster.app_name)
     {
         let store = Store::new(&cluster.config.mount.path, &name);
         match approval.definition.map(|id| store.read(&id)) {
             Some(Ok(definition)) => _ = all.insert(name, definition),
             Some(Err(error)) => {
-                cluster.observer.tell(&format!("warning: {name} may collide with it: {error}"));
+                cluster
+                    .observer
+                    .print_line(&format!("warning: {name} may collide with it: {error}"));
             }
             None => {}
         }
@@ -53,11 +55,11 @@ pub fn check_and_tie(
     definition: &mut Definition,
     last: Option<&Definition>,
 ) -> Result<Ties, Error> {
-    let name = cluster.name;
+    let name = cluster.app_name;
     let refuse = |why: String| Err(Error::Usage(format!("cannot run {name}: {why}")));
     let others = others(cluster)?;
     let claims = adoption.host_resources(definition);
-    let earlier = last.map_or_else(Claims::default, Definition::host_resources);
+    let earlier = last.map_or_else(HostResources::default, Definition::host_resources);
     let mut ties = Ties::new();
     for (other, its) in &others {
         let its_claims = its.host_resources();
@@ -109,8 +111,11 @@ pub fn check_and_tie(
 pub fn check_collisions(cluster: &Cluster<'_>, definition: &Definition) -> Result<(), Error> {
     let claims = definition.host_resources();
     for (other, its) in others(cluster)? {
-        if let Some(claim) = claims.collision(&its.host_resources(), &Claims::default()) {
-            return Err(Error::Usage(format!("cannot run {}: {other} has {claim}", cluster.name)));
+        if let Some(claim) = claims.collision(&its.host_resources(), &HostResources::default()) {
+            return Err(Error::Usage(format!(
+                "cannot run {}: {other} has {claim}",
+                cluster.app_name
+            )));
         }
     }
     Ok(())
@@ -126,7 +131,7 @@ pub fn move_tied_here(cluster: &Cluster<'_>, ties: &Ties) -> Result<(), Error> {
             it.state != ApplicationState::Stopped
                 && it.node.as_ref().is_some_and(|node| node != here)
         }) {
-            cluster.observer.tell(&format!("moving {name} to this machine"));
+            cluster.observer.print_line(&format!("moving {name} to this machine"));
             cluster.move_here(name)?;
         }
     }

@@ -18,12 +18,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use crate::cluster::{Cluster, Node, Observer, STOP_TIMEOUT};
+use crate::cluster::{Cluster, Node, ProgressObserver, STOP_TIMEOUT};
 use crate::definition::Definition;
 use crate::error::Error;
 use crate::local_copy::UndoCopy;
 use crate::revert;
-use crate::start::whereabouts;
+use crate::start::describe_placement;
 use litefs_py_api::requests::{Json, ListApplications, Operate, Timeout};
 use litefs_py_base::applications::{ApplicationState, ApplicationStatus};
 use litefs_py_base::clock::since_boot;
@@ -69,7 +69,7 @@ impl Worker {
     fn new(cluster: &Cluster<'_>) -> Self {
         Self {
             node: Arc::clone(&cluster.node),
-            application: cluster.name.to_owned(),
+            application: cluster.app_name.to_owned(),
             number: rand::random(),
         }
     }
@@ -103,7 +103,7 @@ struct Lease {
 impl Lease {
     /// Starts one thread that renews the lease, and one that ends the process if it runs out during a write. Both stop
     /// when the result is dropped.
-    fn keep(worker: Worker, name: &str, observer: &'static dyn Observer) -> Arc<Self> {
+    fn keep(worker: Worker, name: &str, observer: &'static dyn ProgressObserver) -> Arc<Self> {
         let lease = Arc::new(Self::default());
         let (renewed, watched) = (Arc::downgrade(&lease), Arc::downgrade(&lease));
         std::thread::spawn(move || {
@@ -180,7 +180,7 @@ impl<'a> Operation<'a> {
             return Err(Error::TryAgain("the operation has ended at once; try again".to_owned()));
         };
         let is_preparing = AtomicBool::new(status.phase == OperationPhase::Preparing);
-        let lease = Lease::keep(worker.clone(), cluster.name, cluster.observer);
+        let lease = Lease::keep(worker.clone(), cluster.app_name, cluster.observer);
         Ok(Self { cluster, worker, lease, release: status.release, is_preparing })
     }
 
@@ -200,12 +200,12 @@ impl<'a> Operation<'a> {
 
     fn application(&self) -> Result<Option<ApplicationStatus>, Error> {
         let all = self.cluster.node.ask(&ListApplications {})?;
-        Ok(all.into_iter().find(|one| one.name == self.cluster.name))
+        Ok(all.into_iter().find(|one| one.name == self.cluster.app_name))
     }
 
     /// Stops the application, and returns when this node shows all that it has written. Clients wait from now on.
     pub fn pause(&self) -> Result<(), Error> {
-        let name = self.cluster.name;
+        let name = self.cluster.app_name;
         let _progress = self.cluster.observer.step(format!("waiting for {name} to stop"));
         let began = Instant::now();
         self.is_preparing.store(false, Ordering::SeqCst);
@@ -245,14 +245,14 @@ impl<'a> Operation<'a> {
         // If this fails, the lease runs out, with the same effect.
         let _ = self.act(ending);
         if let Err(failure) = self.await_start(&mut |_| Ok(None)) {
-            self.cluster.observer.tell(&failure.to_string());
+            self.cluster.observer.print_line(&failure.to_string());
         }
     }
 
     /// Follows the operation to its end, and calls `examine` repeatedly while the release starts. If the data have to be
     /// brought back, this process does that.
     pub fn await_start(&self, examine: Examine<'_>) -> Result<StartOutcome, Error> {
-        let name = self.cluster.name;
+        let name = self.cluster.app_name;
         let began = Instant::now();
         let release = loop {
             let advice = || {
@@ -299,9 +299,11 @@ impl<'a> Operation<'a> {
                 if let Some(halted) = application.as_ref().filter(|it| it.is_halted) {
                     return Ok(StartOutcome::Halted { why, advice: halted.advice_on_halt() });
                 } else if let Some(spread) = application.filter(|it| it.instances.is_some()) {
-                    self.cluster.observer.tell(&whereabouts(&spread));
+                    self.cluster.observer.print_line(&describe_placement(&spread));
                 } else if state == ApplicationState::Running {
-                    self.cluster.observer.tell(&format!("{name} runs again as it did before"));
+                    self.cluster
+                        .observer
+                        .print_line(&format!("{name} runs again as it did before"));
                 }
                 StartOutcome::TakenBack { why }
             }
@@ -313,7 +315,7 @@ impl<'a> Operation<'a> {
     pub fn await_settled(&self) -> Result<ApplicationState, Error> {
         use ApplicationState::{Failed, Running, Stopped, Waiting};
         let _progress =
-            self.cluster.observer.step(format!("waiting for {} to start", self.cluster.name));
+            self.cluster.observer.step(format!("waiting for {} to start", self.cluster.app_name));
         let mut wanted_since = Instant::now();
         loop {
             let state = match self.application()? {
@@ -335,7 +337,7 @@ impl<'a> Operation<'a> {
         let stays_down = |why: &str| {
             Error::ReleaseFailed(format!(
                 "{} stays down, because its data cannot be brought back: {why}; litefs-py status says what to do",
-                self.cluster.name
+                self.cluster.app_name
             ))
         };
         let Ok(history) = self.act(Action::Claim) else {

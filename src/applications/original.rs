@@ -4,20 +4,20 @@
 //! machine's `app serve` service does if the command has died.
 
 use crate::cluster::{Cluster, STOP_TIMEOUT};
-use crate::definition::{StoredWayBack, Successor};
+use crate::definition::{StoredUndoPlan, Successor};
 use crate::error::Error;
 use crate::remove::await_removal;
 use litefs_py_base::releases::ReleaseOutcome;
 
 /// Settles the undo plan that an earlier addition has left on this machine, if there is one.
 pub fn settle_earlier(cluster: &Cluster<'_>) -> Result<(), Error> {
-    StoredWayBack::take(&cluster.installation())?.map_or(Ok(()), |stored| settle(cluster, stored))
+    StoredUndoPlan::take(&cluster.installation())?.map_or(Ok(()), |stored| settle(cluster, stored))
 }
 
 /// Carries out the undo plan if the addition was taken back, and removes it. Does nothing while the addition is under
 /// way.
-pub fn settle(cluster: &Cluster<'_>, stored: StoredWayBack) -> Result<(), Error> {
-    let name = cluster.name;
+pub fn settle(cluster: &Cluster<'_>, stored: StoredUndoPlan) -> Result<(), Error> {
+    let name = cluster.app_name;
     let undo_plan = &stored.undo_plan;
     cluster.barrier()?;
     let history = cluster.history()?;
@@ -36,18 +36,20 @@ pub fn settle(cluster: &Cluster<'_>, stored: StoredWayBack) -> Result<(), Error>
     if successor == Successor::Removed {
         cluster
             .observer
-            .tell(&format!("{name} does not work as it did before, so it is removed again"));
+            .print_line(&format!("{name} does not work as it did before, so it is removed again"));
         cluster.wait("the stop", STOP_TIMEOUT, |_, one| one.is_none_or(|it| it.node.is_none()))?;
         await_removal(cluster)?;
     }
     if undo_plan.restart_original(name, successor)? {
-        cluster.observer.tell(&format!("{name} runs again as it did before"));
+        cluster.observer.print_line(&format!("{name} runs again as it did before"));
     }
     // If the application was never installed, the copies stay, and a repeated command overwrites them.
     if successor == Successor::Removed
         && let Some(kept) = undo_plan.clear_mount()?
     {
-        cluster.observer.tell(&format!("what it has written meanwhile is in {}", kept.display()));
+        cluster
+            .observer
+            .print_line(&format!("what it has written meanwhile is in {}", kept.display()));
     }
     Ok(stored.remove()?)
 }

@@ -11,7 +11,7 @@ use crate::definition::{Adoption, Capture, Definition, InitialContent, SERVICE};
 use crate::neighbours::Ties;
 use litefs_py_base::report::size;
 use litefs_py_base::text::printable;
-use litefs_py_guard::{Extent, Need, Settings, Workload, WriteBehind, list};
+use litefs_py_guard::{Need, Settings, TreeSize, Workload, WriteBehind, list};
 
 /// A heading with indented lines below it, or nothing if there are no lines.
 pub fn section(title: &str, lines: impl IntoIterator<Item = String>) -> String {
@@ -21,7 +21,7 @@ pub fn section(title: &str, lines: impl IntoIterator<Item = String>) -> String {
     if lines.is_empty() { lines } else { format!("{title}:\n{lines}") }
 }
 
-fn amount(Extent { files, bytes }: Extent) -> String {
+fn amount(TreeSize { files, bytes }: TreeSize) -> String {
     format!("{} in {files} {}", size(bytes), if files == 1 { "file" } else { "files" })
 }
 

@@ -34,7 +34,7 @@ impl<'a> Removal<'a> {
         copy_to: Option<&Path>,
         config_file: &Path,
     ) -> Result<Self, Error> {
-        let name = cluster.name;
+        let name = cluster.app_name;
         let is_repeated = cluster.approval()?.is_some_and(|it| it.definition.is_none());
         if is_repeated && cluster.store().newest().is_some() {
             if copy_to.is_some() {
@@ -45,7 +45,7 @@ impl<'a> Removal<'a> {
             }
             return Ok(Self { cluster, text: None, approval: None, handback: None });
         }
-        let (approval, id) = cluster.defined()?;
+        let (approval, id) = cluster.approved_definition_id()?;
         let mut steps = format!("{name} will be stopped, and removed from all machines.\n");
         let mut handback = None;
         if let Some(directory) = copy_to {
@@ -89,11 +89,11 @@ impl<'a> Removal<'a> {
     /// Stops the application, and copies it out if that was requested. Returns the command that starts the copy, if any.
     pub fn stop_and_copy(&self) -> Result<Option<String>, Error> {
         let cluster = self.cluster;
-        let name = cluster.name;
+        let name = cluster.app_name;
         if self.approval.is_some() && cluster.application()?.is_some() {
-            cluster
-                .observer
-                .tell(&format!("stopping {name}; if this is interrupted, repeat the command"));
+            cluster.observer.print_line(&format!(
+                "stopping {name}; if this is interrupted, repeat the command"
+            ));
             cluster.stop()?;
         }
         let Some((handback, definition)) = &self.handback else { return Ok(None) };
@@ -102,7 +102,7 @@ impl<'a> Removal<'a> {
         Ok(command.inspect_err(|_| {
             cluster
                 .observer
-                .tell(&format!("{name} stays stopped; litefs-py app start {name} starts it"));
+                .print_line(&format!("{name} stays stopped; litefs-py app start {name} starts it"));
         })?)
     }
 
@@ -121,7 +121,7 @@ const LEAVE_TIMEOUT: Duration = Duration::from_mins(1);
 /// Waits until the machines have stopped their guards, and then removes the application's status and definitions. This
 /// ends a removal, and an addition that is taken back. Returns the application's directory, if the cluster knew one.
 pub fn await_removal(cluster: &Cluster<'_>) -> Result<Option<PathBuf>, Error> {
-    let name = cluster.name;
+    let name = cluster.app_name;
     let is_gone_here =
         || cluster.installation().definition().is_err() || !cluster.is_service_active();
     cluster.wait("the guards to stop", LEAVE_TIMEOUT, |_, one| {

@@ -60,13 +60,13 @@ impl<'a> Affected<'a> {
     pub fn begin(clusters: &'a [Cluster<'a>], status: &Status) -> Result<Self, Error> {
         let mut operations = Vec::new();
         for cluster in clusters {
-            let name = cluster.name;
+            let name = cluster.app_name;
             let Some(application) = status.applications.iter().find(|it| it.name == name) else {
                 continue;
             };
             let is_stopped = application.state == ApplicationState::Stopped;
             if is_stopped {
-                cluster.observer.tell(&format!(
+                cluster.observer.print_line(&format!(
                     "{name} is stopped, and stays so; litefs-py app start {name} starts it"
                 ));
             }
@@ -92,7 +92,7 @@ impl<'a> Affected<'a> {
     /// The [notes](note_on_code) for a restore to this time.
     pub fn notes(&self, restored_ms: i64) -> Vec<String> {
         let note = |cluster: &Cluster<'_>| {
-            note_on_code(cluster.name, &cluster.history().ok()?, restored_ms)
+            note_on_code(cluster.app_name, &cluster.history().ok()?, restored_ms)
         };
         self.operations.iter().filter_map(|it| note(it.operation.cluster)).collect()
     }
@@ -101,8 +101,8 @@ impl<'a> Affected<'a> {
     /// [`Self::back_up`] has worked.
     pub fn pause(&self, from_ms: i64, has_backup: bool) -> Result<(), Error> {
         for Participant { operation, .. } in &self.operations {
-            let Cluster { observer, name, .. } = operation.cluster;
-            observer.tell(&format!("stopping {name} for the restore"));
+            let Cluster { observer, app_name: name, .. } = operation.cluster;
+            observer.print_line(&format!("stopping {name} for the restore"));
             operation.pause()?;
         }
         for Participant { operation, directory } in &self.operations {
@@ -168,11 +168,13 @@ impl<'a> Affected<'a> {
 /// Waits for the application to start on the restored data, and prints or returns the outcome.
 fn report_start(operation: &Operation<'_>) -> Result<(), Error> {
     let cluster = operation.cluster;
-    let name = cluster.name;
+    let name = cluster.app_name;
     let why = match operation.await_start(&mut |_| Ok(None))? {
         StartOutcome::Untested => return Ok(()),
         StartOutcome::Passed => {
-            cluster.observer.tell(&format!("{name} is {}", operation.await_settled()?.word()));
+            cluster
+                .observer
+                .print_line(&format!("{name} is {}", operation.await_settled()?.as_str()));
             return Ok(());
         }
         StartOutcome::Failed { why } => format!(

@@ -43,7 +43,7 @@ fn keep_failed(
     data: &Path,
     saved: Option<&SavedState>,
 ) -> Result<String, Error> {
-    if let Some(point) = saved.and_then(|saved| failed_point(cluster.name, saved)) {
+    if let Some(point) = saved.and_then(|saved| failed_point(cluster.app_name, saved)) {
         let request = BackupRequest {
             any_target: true,
             point: Some(Naming::Keep(point.clone())),
@@ -70,10 +70,10 @@ pub(crate) fn forget_expired(
         let saved = before.saved.get(&release.number)?;
         // Only a stop sets `until_entry`, so this release was a rolling update.
         if saved.until_entry.is_none() {
-            return point_before(cluster.name, release.number).ok();
+            return point_before(cluster.app_name, release.number).ok();
         }
         let is_taken_back = release.outcome == ReleaseOutcome::TakenBack;
-        if is_taken_back { failed_point(cluster.name, saved) } else { None }
+        if is_taken_back { failed_point(cluster.app_name, saved) } else { None }
     });
     for point in points.filter(|point| has_point(cluster, point)) {
         let request = BackupRequest {
@@ -81,9 +81,10 @@ pub(crate) fn forget_expired(
             ..BackupRequest::default()
         };
         if let Err(error) = cluster.node.back_up(&request) {
-            cluster
-                .observer
-                .tell(&format!("warning: the restore point {} stays: {error}", point.as_str()));
+            cluster.observer.print_line(&format!(
+                "warning: the restore point {} stays: {error}",
+                point.as_str()
+            ));
         }
     }
 }
@@ -120,21 +121,24 @@ pub(crate) fn restore_saved_state(
         }
         Some(Before::Original) | None => return Err(Error::Missing("there is no copy".to_owned())),
     };
-    let Cluster { observer, name, .. } = cluster;
+    let Cluster { observer, app_name: name, .. } = cluster;
     observer.progress("");
     if let Some(SavedState { entry, .. }) = saved {
-        observer.tell(&format!(
+        observer.print_line(&format!(
             "the data of {name} are back, and equal those at the stop (entry {entry} of the log)"
         ));
     }
     if !left_out.is_empty() {
-        observer.tell(&format!(
+        observer.print_line(&format!(
             "that is apart from {}, which backup.exclude leaves out",
             list_paths(left_out.iter())
         ));
     }
     if let Some(kept) = kept {
-        observer.tell(&format!("what release {} has written is kept in {kept}", operation.release));
+        observer.print_line(&format!(
+            "what release {} has written is kept in {kept}",
+            operation.release
+        ));
     }
     Ok(())
 }

@@ -83,7 +83,7 @@ fn find_data(
             return Ok(DataSource::Copy { path, at_ms: successor.began_ms, saved: saved.cloned() });
         }
     }
-    let (name, number) = (cluster.name, chosen.release.number);
+    let (name, number) = (cluster.app_name, chosen.release.number);
     Err(Error::Missing(format!(
         "no backup has the data of {name} as release {number} left them; {choices}"
     )))
@@ -118,7 +118,7 @@ pub struct Rollback<'a> {
 
 impl<'a> Rollback<'a> {
     pub fn plan(cluster: &'a Cluster<'a>, request: RollbackRequest) -> Result<Self, Error> {
-        let name = cluster.name;
+        let name = cluster.app_name;
         let (approval, present) = cluster.current_definition()?;
         let history = cluster.history()?;
         let listing = format!("litefs-py app history {name} lists its releases");
@@ -178,7 +178,8 @@ impl<'a> Rollback<'a> {
     /// The plan as text for the user, or `None` if there is nothing to do.
     pub fn describe(&self) -> Result<Option<String>, Error> {
         let Release { number, software, .. } = &self.release;
-        let mut text = format!("{} goes back to release {number}: {software}\n", self.cluster.name);
+        let mut text =
+            format!("{} goes back to release {number}: {software}\n", self.cluster.app_name);
         if self.definition.project.is_none() {
             text += "Its program is no part of a release, so each machine runs what it has at that path.\n";
         }
@@ -239,7 +240,7 @@ impl<'a> Rollback<'a> {
         let Some(data) = &self.data else {
             let why = format!(
                 "{} has the definition of release {} already",
-                cluster.name, release.number
+                cluster.app_name, release.number
             );
             return Ok(Deployed::Nothing { why });
         };
@@ -273,7 +274,7 @@ impl<'a> Rollback<'a> {
             DataSource::Copy { path, at_ms, saved } => deployment.switch(|operation| {
                 set_back(operation, *at_ms)?;
                 if let Some(kept) = local_copy::restore(path, &settings.data(), saved.as_ref())? {
-                    cluster.observer.tell(&format!(
+                    cluster.observer.print_line(&format!(
                         "the data that this has replaced are in {}",
                         kept.display()
                     ));

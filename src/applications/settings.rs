@@ -8,7 +8,7 @@ use crate::cluster::Cluster;
 use crate::definition::Definition;
 use crate::error::Error;
 use litefs_py_base::approvals::Approval;
-use litefs_py_guard::{Installed, Mode, Options, Settings, Workload, normalize};
+use litefs_py_guard::{InstalledDefinition, Mode, Options, Settings, Workload, normalize};
 
 /// The settings of a guard with these options.
 pub fn from_options(
@@ -20,7 +20,7 @@ pub fn from_options(
         Some(dev) => dev.adapt(options, command)?,
         None => (options.clone(), command.iter().map(OsString::from).collect()),
     };
-    let settings = options.settings(cluster.name, &command, &cluster.config)?;
+    let settings = options.settings(cluster.app_name, &command, &cluster.config)?;
     Ok(Settings { mode: Mode::Defined, shares_machine: cluster.dev.is_some(), ..settings })
 }
 
@@ -43,7 +43,7 @@ pub fn installed(
     let directory = cluster.installation().directory().to_owned();
     let version_file =
         definition.options.app_version.as_ref().map(|_| cluster.installation().version_file());
-    settings.installation = Some(Installed {
+    settings.installation = Some(InstalledDefinition {
         directory,
         config: normalize(config_file),
         version_file,

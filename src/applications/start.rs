@@ -39,8 +39,7 @@ const PROBLEM_TIME: Duration = Duration::from_secs(30);
 
 /// Decides from successive statuses of an application whether its instance becomes steady once it is ready.
 #[derive(Default)]
-// RENAME Proof -> SteadinessCheck
-pub struct Proof {
+pub struct SteadinessCheck {
     /// The instance's epoch, which changes when the cluster starts the application anew, and the time when it was first
     /// ready.
     ready: Option<(Option<u64>, Instant)>,
@@ -48,7 +47,7 @@ pub struct Proof {
     problem_since: Option<Instant>,
 }
 
-impl Proof {
+impl SteadinessCheck {
     pub fn was_ready(&self) -> bool {
         self.ready.is_some()
     }
@@ -62,9 +61,8 @@ impl Proof {
         }
         let (epoch, since) = self.ready?;
         if !is_running || application.epoch != epoch {
-            return Some(Err(
-                trouble(application).unwrap_or_else(|| "it ended soon after its start".to_owned())
-            ));
+            return Some(Err(describe_problem(application)
+                .unwrap_or_else(|| "it ended soon after its start".to_owned())));
         }
         let Some(findings) = application.active_findings() else {
             // A guard of version 0.3 reports no findings, and a later one has reported some by then.
@@ -112,7 +110,7 @@ pub fn await_start(
         {
             return block_on(adoption.first_change());
         }
-        let Some(obstacle) = obstacle(&cluster.status()?, cluster.name) else {
+        let Some(obstacle) = obstacle(&cluster.status()?, cluster.app_name) else {
             blocked_since = None;
             return Ok(None);
         };
@@ -139,7 +137,7 @@ fn watch(
     cluster: &Cluster<'_>,
     is_enough: fn(&ApplicationStatus) -> bool,
 ) -> Result<Option<String>, Error> {
-    let mut check = Proof::default();
+    let mut check = SteadinessCheck::default();
     let mut verdict = None;
     cluster.wait("the first seconds to pass", STEADINESS_TIMEOUT * 2, |_, application| {
         verdict = application.and_then(|one| match &one.failure {
@@ -154,7 +152,7 @@ fn watch(
 
 /// What the operator can do about a release that stays although it does not work.
 pub fn choices(cluster: &Cluster<'_>, release: u64) -> String {
-    let name = cluster.name;
+    let name = cluster.app_name;
     let with_data = format!(
         "litefs-py app rollback {name} goes back with the data from before, and discards what was written since"
     );
@@ -174,7 +172,7 @@ pub fn choices(cluster: &Cluster<'_>, release: u64) -> String {
 /// written to it, so nothing is taken back, and the operator chooses. Otherwise the local copy of the earlier data is
 /// removed.
 pub fn confirm_release(cluster: &Cluster<'_>, release: u64) -> Result<Placement, Error> {
-    let name = cluster.name;
+    let name = cluster.app_name;
     if let Some(why) = await_steadiness(cluster)? {
         let why = format!(
             "{name} has failed after its first check: {why}\n{}",
@@ -214,7 +212,7 @@ pub struct Placement {
 
 /// Waits for the standbys of an application that is running.
 pub fn await_standbys(cluster: &Cluster<'_>) -> Result<Placement, Error> {
-    let name = cluster.name;
+    let name = cluster.app_name;
     let is_complete = |status: &Status, one: Option<&ApplicationStatus>| {
         // The report of an obstacle can outlast it by a moment.
         lacking(status, one).is_empty() && warnings(status, Some(name)).next().is_none()
@@ -240,8 +238,8 @@ pub fn await_standbys(cluster: &Cluster<'_>) -> Result<Placement, Error> {
         names => format!("standbys on {}", list(names)),
     };
     let mut lines = vec![match application.instances {
-        Some(_) => whereabouts(application),
-        None => format!("{name} is {} on {place}, with {standbys}", application.state.word()),
+        Some(_) => describe_placement(application),
+        None => format!("{name} is {} on {place}, with {standbys}", application.state.as_str()),
     }];
     lines.extend(warnings(&status, Some(name)).cloned());
     lines.extend(notes(application));
@@ -265,22 +263,21 @@ pub fn await_standbys(cluster: &Cluster<'_>) -> Result<Placement, Error> {
 }
 
 /// Says what an application is doing, and on which machines.
-// RENAME whereabouts -> describe_placement
-pub fn whereabouts(application: &ApplicationStatus) -> String {
+pub fn describe_placement(application: &ApplicationStatus) -> String {
     let ApplicationStatus { name, state, node, instances, .. } = application;
     let instances = if *state == ApplicationState::Stopped { None } else { instances.as_ref() };
     let Some(instances) = instances else {
         let place = node.as_ref().map_or_default(|node| format!(" on {node}"));
-        return format!("{name} is {}{place}", state.word());
+        return format!("{name} is {}{place}", state.as_str());
     };
     let mut by_words: BTreeMap<String, Vec<&String>> = BTreeMap::new();
     for (node, instance) in instances {
         let release = if instance.is_outdated { " another release" } else { "" };
-        by_words.entry(format!("{}{release}", instance.state.word())).or_default().push(node);
+        by_words.entry(format!("{}{release}", instance.state.as_str())).or_default().push(node);
     }
     let parts: Vec<_> =
         by_words.iter().map(|(words, nodes)| format!("{words} on {}", list(nodes))).collect();
-    let parts = if parts.is_empty() { state.word().to_owned() } else { parts.join(" and ") };
+    let parts = if parts.is_empty() { state.as_str().to_owned() } else { parts.join(" and ") };
     let active = node.as_ref().map_or_default(|node| format!("; {node} is its active machine"));
     format!("{name} is {parts}{active}")
 }
@@ -293,8 +290,7 @@ pub fn notes(application: &ApplicationStatus) -> impl Iterator<Item = String> {
 }
 
 /// Says what is wrong with an application and what to do about it, or returns `None` if nothing is.
-// RENAME trouble -> describe_problem
-pub fn trouble(application: &ApplicationStatus) -> Option<String> {
+pub fn describe_problem(application: &ApplicationStatus) -> Option<String> {
     let ApplicationStatus { name, state, guards, standbys, failure, .. } = application;
     Some(match (state, failure) {
         _ if application.is_halted => application.advice_on_halt(),

@@ -59,14 +59,13 @@ pub(crate) fn leads_to(
 }
 
 /// A definition that was found on the mount, with the address that it is to have.
-// RENAME Stored -> StoredDefinition
-pub struct Stored {
+pub struct StoredDefinition {
     id: String,
     pub(crate) definition: Definition,
     is_readdressed: bool,
 }
 
-impl Stored {
+impl StoredDefinition {
     /// Reads the definition `id`, and gives it the requested address. Fails if that is new to the application, and in
     /// use.
     pub(crate) fn find(

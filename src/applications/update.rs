@@ -21,7 +21,7 @@ use crate::deployment::{Deployed, Deployment, Strategy, check_can_save};
 use crate::error::Error;
 use crate::neighbours::{self, Ties};
 use crate::request::Request;
-use crate::stored::Stored;
+use crate::stored::StoredDefinition;
 use crate::{backup, plan, settings};
 use litefs_py_base::approvals::Approval;
 use litefs_py_base::releases::{
@@ -123,7 +123,7 @@ fn observe(
     if settings.data() != old.data() {
         let why = format!(
             "the data of {} is in {}, and --data cannot change that",
-            cluster.name,
+            cluster.app_name,
             old.data().display()
         );
         return Err(Error::Usage(why));
@@ -248,7 +248,7 @@ enum DefinitionSource {
         adoption: Box<Adoption>,
         ties: Ties,
     },
-    Stored(Box<Stored>),
+    Stored(Box<StoredDefinition>),
 }
 
 /// The plan of an update. Making it changes nothing but this machine's images.
@@ -266,7 +266,7 @@ impl<'a> Update<'a> {
     pub fn plan(cluster: &'a Cluster<'a>, request: &'a UpdateRequest) -> Result<Self, Error> {
         let (approval, present) = cluster.current_definition()?;
         let source = if let Some(id) = &request.common.definition {
-            DefinitionSource::Stored(Box::new(Stored::find(
+            DefinitionSource::Stored(Box::new(StoredDefinition::find(
                 cluster,
                 &request.common,
                 id,
@@ -299,7 +299,7 @@ impl<'a> Update<'a> {
     }
 
     /// The definition from the mount, if the request names one.
-    pub fn stored(&self) -> Option<&Stored> {
+    pub fn stored(&self) -> Option<&StoredDefinition> {
         if let DefinitionSource::Stored(stored) = &self.source { Some(stored) } else { None }
     }
 
@@ -353,7 +353,7 @@ impl<'a> Update<'a> {
         let _ = writeln!(
             text,
             "{} will be stopped, saved, and started with the new definition. It has {:?} to pass (--start-timeout).\n{after_failure}",
-            cluster.name, settings.start_timeout
+            cluster.app_name, settings.start_timeout
         );
         if adoption.ports().next().is_some() {
             text += "Give --force if its ports change on purpose.\n";
@@ -391,13 +391,13 @@ impl<'a> Update<'a> {
     }
 
     fn unchanged(&self) -> Deployed {
-        Deployed::Nothing { why: format!("{} has this definition already", self.cluster.name) }
+        Deployed::Nothing { why: format!("{} has this definition already", self.cluster.app_name) }
     }
 
     /// For `--pull`: returns [`Deployed::Nothing`] if the definition has the images of a rejected release, and `None`
     /// if it can be deployed. Fails if skipping it would also hold back other changes.
     fn skip_rejected(&self, definition: &Definition) -> Result<Option<Deployed>, Error> {
-        let name = self.cluster.name;
+        let name = self.cluster.app_name;
         let history = self.cluster.history()?;
         let store = self.cluster.store();
         for release in rejected(&history).rev() {
@@ -485,7 +485,7 @@ impl<'a> Update<'a> {
         })
     }
 
-    fn deploy_stored(&self, stored: &Stored) -> Result<Deployed, Error> {
+    fn deploy_stored(&self, stored: &StoredDefinition) -> Result<Deployed, Error> {
         let settings = settings::from_definition(self.cluster, &stored.definition)?;
         if stored.definition.is_same_as(&self.present) {
             return Ok(self.unchanged());

@@ -19,13 +19,12 @@ use std::time::Duration;
 use super::error::BackupError;
 use litefs_py_base::{DatabaseName, Incarnation, Position, QuorumSet};
 use litefs_py_blocks::{Block, Content, Pin};
-use litefs_py_logic::cluster::{Claim, Claims};
+use litefs_py_logic::cluster::{BackupClaim, BackupClaims};
 use litefs_py_store::PageSet;
 
 /// One state of a database.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-// RENAME Version -> DatabaseVersion
-pub struct Version {
+pub struct DatabaseVersion {
     /// Distinguishes this database from earlier and later ones of the same name.
     pub incarnation: Incarnation,
     /// The transaction id and the checksum.
@@ -34,7 +33,7 @@ pub struct Version {
     pub pages: u32,
 }
 
-impl Version {
+impl DatabaseVersion {
     /// Whether this is the same state, or a later one of the same database.
     pub fn covers(&self, other: &Self) -> bool {
         self.incarnation == other.incarnation && self.position.txid >= other.position.txid
@@ -45,7 +44,7 @@ impl Version {
 #[derive(Debug, Clone, Default)]
 pub struct Committed {
     pub index: u64,
-    pub databases: BTreeMap<DatabaseName, Version>,
+    pub databases: BTreeMap<DatabaseName, DatabaseVersion>,
     /// Whether the log has changes of files that have not been written into the tree yet. The other databases may then be
     /// ahead of the tree, so that a restored row could name a missing file.
     pub lacks_records: bool,
@@ -94,16 +93,16 @@ pub trait Cluster: Send + Sync {
 
     /// Asks a quorum whether this node still leads, and waits until it has applied all that is committed. Returns the
     /// claims of this cluster's leaders that the quorum knows.
-    fn confirm(&self) -> Result<Claims, BackupError>;
+    fn confirm(&self) -> Result<BackupClaims, BackupError>;
 
     /// Generates a claim, and stores it on a quorum.
-    fn new_claim(&self) -> Result<Claim, BackupError>;
+    fn new_claim(&self) -> Result<BackupClaim, BackupError>;
 
     /// Adds these claims to those that a quorum stores.
-    fn store_claims(&self, claims: Claims) -> Result<(), BackupError>;
+    fn store_claims(&self, claims: BackupClaims) -> Result<(), BackupError>;
 
     /// Tracks from now on which pages of a database change.
-    fn watch(&self, name: &DatabaseName) -> Result<Box<dyn Watch>, BackupError>;
+    fn watch(&self, name: &DatabaseName) -> Result<Box<dyn ChangeTracker>, BackupError>;
 
     /// Lists all blocks, or those that were published after a number. They include those of each state of the tree
     /// since `read_at`, which is a time since the machine's start. Returns `None` if the tree has format 1, which has
@@ -122,8 +121,7 @@ pub trait Cluster: Send + Sync {
 }
 
 /// Tracks which pages of one database change.
-// RENAME Watch -> ChangeTracker
-pub trait Watch: Send {
+pub trait ChangeTracker: Send {
     /// Begins a read transaction. Adds to `changed` the pages that have changed since the last call, even if it fails.
     /// `sums` gets the checksum of every page. Returns `None` if the database's files were replaced, so that it needs a
     /// new tracker.
@@ -131,13 +129,12 @@ pub trait Watch: Send {
         &self,
         changed: &mut PageSet,
         sums: Option<&mut Vec<u64>>,
-    ) -> Result<Option<Box<dyn Image + '_>>, BackupError>;
+    ) -> Result<Option<Box<dyn ReadTransaction + '_>>, BackupError>;
 }
 
 /// A read transaction. It ends when this is dropped.
-// RENAME Image -> ReadTransaction
-pub trait Image {
-    fn version(&self) -> Version;
+pub trait ReadTransaction {
+    fn version(&self) -> DatabaseVersion;
 
     fn page(&self, pgno: u32, page: &mut Vec<u8>) -> Result<(), BackupError>;
 }

@@ -44,8 +44,7 @@ pub struct BlockCheck<'a> {
 
 /// The result of one drill.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
-// RENAME Findings -> DrillFindings
-pub struct Findings {
+pub struct DrillFindings {
     /// Whether the drill was of all databases, and not of a selection.
     pub is_of_all: bool,
     /// How many databases were restored and found intact.
@@ -100,7 +99,7 @@ fn check_blocks(
     target: &Target,
     blocks: &[(i64, Block)],
     cursor: DrillCursor,
-    findings: &mut Findings,
+    findings: &mut DrillFindings,
 ) -> Result<(), BackupError> {
     if blocks.is_empty() {
         return Ok(());
@@ -134,10 +133,10 @@ pub fn drill(
     scratch: &Path,
     position_of: &dyn Fn(&DatabaseName) -> Option<Position>,
     blocks: BlockCheck<'_>,
-) -> Findings {
+) -> DrillFindings {
     let cursor =
         if blocks.reads_all { DrillCursor::default() } else { catalog.summary.drill_cursor };
-    let mut findings = Findings { is_of_all: only.is_none(), ..Findings::default() };
+    let mut findings = DrillFindings { is_of_all: only.is_none(), ..DrillFindings::default() };
     let moment = newest_moment(target, catalog, &mut findings);
     // The blocks that the restored tree uses.
     let mut used = Vec::new();
@@ -188,7 +187,11 @@ pub fn drill(
 
 /// The moment that a restore of everything would take. It records a failure if damage makes that an older one, or if
 /// the moment names a database that is gone from the backup.
-fn newest_moment(target: &Target, catalog: &Catalog, findings: &mut Findings) -> Option<Moment> {
+fn newest_moment(
+    target: &Target,
+    catalog: &Catalog,
+    findings: &mut DrillFindings,
+) -> Option<Moment> {
     let is_needed = &|_: &_| true;
     let judged = MomentSearch::new(target, catalog, None, is_needed).and_then(|search| {
         let (time_ms, positions) = search
@@ -243,7 +246,7 @@ fn check_copies(
     target: &Target,
     catalog: &Catalog,
     check: BlockCheck<'_>,
-    findings: &mut Findings,
+    findings: &mut DrillFindings,
 ) -> Result<(), BackupError> {
     if catalog.summary.kept.is_empty() {
         return Ok(());

@@ -28,12 +28,15 @@ mod storage;
 mod tests;
 mod upload;
 
-pub use cluster::{BlockList, Cluster, Committed, Image, Pause, Version, Watch, agreed_offset_ms};
-pub use drill::{BlockCheck, Findings, drill};
+pub use cluster::{
+    BlockList, ChangeTracker, Cluster, Committed, DatabaseVersion, Pause, ReadTransaction,
+    agreed_offset_ms,
+};
+pub use drill::{BlockCheck, DrillFindings, drill};
 pub use error::{BackupError, Shortfall};
 pub use layout::{Catalog, KeptState, Moment, read_block};
-pub use litefs_py_logic::cluster::{Claim, Claims};
+pub use litefs_py_logic::cluster::{BackupClaim, BackupClaims};
 pub use restore::{JointPlan, Plan, TOLERANCE_MS, Wanted, download};
 pub use scratch::check_room;
 pub use storage::{Proxy, SharedDirectory, Target};
-pub use upload::{HANDOVER_TIMEOUT, Progress, Uploader, check_target};
+pub use upload::{HANDOVER_TIMEOUT, UploadProgress, Uploader, check_target};

@@ -22,8 +22,7 @@ pub const FIRST_PERSON: u32 = 1000;
 
 /// A package makes an account with one of these numbers for its own service. The lower ones, such as that of `www-data`, are
 /// on every machine, and unrelated services share them (Debian Policy, 9.2.2).
-// RENAME OF_ONE_PACKAGE -> PACKAGE_ACCOUNT_NUMBERS
-pub const OF_ONE_PACKAGE: std::ops::Range<u32> = 100..FIRST_PERSON;
+pub const PACKAGE_ACCOUNT_NUMBERS: std::ops::Range<u32> = 100..FIRST_PERSON;
 
 /// The users or the groups of this machine (passwd(5), group(5)).
 pub struct Accounts(Vec<Account>);

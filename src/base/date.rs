@@ -15,8 +15,7 @@ const NANOS_PER_MS: i32 = 1_000_000;
 /// Converts milliseconds since 1970 to the local date and time at this offset from UTC. The result is clamped to the
 /// years -9999 to 9999, like all times that this module formats.
 #[must_use]
-// RENAME clock_at -> civil_time_at
-pub fn clock_at(ms: i64, offset: Offset) -> DateTime {
+pub fn civil_time_at(ms: i64, offset: Offset) -> DateTime {
     EPOCH.saturating_add(SignedDuration::from_millis(ms.saturating_add(millis_of(offset))))
 }
 
@@ -47,7 +46,7 @@ pub fn rfc3339(ms: i64) -> String {
 /// Formats milliseconds since 1970 as `20261128T224337Z`, the basic format of ISO 8601.
 #[must_use]
 pub fn iso8601_basic(ms: i64) -> String {
-    let at = clock_at(ms, Offset::UTC);
+    let at = civil_time_at(ms, Offset::UTC);
     let date = format!("{:04}{:02}{:02}", at.year(), at.month(), at.day());
     format!("{date}T{:02}{:02}{:02}Z", at.hour(), at.minute(), at.second())
 }
@@ -56,13 +55,12 @@ pub fn iso8601_basic(ms: i64) -> String {
 #[must_use]
 pub fn utc_seconds(seconds: u64) -> String {
     let ms = i64::try_from(seconds.saturating_mul(1000)).unwrap_or(i64::MAX);
-    format!("{} UTC", whole_seconds(clock_at(ms, Offset::UTC), ' '))
+    format!("{} UTC", whole_seconds(civil_time_at(ms, Offset::UTC), ' '))
 }
 
 /// Formats a duration in its two largest units, such as `1m 30s`.
 #[must_use]
-// RENAME time -> format_duration
-pub fn time(seconds: u64) -> String {
+pub fn format_duration(seconds: u64) -> String {
     match seconds {
         0..60 => format!("{seconds}s"),
         60..3600 => format!("{}m {}s", seconds / 60, seconds % 60),
@@ -74,7 +72,7 @@ pub fn time(seconds: u64) -> String {
 /// Formats milliseconds since 1970 as `2026-11-28 23:43:37.123 +01:00`. A whole second has no fraction.
 #[must_use]
 pub fn with_offset(ms: i64, offset: Offset) -> String {
-    let at = clock_at(ms, offset);
+    let at = civil_time_at(ms, offset);
     let fraction = match at.millisecond() {
         0 => String::new(),
         ms => format!(".{ms:03}"),
@@ -85,7 +83,7 @@ pub fn with_offset(ms: i64, offset: Offset) -> String {
 }
 
 fn utc_separated_by(separator: char, ms: i64) -> String {
-    let at = clock_at(ms, Offset::UTC);
+    let at = civil_time_at(ms, Offset::UTC);
     format!("{}.{:03}Z", whole_seconds(at, separator), at.millisecond())
 }
 

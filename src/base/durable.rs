@@ -53,8 +53,7 @@ pub fn write_with_mode(directory: &Path, name: &str, mode: u32, bytes: &[u8]) ->
 }
 
 /// Syncs a file and moves it, durably. Copies the file if `to` is on another file system.
-// RENAME take -> move_file
-pub fn take(from: &Path, to: &Path) -> io::Result<()> {
+pub fn move_file(from: &Path, to: &Path) -> io::Result<()> {
     File::open(from)?.sync_all().map_err(sync_error)?;
     match fs::rename(from, to) {
         Err(error) if error.kind() == io::ErrorKind::CrossesDevices => {

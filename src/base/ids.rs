@@ -64,8 +64,7 @@ impl Incarnation {
     /// Whether local files of this incarnation belong to another database than that of `current`. They must then be
     /// moved out of the way, and not overwritten.
     #[must_use]
-    // RENAME is_another_than -> conflicts_with
-    pub fn is_another_than(self, current: Self) -> bool {
+    pub fn conflicts_with(self, current: Self) -> bool {
         self != current && self != Self::UNNAMED
     }
 }
@@ -151,13 +150,12 @@ impl DatabaseName {
         match name.into() {
             name if name.contains('/') => Err(NameError::Character(name)),
             name if name.starts_with('.') => Err(NameError::Dot(name)),
-            name => Self::of_path(name),
+            name => Self::from_path(name),
         }
     }
 
     /// Checks a name that may be a path with directories.
-    // RENAME of_path -> from_path
-    pub fn of_path(path: impl Into<String>) -> Result<Self, NameError> {
+    pub fn from_path(path: impl Into<String>) -> Result<Self, NameError> {
         let name = Self(path.into());
         let len = name.split().1.len();
         let Self(name) = name;
@@ -189,8 +187,7 @@ impl DatabaseName {
     }
 
     /// Returns the name [`Self::TREE`].
-    // RENAME of_tree -> tree
-    pub fn of_tree() -> Self {
+    pub fn tree() -> Self {
         Self(Self::TREE.to_owned())
     }
 
@@ -224,7 +221,7 @@ impl TryFrom<String> for DatabaseName {
     type Error = NameError;
 
     fn try_from(name: String) -> Result<Self, Self::Error> {
-        Self::of_path(name)
+        Self::from_path(name)
     }
 }
 
@@ -246,11 +243,11 @@ mod tests {
 
     #[test]
     fn a_path_stays_within_the_mount() {
-        assert_eq!(DatabaseName::of_path(".a/b/c.db").unwrap().split(), (".a/b", "c.db"));
+        assert_eq!(DatabaseName::from_path(".a/b/c.db").unwrap().split(), (".a/b", "c.db"));
         for path in
             ["/a", "a/", "a//b", "../a", "a/./b", ".catalog/a", ".litefs-files/a", "a/b-wal"]
         {
-            assert!(DatabaseName::of_path(path).is_err(), "{path}");
+            assert!(DatabaseName::from_path(path).is_err(), "{path}");
         }
     }
 

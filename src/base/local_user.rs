@@ -28,8 +28,7 @@ pub enum Rights {
 impl LocalUser {
     /// Finds the user whose program has opened a TCP connection from `client` to `server`, both on this machine.
     /// Returns `None` if that socket is not open any more. This blocks while it reads `/proc`.
-    // RENAME of_connection -> from_connection
-    pub fn of_connection(client: SocketAddr, server: SocketAddr) -> Option<Self> {
+    pub fn from_connection(client: SocketAddr, server: SocketAddr) -> Option<Self> {
         let same = |a: SocketAddr, b: SocketAddr| {
             (a.ip().to_canonical(), a.port()) == (b.ip().to_canonical(), b.port())
         };
@@ -79,10 +78,10 @@ mod tests {
         let server = listener.local_addr().unwrap();
         let stream = TcpStream::connect(server).unwrap();
         let client = stream.local_addr().unwrap();
-        let user = LocalUser::of_connection(client, server).unwrap();
+        let user = LocalUser::from_connection(client, server).unwrap();
         assert_eq!(user.uid, rustix::process::geteuid().as_raw());
         drop(stream);
-        assert_eq!(LocalUser::of_connection(client, server), None);
+        assert_eq!(LocalUser::from_connection(client, server), None);
     }
 
     #[test]

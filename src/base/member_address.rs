@@ -56,8 +56,7 @@ pub enum Reach {
 impl Reach {
     /// Judges the host in `host:port`.
     #[must_use]
-    // RENAME of -> for_address
-    pub fn of(address: &str) -> Self {
+    pub fn for_address(address: &str) -> Self {
         let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
         let ip = host.trim_start_matches('[').trim_end_matches(']').parse::<IpAddr>();
         match ip.map(|ip| ip.to_canonical()) {

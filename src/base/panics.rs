@@ -43,8 +43,7 @@ pub fn watch_task<T>(task: impl Future<Output = T>) -> impl Future<Output = T> {
 }
 
 /// Waits until watched work has panicked.
-// RENAME first -> wait_for_panic
-pub async fn first() {
+pub async fn wait_for_panic() {
     let _dropped = ALARM.raised.clone().await;
 }
 

@@ -1,8 +1,7 @@
 //! Patterns for names, in which `*` matches any characters.
 
 /// Whether a name matches a pattern.
-// RENAME fits -> glob_matches
-pub fn fits(pattern: &str, name: &str) -> bool {
+pub fn glob_matches(pattern: &str, name: &str) -> bool {
     let mut parts = pattern.split('*');
     let first = parts.next().unwrap_or_default();
     let Some(mut rest) = name.strip_prefix(first) else { return false };
@@ -17,7 +16,7 @@ pub fn fits(pattern: &str, name: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::fits;
+    use super::glob_matches;
 
     #[test]
     fn stars_stand_for_any_characters() {
@@ -28,10 +27,10 @@ mod tests {
             ("*-tmp.db", "x-tmp.db"),
             ("a*b*c", "a1b2bc"),
         ] {
-            assert!(fits(pattern, name), "{pattern} {name}");
+            assert!(glob_matches(pattern, name), "{pattern} {name}");
         }
         for (pattern, name) in [("a.db", "a.db2"), ("", "a"), ("a*b*c", "acb"), ("ab*ba", "aba")] {
-            assert!(!fits(pattern, name), "{pattern} {name}");
+            assert!(!glob_matches(pattern, name), "{pattern} {name}");
         }
     }
 }

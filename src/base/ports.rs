@@ -66,8 +66,7 @@ pub trait KernelCache: Send + Sync {
 
     /// Tells the kernel that the database file has these bytes now, so that it learns the new size.
     /// Call this before readers can reach the bytes, and before [`Self::invalidate`].
-    // RENAME grown -> announce_growth
-    fn grown(&self, offset: u64, bytes: &[u8]);
+    fn announce_growth(&self, offset: u64, bytes: &[u8]);
 
     /// Makes the kernel forget the names of a deleted database. Returns false if that is not possible at the moment.
     fn deleted(&self) -> bool {
@@ -111,7 +110,7 @@ pub struct NoKernelCache;
 
 impl KernelCache for NoKernelCache {
     fn invalidate(&self, _offset: u64, _len: u64) {}
-    fn grown(&self, _offset: u64, _bytes: &[u8]) {}
+    fn announce_growth(&self, _offset: u64, _bytes: &[u8]) {}
 }
 
 impl fmt::Display for LockFile {

@@ -10,8 +10,7 @@ pub struct QuorumSet(Vec<BTreeSet<NodeId>>);
 
 impl QuorumSet {
     /// Makes the quorum of a single set of voters.
-    // RENAME of -> from_voters
-    pub fn of(voters: impl IntoIterator<Item = NodeId>) -> Self {
+    pub fn from_voters(voters: impl IntoIterator<Item = NodeId>) -> Self {
         Self::joint([voters])
     }
 

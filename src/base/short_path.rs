@@ -21,8 +21,7 @@ impl ShortPath {
     ///
     /// # Errors
     /// The directory cannot be opened.
-    // RENAME of -> for_socket
-    pub fn of(path: &Path) -> io::Result<Self> {
+    pub fn for_socket(path: &Path) -> io::Result<Self> {
         let (Some(directory), Some(name)) = (path.parent(), path.file_name()) else {
             return Err(io::Error::new(io::ErrorKind::InvalidInput, "the path names no socket"));
         };

@@ -75,8 +75,7 @@ impl Content {
         content
     }
 
-    // RENAME of_bytes -> from_bytes
-    pub fn of_bytes(bytes: Vec<u8>) -> Self {
+    pub fn from_bytes(bytes: Vec<u8>) -> Self {
         Self::new(into_chunks(bytes.into()))
     }
 

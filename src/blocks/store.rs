@@ -174,7 +174,7 @@ impl BlockStore {
         let [name] = names.as_slice() else { return Ok(None) };
         let path = directory.join(name);
         let file = fs::read(&path).map_err(failed(&path))?;
-        let content = unpadded(name, &file).map(|bytes| Content::of_bytes(bytes.to_vec()));
+        let content = unpadded(name, &file).map(|bytes| Content::from_bytes(bytes.to_vec()));
         Ok(content.filter(|content| {
             Block { id, sha256: content.sha256, bytes: content.bytes() }.file_name() == *name
         }))
@@ -386,7 +386,7 @@ mod tests {
     use crate::block::BLOCK_BYTES;
 
     fn sample(id: BlockId, bytes: u64) -> (Block, Content) {
-        let content = Content::of_bytes((0..bytes).map(|at| (at % 251) as u8).collect());
+        let content = Content::from_bytes((0..bytes).map(|at| (at % 251) as u8).collect());
         (Block { id, sha256: content.sha256, bytes }, content)
     }
 

@@ -28,7 +28,7 @@ struct Cluster {
 }
 
 fn voters() -> QuorumSet {
-    QuorumSet::of((1..=3).map(NodeId))
+    QuorumSet::from_voters((1..=3).map(NodeId))
 }
 
 impl Cluster {
@@ -55,7 +55,7 @@ impl Cluster {
             node
         });
         let bytes = CHUNK_BYTES + 9;
-        let content = Content::of_bytes((0..bytes).map(|at| (at % 251) as u8).collect());
+        let content = Content::from_bytes((0..bytes).map(|at| (at % 251) as u8).collect());
         let block = Block { id: 5, sha256: content.sha256, bytes };
         Self { nodes, running, block, content, directory }
     }
@@ -124,7 +124,7 @@ async fn a_damaged_copy_is_replaced_before_it_counts_for_the_quorum() {
 #[tokio::test]
 async fn a_node_stores_no_content_that_contradicts_its_checksums() {
     let cluster = Cluster::start();
-    let other = Content::of_bytes(vec![7; cluster.block.bytes as usize]);
+    let other = Content::from_bytes(vec![7; cluster.block.bytes as usize]);
     let put = Request::Put(cluster.block, cluster.content.sums.clone());
     let (answer, _) = cluster.nodes[0].peer(NodeId(2)).ask(&put, Some(&other)).await.unwrap();
     assert!(matches!(answer, Answer::Missing) && !cluster.nodes[1].store.has(&cluster.block));

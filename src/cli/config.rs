@@ -275,7 +275,7 @@ fn warn_of_silent_heartbeat(status: &Status) {
         eprint_line(&format!(
             "warning: the heartbeat is not called yet, because the cluster's safety is \"{}\"{cause}. Your monitor may raise \
              no alarm before its first call, so solve the problems that litefs-py status lists.",
-            safety.level.words()
+            safety.level.label()
         ));
     }
 }

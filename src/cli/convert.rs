@@ -14,7 +14,7 @@ use super::progress::while_showing;
 use super::target::ConfigFile;
 use super::{Exit, Failure};
 use litefs_py_config::{Config, EngineKind};
-use litefs_py_node::{Conversion, ConvertError, Converted, DataDirectoryError, Part, convert};
+use litefs_py_node::{Conversion, ConvertError, Converted, DataDirectoryError, GroupRole, convert};
 
 /// The arguments of `litefs-py convert`.
 #[derive(Debug, clap::Args)]
@@ -142,10 +142,10 @@ fn render(to: EngineKind, converted: &Converted) -> String {
         EngineKind::Litefs => "litefs.data_dir",
     };
     let next = match converted.part {
-        Some(Part::Founder) => {
+        Some(GroupRole::Founder) => {
             "The cluster begins with this node's data: start it first, or with the others.\n"
         }
-        Some(Part::Newcomer) => {
+        Some(GroupRole::Newcomer) => {
             "The node takes the databases of the node with bootstrap: true, and keeps the pages that are the same.\n"
         }
         None => "",

@@ -10,7 +10,7 @@ use std::path::PathBuf;
 use serde::Serialize;
 
 use super::export::{NewFile, fetch};
-use super::output::{json, print, size, table, time};
+use super::output::{format_duration, json, print, size, table};
 use super::target::Target;
 use super::{Failure, block_on, mount_path};
 use litefs_py_api::requests::{DropDiverged, ExportDiverged, ListDiverged};
@@ -118,7 +118,7 @@ fn render(diverged: &[Diverged], now: u64) -> String {
                     database.name.as_ref().map_or_else(|| "unknown".to_owned(), ToString::to_string)
                 })
                 .collect();
-            let ago = format!("{} ago", time(now.saturating_sub(one.set_aside)));
+            let ago = format!("{} ago", format_duration(now.saturating_sub(one.set_aside)));
             let mut why = one.why.replace('\n', " ");
             if one.block_bytes > 0 {
                 why = format!("{why}; it has {} in blocks of large files", size(one.block_bytes));

@@ -2,7 +2,7 @@
 
 use std::fmt::Write as _;
 
-use super::output::{json, print, table, time, utc};
+use super::output::{format_duration, json, print, table, utc};
 use super::target::Target;
 use super::{Failure, block_on};
 use litefs_py_api::requests::{ListIncidents, ListLeaderChanges};
@@ -48,7 +48,7 @@ fn row(incident: &Incident) -> [String; 4] {
     let lasted = match incident.until_ms {
         None => "not over".to_owned(),
         Some(_) if incident.is_momentary() => "-".to_owned(),
-        Some(until_ms) => time(until_ms.abs_diff(incident.since_ms).div_ceil(1000)),
+        Some(until_ms) => format_duration(until_ms.abs_diff(incident.since_ms).div_ceil(1000)),
     };
     // The next step of a momentary event, such as a restore, says how to undo it.
     let what = match &incident.next_step {

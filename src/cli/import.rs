@@ -91,7 +91,7 @@ async fn import_directory(args: &Args, wanted: Option<DatabaseName>) -> Result<(
         return Err(Failure::new(Exit::NoInput, why));
     }
     for database in &databases {
-        if database.open().map_err(|error| sqlite_file_failure(&error))?.is_cut() {
+        if database.open().map_err(|error| sqlite_file_failure(&error))?.has_wal_limit() {
             warn_of_dropped_transaction(&database.name);
         }
     }

@@ -21,8 +21,8 @@ use litefs_py_base::text;
 use litefs_py_config::{self as config, Config, EngineKind, Member};
 use litefs_py_guard::normalize;
 use litefs_py_mesh::{
-    Admission, CLOCK_OFF, Ca, CaError, JoinAnswer, JoinError, JoinRequest, JoinToken, ask_to_join,
-    request_certificate, write_private, write_public,
+    Admission, CLOCK_SKEW_WARNING_MS, Ca, CaError, JoinAnswer, JoinError, JoinRequest, JoinToken,
+    ask_to_join, request_certificate, write_private, write_public,
 };
 use litefs_py_node::{DataDirectory, DataDirectoryError, founding_file};
 
@@ -142,7 +142,7 @@ pub fn found_cluster(
             if matches!(error, DataDirectoryError::InUse(_)) { Exit::TryAgain } else { Exit::Io };
         Failure::new(exit, error.to_string())
     };
-    if let Some((cluster, node)) = DataDirectory::whose(data_dir).map_err(failed)?
+    if let Some((cluster, node)) = DataDirectory::read_owner(data_dir).map_err(failed)?
         && !setup.replace
     {
         let why = format!(
@@ -168,7 +168,7 @@ pub fn found_cluster(
     if let Some(restored) = restored {
         restored.install(&config)?;
     }
-    if Reach::of(&setup.address) == Reach::ThisMachine {
+    if Reach::for_address(&setup.address) == Reach::ThisMachine {
         eprint_line(&format!(
             "{} is reached from this machine alone: nodes on other machines cannot join (litefs-py member \
              address changes it)",
@@ -210,7 +210,7 @@ pub fn join_cluster(
     // A trial configuration is checked first, so that mistakes on this machine are found before the token is used up.
     let check = |engine| setup.build_config("checked", 1, vec![setup.member(1)], engine).map(drop);
     check(setup.engine)?;
-    let here = |address: &str| Reach::of(address) == Reach::ThisMachine;
+    let here = |address: &str| Reach::for_address(address) == Reach::ThisMachine;
     if here(&setup.address) && !servers.iter().any(|server| here(server)) {
         let why = format!(
             "--address: {} is reached from this machine alone; give the address that the other nodes connect to",
@@ -277,7 +277,7 @@ pub fn join_cluster(
     DataDirectory::prepare(&config.data_dir, &config.cluster, config.node.id)
         .map_err(|error| Failure::new(Exit::Io, error.to_string()))?;
     let off = admission.unix_ms.abs_diff(unix_ms());
-    if off > CLOCK_OFF {
+    if off > CLOCK_SKEW_WARNING_MS {
         eprint_line(&format!(
             "warning: this machine's clock and the cluster's differ by {} s; set the clocks (NTP)",
             off / 1000
@@ -393,7 +393,7 @@ impl NodeSetup {
         members: Vec<Member>,
         engine: Option<EngineKind>,
     ) -> Result<Config, Failure> {
-        if Reach::of(&self.address) == Reach::Nobody {
+        if Reach::for_address(&self.address) == Reach::Nobody {
             let why = format!(
                 "--address: {} is no address that others can reach; give the one that they connect to",
                 self.address

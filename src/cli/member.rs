@@ -141,7 +141,7 @@ fn list(common: &CommonArgs) -> Result<String, Failure> {
             [
                 member.id.to_string(),
                 member.name.clone(),
-                member.role.word().to_owned(),
+                member.role.as_str().to_owned(),
                 member.address.clone(),
                 if member.reachable { "yes" } else { "no" }.to_owned(),
                 or_dash(member.lag),

@@ -37,7 +37,7 @@ pub fn database(given: &Path, target: &Target) -> Result<DatabaseName, Failure> 
     let wrong = |why: String| Failure::new(Exit::Usage, why);
     let name = within(given, target)?.into_os_string().into_string();
     let name = name.map_err(|_| wrong(format!("the name {} is not UTF-8", given.display())))?;
-    DatabaseName::of_path(name).map_err(|error| wrong(error.to_string()))
+    DatabaseName::from_path(name).map_err(|error| wrong(error.to_string()))
 }
 
 /// Resolves a relative path that leads into the mount of a `dev` node, such as `demo/n1/mount/app.db` with `--dir demo`.

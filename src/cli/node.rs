@@ -13,7 +13,7 @@ use super::output::eprint_line;
 use super::target::ConfigFile;
 use super::{Exit, Failure, logging};
 use litefs_py_config::Config;
-use litefs_py_node::{Blame, NodeError};
+use litefs_py_node::{ErrorCause, NodeError};
 
 /// The arguments of `litefs-py node`.
 #[derive(Debug, clap::Args)]
@@ -41,12 +41,12 @@ pub trait FatalError: Display {
 
 impl FatalError for NodeError {
     fn exit(&self) -> Exit {
-        match self.blame() {
-            Blame::Configuration => Exit::Config,
-            Blame::InUse => Exit::TryAgain,
-            Blame::Unavailable => Exit::Unavailable,
-            Blame::Disk => Exit::Io,
-            Blame::Node => Exit::Software,
+        match self.cause_kind() {
+            ErrorCause::Configuration => Exit::Config,
+            ErrorCause::InUse => Exit::TryAgain,
+            ErrorCause::Unavailable => Exit::Unavailable,
+            ErrorCause::Disk => Exit::Io,
+            ErrorCause::Node => Exit::Software,
         }
     }
 

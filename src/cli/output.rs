@@ -10,7 +10,7 @@ use serde::Serialize;
 use unicode_width::UnicodeWidthStr;
 
 use super::{Exit, Failure};
-pub use litefs_py_base::date::time;
+pub use litefs_py_base::date::format_duration;
 pub use litefs_py_base::date::utc;
 pub use litefs_py_base::report::size;
 pub use litefs_py_base::text::printable;

@@ -13,8 +13,8 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use sd_notify::NotifyState;
 
-use super::output::{eprint_line, printable, show_progress, size, time};
-use litefs_py_restore::Observer;
+use super::output::{eprint_line, format_duration, printable, show_progress, size};
+use litefs_py_restore::RestoreObserver;
 
 /// How often the step is shown on a terminal, and how often anywhere else.
 const TERMINAL_PERIOD: Duration = Duration::from_millis(500);
@@ -45,7 +45,8 @@ impl Progress {
         let thread = std::thread::Builder::new().spawn(move || {
             let mut has_shown = false;
             while receiver.recv_timeout(period) == Err(RecvTimeoutError::Timeout) {
-                let line = format!("{} ({})", shown.lock(), time(began.elapsed().as_secs()));
+                let line =
+                    format!("{} ({})", shown.lock(), format_duration(began.elapsed().as_secs()));
                 show(&line);
                 has_shown = true;
             }
@@ -95,13 +96,13 @@ pub struct RestoreProgress {
     last_warning: Mutex<Option<Instant>>,
 }
 
-impl Observer for RestoreProgress {
+impl RestoreObserver for RestoreProgress {
     fn warn(&self, line: &str) {
         show_progress("");
         eprint_line(&printable(line));
     }
 
-    fn waits(&self, why: &str) {
+    fn retrying(&self, why: &str) {
         let mut last = self.last_warning.lock();
         if last.is_none_or(|last| last.elapsed() >= LINE_PERIOD) {
             *last = Some(Instant::now());

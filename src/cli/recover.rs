@@ -14,7 +14,7 @@ use super::output::{eprint_line, json, or_dash, print, size, table};
 use super::target::ConfigFile;
 use super::{Exit, Failure, block_on};
 use litefs_py_config::Config;
-use litefs_py_node::{BlockCount, DataDirectory, Recovered, Recovery, recover, who_answers};
+use litefs_py_node::{BlockCount, DataDirectory, Recovered, Recovery, probe_voters, recover};
 
 /// The arguments of `litefs-py recover`.
 #[derive(Debug, clap::Args)]
@@ -37,7 +37,7 @@ pub fn run(args: &Args) -> Result<(), Failure> {
     let now = SystemTime::now();
     if args.i_accept_data_loss {
         // Asking needs this node's certificates. They may be lost too, and then it counts as if nobody had answered.
-        let asked = block_on(async { Ok(who_answers(&config, &directory).await.ok()) })?;
+        let asked = block_on(async { Ok(probe_voters(&config, &directory).await.ok()) })?;
         // `answer` has the names of the other voters that have answered.
         let (answer, is_majority) = asked.unwrap_or_default();
         if is_majority {

@@ -65,7 +65,7 @@ pub async fn report(args: &Args) -> Result<String, Failure> {
 
 /// Implements `--check`: fails with the list of problems unless the cluster is safe.
 fn check(safety: &Safety) -> Result<String, Failure> {
-    let summary = format!("safety: {}", safety.level.words());
+    let summary = format!("safety: {}", safety.level.label());
     let exit = match safety.level {
         SafetyLevel::Safe => return Ok(summary + "\n"),
         SafetyLevel::Unknown | SafetyLevel::AtRisk => Exit::TryAgain,

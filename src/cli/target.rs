@@ -78,7 +78,7 @@ impl Target {
         }
         if let Some(dir) = &self.dir {
             let node = dev_node(dir, self.node.as_deref()).await?;
-            let client = Client::of_socket(node.socket());
+            let client = Client::for_socket(node.socket());
             return match client.reachable().await.map_err(Failure::from) {
                 Err(Failure { exit: exit @ Exit::Unavailable, .. }) => {
                     let dev = format!("litefs-py dev --dir {}", dir.display());
@@ -95,7 +95,7 @@ impl Target {
             };
         }
         let config = load_config(&self.config)?;
-        Ok(Client::of_socket(config.api.socket))
+        Ok(Client::for_socket(config.api.socket))
     }
 
     /// Sends a request to the node, and decodes its answer.
@@ -175,7 +175,7 @@ async fn dev_node(dir: &Path, name: Option<&str>) -> Result<Node, Failure> {
     let layout = Layout::open(dir)?;
     let mut wanted = layout.nodes().iter().filter(|node| name.is_none_or(|name| name == node.name));
     for node in wanted.clone() {
-        let client = Client::of_socket(node.socket());
+        let client = Client::for_socket(node.socket());
         if client.reachable().await.is_ok() {
             return Ok(node.clone());
         }

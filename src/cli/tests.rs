@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use clap::{CommandFactory, Parser};
 
-use super::output::{size, table, time, utc};
+use super::output::{format_duration, size, table, utc};
 use super::target::address_at;
 use super::*;
 use litefs_py_api::fake::FakeEngine;
@@ -321,7 +321,7 @@ fn urls() {
 fn sizes_and_times_are_formatted() {
     let sizes = [0, 1023, 1024, 1536, 1 << 20, u64::MAX].map(size);
     assert_eq!(sizes[..5], ["0 B", "1023 B", "1.0 KiB", "1.5 KiB", "1.0 MiB"]);
-    let times = [59, 60, 3600, 90_000].map(time);
+    let times = [59, 60, 3600, 90_000].map(format_duration);
     assert_eq!(times, ["59s", "1m 0s", "1h 0m", "1d 1h"]);
     let days = [0, 951_782_399_999, 951_782_400_000, 4_107_542_400_000, -1].map(utc);
     assert_eq!(days[0], "1970-01-01 00:00:00.000Z");

@@ -5,7 +5,7 @@
 //! enum, so each subcommand checks that it has got the variant that it expects.
 
 use super::member::{CommonArgs, ask};
-use super::output::{json, or_dash, print, table, time};
+use super::output::{format_duration, json, or_dash, print, table};
 use super::{Exit, Failure};
 use litefs_py_api::requests::{
     CreateToken, GetCaStatus, Json, ListTokens, RevokeToken, RotateCa, Timeout, TokenBody,
@@ -147,7 +147,13 @@ fn list(common: &CommonArgs) -> Result<(), Failure> {
                 TokenUse::Expired => "expired",
             };
             let left = token.expires_seconds.checked_sub(now).filter(|left| *left > 0);
-            [token.id, state.into(), token.role, or_dash(left.map(time)), or_dash(token.node)]
+            [
+                token.id,
+                state.into(),
+                token.role,
+                or_dash(left.map(format_duration)),
+                or_dash(token.node),
+            ]
         })
         .collect();
     print(&table(["ID", "STATE", "ROLE", "EXPIRES IN", "NODE"], &rows))

@@ -6,7 +6,7 @@ use super::output::print;
 use super::target::ConfigFile;
 use super::{Exit, Failure};
 use litefs_py_config::EngineKind;
-use litefs_py_node::{clear_litefs, clear_mount, is_followed};
+use litefs_py_node::{clear_litefs, clear_mount, next_daemon_follows};
 
 /// The arguments of `litefs-py unmount`.
 #[derive(Debug, clap::Args)]
@@ -20,7 +20,10 @@ pub struct Args {
 
 pub fn run(args: &Args) -> Result<(), Failure> {
     let config = load_config(&args.config.path()?)?;
-    if args.unless_restarted && config.engine == EngineKind::Embedded && is_followed(&config) {
+    if args.unless_restarted
+        && config.engine == EngineKind::Embedded
+        && next_daemon_follows(&config)
+    {
         return print("the mount is left to the next daemon\n");
     }
     let point = config.mount.path;

@@ -8,9 +8,9 @@ use std::fmt::Write as _;
 
 use unicode_width::UnicodeWidthStr;
 
-use super::output::{or_dash, size, table, time, utc};
-use litefs_py_applications::start::whereabouts;
-pub use litefs_py_applications::start::{notes, trouble};
+use super::output::{format_duration, or_dash, size, table, utc};
+use litefs_py_applications::start::describe_placement;
+pub use litefs_py_applications::start::{describe_problem, notes};
 use litefs_py_base::applications::ApplicationStatus;
 use litefs_py_base::engine::{
     BackupStatus, BlockStatus, DatabaseStatus, JournalMode, MemberRole, RaftRole, Role,
@@ -43,7 +43,7 @@ pub fn cluster(status: &Status) -> String {
     text.extend(status.backups.iter().map(backup));
     for webhook in &status.webhooks {
         let failure = webhook.failure.as_ref().map_or_default(|why| format!("; {why}"));
-        let behind = time(webhook.behind_ms / 1000);
+        let behind = format_duration(webhook.behind_ms / 1000);
         let _ = writeln!(text, "webhook {}: {behind} behind{failure}", webhook.url);
     }
     for member in &status.members {
@@ -54,7 +54,7 @@ pub fn cluster(status: &Status) -> String {
     }
     // A write to an ordinary file is unpublished until a quorum has it.
     if status.unpublished_age_ms > 0 {
-        let age = time(status.unpublished_age_ms / 1000);
+        let age = format_duration(status.unpublished_age_ms / 1000);
         let _ = writeln!(text, "the oldest write to a file that only this node has is {age} old");
     }
     for path in &status.unpublished_files {
@@ -67,7 +67,7 @@ pub fn cluster(status: &Status) -> String {
     for reason in &status.unfinished_upgrade {
         let _ = writeln!(text, "  the upgrade is unfinished: {reason}");
     }
-    let _ = writeln!(text, "safety: {}", status.safety.level.words());
+    let _ = writeln!(text, "safety: {}", status.safety.level.label());
     for problem in &status.safety.problems {
         let _ = writeln!(text, "  {}\n    next: {}", problem.text, problem.next_step);
     }
@@ -105,7 +105,7 @@ pub fn summary(status: &Status) -> String {
     let quorum = match (status.quorum.ok, status.quorum.age_ms) {
         (true, Some(age)) => format!("quorum ok ({age} ms ago)"),
         (true, None) => "quorum ok".to_owned(),
-        (false, Some(age)) => format!("no quorum for {}", time(age / 1000)),
+        (false, Some(age)) => format!("no quorum for {}", format_duration(age / 1000)),
         (false, None) => "no quorum yet".to_owned(),
     };
     let mut text = format!(
@@ -116,7 +116,7 @@ pub fn summary(status: &Status) -> String {
         status.applied_index,
         status.committed_index,
         status.lag_ms.map_or_else(|| "unknown".to_owned(), |lag| format!("{lag} ms")),
-        time(status.uptime_seconds),
+        format_duration(status.uptime_seconds),
     );
     if !status.serving {
         text.push_str("not serving the databases\n");
@@ -135,7 +135,7 @@ pub fn members(status: &Status) -> String {
         .map(|member| {
             [
                 member.name.clone(),
-                if member.role == MemberRole::Voter { "follower" } else { member.role.word() }
+                if member.role == MemberRole::Voter { "follower" } else { member.role.as_str() }
                     .to_owned(),
                 if member.reachable { "reachable" } else { "unreachable" }.to_owned(),
                 member.address.clone(),
@@ -169,7 +169,7 @@ pub fn milliseconds(ms: u64) -> String {
 /// Returns the cluster's level of safety and its worst problem, in one line.
 pub fn safety(status: &Status) -> String {
     let worst = status.safety.problems.first().map(|problem| format!(" ({})", problem.text));
-    format!("safety: {}{}", status.safety.level.words(), worst.unwrap_or_default())
+    format!("safety: {}{}", status.safety.level.label(), worst.unwrap_or_default())
 }
 
 /// Returns a table of the applications, with remarks on them and on drained machines. It is empty if there is nothing
@@ -178,7 +178,7 @@ pub fn applications(status: &Status) -> String {
     let row = |one: &ApplicationStatus| {
         [
             one.name.clone(),
-            one.state.word().to_owned(),
+            one.state.as_str().to_owned(),
             or_dash(one.node.as_ref()),
             or_dash(Some(one.standbys.join(",")).filter(|names| !names.is_empty())),
             one.options.directory.clone(),
@@ -193,9 +193,9 @@ pub fn applications(status: &Status) -> String {
     for one in &status.applications {
         // Only an application that runs on every machine has a list of instances.
         if one.instances.is_some() {
-            text += &(whereabouts(one) + "\n");
+            text += &(describe_placement(one) + "\n");
         }
-        text.extend(trouble(one).map(|why| format!("{}: {why}\n", one.name)));
+        text.extend(describe_problem(one).map(|why| format!("{}: {why}\n", one.name)));
         let ties: Vec<_> = one.ties().into_iter().map(String::as_str).collect();
         if !ties.is_empty() {
             let _ = writeln!(text, "{}: it moves together with {}", one.name, ties.join(", "));
@@ -215,7 +215,7 @@ pub fn applications(status: &Status) -> String {
 pub fn backup(target: &BackupStatus) -> String {
     let state = match (target.behind_ms / 1000, &target.failure) {
         (0, None) => "up to date".to_owned(),
-        (seconds, _) => format!("{} behind", time(seconds)),
+        (seconds, _) => format!("{} behind", format_duration(seconds)),
     };
     let proven = target
         .proven_ms
@@ -248,7 +248,7 @@ fn progress(snapshot: &SnapshotProgress) -> String {
     let rate = moved.saturating_mul(1000).checked_div(snapshot.running_ms).unwrap_or(0);
     if moving && rate > 0 {
         let left = snapshot.bytes.saturating_sub(snapshot.done) / rate;
-        let _ = write!(text, ", {}/s, {} left", size(rate), time(left));
+        let _ = write!(text, ", {}/s, {} left", size(rate), format_duration(left));
     }
     if snapshot.there_before > 0 {
         let _ = write!(text, "; {} were there", size(snapshot.there_before));

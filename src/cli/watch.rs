@@ -83,7 +83,7 @@ fn line(view: &ClusterView) -> String {
     }
     for application in &status.applications {
         let node = application.node.as_ref().map_or_default(|node| format!(" on {node}"));
-        let _ = write!(line, "; {} {}{node}", application.name, application.state.word());
+        let _ = write!(line, "; {} {}{node}", application.name, application.state.as_str());
     }
     for work in work_in_progress(status) {
         let _ = write!(line, "; {work}");

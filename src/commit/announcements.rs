@@ -148,7 +148,7 @@ impl<'a> AnnouncedChanges<'a> {
 
     /// Whether a new reader of the tree sees the change.
     pub(crate) fn is_shown(self, change: &Announced) -> bool {
-        let shown = self.catalog.position_of(&DatabaseName::of_tree()).txid.0;
+        let shown = self.catalog.position_of(&DatabaseName::tree()).txid.0;
         txid_of(self.catalog.shared(), change).is_some_and(|txid| txid <= shown)
     }
 
@@ -161,7 +161,7 @@ impl<'a> AnnouncedChanges<'a> {
             loop {
                 if let Some(txid) = txid_of(catalog.shared(), &change) {
                     return Visibility::new(&catalog)
-                        .until_at(&DatabaseName::of_tree(), txid, timeout)
+                        .until_at(&DatabaseName::tree(), txid, timeout)
                         .await;
                 }
                 if applied.changed().await.is_err() {
@@ -179,7 +179,7 @@ impl<'a> AnnouncedChanges<'a> {
     pub fn announce_batch(self, batch: &Batch, keys: Vec<u64>) -> impl Future<Output = ()> + use<> {
         let shared = self.catalog.shared();
         let change = Announced::Records {
-            node: shared.group.me(),
+            node: shared.group.own_id(),
             directory: batch.directory.clone(),
             number: batch.last_number,
         };
@@ -195,7 +195,7 @@ fn txid_of(shared: &Shared, change: &Announced) -> Option<u64> {
     match change {
         Announced::Transaction(txid) => Some(*txid),
         Announced::Records { node, directory, number } => {
-            let last = shared.batches.lock().last_of(*node, directory)?;
+            let last = shared.batches.lock().last_record(*node, directory)?;
             (last.number >= *number).then_some(last.tree_txid)
         }
     }
@@ -242,7 +242,7 @@ mod tests {
         );
         assert_eq!(changes.pending(5).map(|(change, _)| change), Some(change));
         assert_eq!(changes.pending(6), None);
-        node.commit(&DatabaseName::of_tree(), "CREATE TABLE a(x)");
+        node.commit(&DatabaseName::tree(), "CREATE TABLE a(x)");
         assert_eq!(changes.pending(5), None);
     }
 }

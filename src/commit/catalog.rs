@@ -225,7 +225,10 @@ impl LocalHolder for Catalog {
         self.all()
             .into_iter()
             .filter_map(|database| {
-                Some((database.name.clone(), database.state().lock().gate.held_from(term)?))
+                Some((
+                    database.name.clone(),
+                    database.state().lock().gate.report_to_new_leader(term)?,
+                ))
             })
             .collect()
     }

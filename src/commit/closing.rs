@@ -55,8 +55,7 @@ impl<'a> Closing<'a> {
 
     /// Prepares a restart, and waits until nobody here writes with a rollback journal. Returns false if a writer did
     /// not finish within `limit`. Its transaction will then fail.
-    // RENAME make_way -> prepare_restart
-    pub async fn make_way(self, limit: Duration) -> bool {
+    pub async fn prepare_restart(self, limit: Duration) -> bool {
         self.catalog.shared().admission.begin_restart();
         let has_journal = |database: &Arc<Database>| {
             database.state().lock().gate.hold.as_ref().is_some_and(Hold::has_journal)
@@ -100,10 +99,9 @@ impl<'a> Closing<'a> {
     ///
     /// # Errors
     /// The error of the first database that failed. The others are made durable nevertheless.
-    // RENAME keep_what_is_applied -> make_applied_durable
-    pub fn keep_what_is_applied(self, limit: Duration) -> Result<(), StoreError> {
+    pub fn make_applied_durable(self, limit: Duration) -> Result<(), StoreError> {
         let shared = self.catalog.shared();
-        shared.pending.keep();
+        shared.pending.sync_to_disk();
         let up_to = *shared.applied.borrow();
         let deadline = Instant::now() + limit;
         // The stop may have cancelled the applying of a large transaction, and such a database gets no further.
@@ -136,7 +134,7 @@ impl<'a> Closing<'a> {
     fn somebody_writes(self) -> bool {
         self.catalog.shared().proposer.in_flight() > 0
             || self.catalog.shared().pending.age().is_some()
-            || self.catalog.all().iter().any(|database| database.state().lock().gate.is_written())
+            || self.catalog.all().iter().any(|database| database.state().lock().gate.has_writer())
     }
 }
 
@@ -224,7 +222,9 @@ mod tests {
         writer.close();
         assert!(close(TIMEOUT));
         let shared = node.databases.shared();
-        shared.settings.set(crate::Settings { lock_wait: Duration::ZERO, ..shared.settings.now() });
+        shared
+            .settings
+            .set(crate::Settings { lock_wait: Duration::ZERO, ..shared.settings.current() });
         assert_eq!(JournalWriter::open(&database).reserve(), Err(Errno(libc::EAGAIN)));
     }
 

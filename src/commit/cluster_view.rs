@@ -40,9 +40,8 @@ impl<'a> ClusterView<'a> {
     }
 
     /// This node's id.
-    // RENAME me -> own_id
-    pub fn me(self) -> NodeId {
-        self.shared.group.me()
+    pub fn own_id(self) -> NodeId {
+        self.shared.group.own_id()
     }
 
     /// The other members.
@@ -66,9 +65,8 @@ impl<'a> ClusterView<'a> {
     }
 
     /// Whether a quorum has answered so recently that a change may be tried.
-    // RENAME hears_majority -> has_recent_quorum
-    pub fn hears_majority(self) -> bool {
-        self.shared.hears_majority()
+    pub fn has_recent_quorum(self) -> bool {
+        self.shared.has_recent_quorum()
     }
 
     /// Fails unless a quorum answers now. A call that keeps a directory locked asks this before it proposes its change,
@@ -92,7 +90,7 @@ impl<'a> ClusterView<'a> {
     }
 
     pub fn settings(self) -> Settings {
-        self.shared.settings.now()
+        self.shared.settings.current()
     }
 
     pub fn runtime(self) -> &'a Runtime {
@@ -116,8 +114,7 @@ impl<'a> ClusterView<'a> {
 
     /// Holds back the tree's next changes until the kernel's cache of names has expired. Call it when this node stops
     /// being the sole writer of a name, which the kernel may have cached on that assumption.
-    // RENAME outlast_kernel_cache -> delay_tree_for_kernel_cache
-    pub fn outlast_kernel_cache(self) {
+    pub fn delay_tree_for_kernel_cache(self) {
         self.shared.delay_tree_for_kernel_cache();
     }
 
@@ -142,25 +139,28 @@ impl<'a> ClusterView<'a> {
 
     /// The number of this node's last record in a directory that the log has in a batch, or 0 if there is none.
     pub fn logged_number(self, directory: &str) -> i64 {
-        self.shared.batches.lock().last_of(self.me(), directory).map_or(0, |last| last.number)
+        self.shared
+            .batches
+            .lock()
+            .last_record(self.own_id(), directory)
+            .map_or(0, |last| last.number)
     }
 
     /// Sets where the queues that send the applications' changes find the records. Only the first call counts.
-    // RENAME find_records_in -> set_record_store
-    pub fn find_records_in(self, store: Weak<dyn RecordStore>) {
+    pub fn set_record_store(self, store: Weak<dyn RecordStore>) {
         let _ = self.shared.pending.context.record_store.set(store);
     }
 
     /// Sets where the output gate finds the drafts. Only the first call counts.
-    // RENAME find_drafts_in -> set_draft_source
-    pub fn find_drafts_in(self, source: Weak<dyn DraftSource>) {
+    pub fn set_draft_source(self, source: Weak<dyn DraftSource>) {
         let _ = self.shared.pending.context.draft_source.set(source);
     }
 
     /// Counts a write to the open file at this path, if its application has an output gate. Call it with the draft's
     /// lock.
     pub fn add_draft_write(self, path: &[u8]) {
-        if let Some(changes) = self.own_epoch(path).and_then(|epoch| self.shared.pending.of(epoch))
+        if let Some(changes) =
+            self.own_epoch(path).and_then(|epoch| self.shared.pending.counted_queue(epoch))
         {
             changes.add_draft_write();
         }
@@ -193,7 +193,7 @@ impl<'a> ClusterView<'a> {
     /// Runs `add`, which makes a record of this epoch, in order with the application's pending commits. The argument of
     /// `add` says whether the record follows a pending commit.
     pub fn add_record<T>(self, epoch: u64, add: impl FnOnce(bool) -> T) -> T {
-        let Some(changes) = self.shared.pending.of(epoch) else {
+        let Some(changes) = self.shared.pending.counted_queue(epoch) else {
             let follows_commit = false;
             return add(follows_commit);
         };
@@ -202,8 +202,7 @@ impl<'a> ClusterView<'a> {
 
     /// Sets the function that says whether a process has lost a file lock, and so must not commit. Only the first call
     /// counts.
-    // RENAME find_lost_locks_by -> set_lost_lock_check
-    pub fn find_lost_locks_by(self, lost_locks: LostLockCheck) {
+    pub fn set_lost_lock_check(self, lost_locks: LostLockCheck) {
         self.shared.set_lost_lock_check(lost_locks);
     }
 }

@@ -24,11 +24,9 @@ pub struct Counters {
     /// Databases and refused commits that were saved for the operator before they were replaced.
     pub set_aside: AtomicU64,
     /// Corrupt pages that were found.
-    // RENAME rotten -> corrupt_pages
-    pub rotten: AtomicU64,
+    pub corrupt_pages: AtomicU64,
     /// Corrupt pages that were repaired.
-    // RENAME mended -> repaired_pages
-    pub mended: AtomicU64,
+    pub repaired_pages: AtomicU64,
     pub snapshots_sent: AtomicU64,
     pub snapshots_received: AtomicU64,
     /// The time for which COMMITs have waited for the log.

@@ -35,11 +35,11 @@ use super::replica::LogEntries;
 use super::settings::STALL_TIMEOUT;
 use super::transfer::diverged::DivergedData;
 use super::transfer::export::{check, export};
-use super::transfer::import::{Import, ImportedFrom, look_through, prepare_file};
+use super::transfer::import::{Import, ImportedFrom, prepare_file, verify_upload};
 use super::transfer::lost::LostDatabases;
 use super::transfer::repair::PageRepair;
 use super::transfer::snapshot_source::SnapshotSource;
-use super::transfer::uploads::Intake;
+use super::transfer::uploads::UploadImporter;
 use super::visibility::Visibility;
 use litefs_py_base::engine::Copy;
 use litefs_py_base::transfer::{Export, Imported, TransferError, Upload, UploadId};
@@ -123,7 +123,7 @@ impl AllDatabases {
         let mut resumed = self.all();
         resumed.retain(|database| database.store().history().tail().is_some());
         self.resume()?;
-        resumed.iter().for_each(Database::everybody_left);
+        resumed.iter().for_each(Database::close_all_handles);
         Ok(())
     }
 
@@ -388,7 +388,7 @@ impl file_api::Databases for AllDatabases {
         });
         // The kernel keeps the directory locked during this call. So without a timeout, the deletion is proposed only
         // after a quorum has just answered.
-        let timeout = self.shared().settings.now().directory_timeout();
+        let timeout = self.shared().settings.current().directory_timeout();
         let confirmation = if timeout.is_none() { self.shared().confirmation() } else { None };
         let preparation =
             self.shared().after_pending(name, timeout.or(Some(STALL_TIMEOUT)), confirmation);
@@ -406,7 +406,7 @@ impl file_api::Databases for AllDatabases {
 
     fn primary(&self) -> Option<String> {
         let leader = self.shared().group.leadership().borrow().leader?;
-        if leader == self.shared().group.me() { None } else { self.shared().name_of(leader) }
+        if leader == self.shared().group.own_id() { None } else { self.shared().name_of(leader) }
     }
 
     fn lag_ms(&self) -> i64 {
@@ -415,12 +415,12 @@ impl file_api::Databases for AllDatabases {
     }
 }
 
-impl Intake for AllDatabases {
+impl UploadImporter for AllDatabases {
     fn must_be_free(&self, name: &DatabaseName) -> Result<(), TransferError> {
         Import::new(&self.catalog, name).must_be_free()
     }
 
-    fn take_in(
+    fn import_upload(
         self: Arc<Self>,
         id: UploadId,
         upload: Upload,
@@ -430,7 +430,7 @@ impl Intake for AllDatabases {
             let this = Arc::clone(&self);
             let what = upload.clone();
             let prepared = tokio::task::spawn_blocking(move || {
-                let file = look_through(&what, &data)?;
+                let file = verify_upload(&what, &data)?;
                 prepare_file(
                     this.shared(),
                     &what.database,

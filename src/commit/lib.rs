@@ -80,14 +80,14 @@ pub use consensus::wait_limit::{CALLER_POLL_INTERVAL, Caller, Callers};
 pub use database::{Database, LOST_LOCK, Shared, StateMonitor};
 pub use databases::AllDatabases;
 pub use long_work::{Job, LongWork};
-pub use ordinary_files::Except;
+pub use ordinary_files::IgnoredUsers;
 pub use own_database::{OwnOutcome, Undecided, WriteReservation};
 pub use pending::{
     AllPending, AnnouncedBatch, DraftSource, PendingChanges, RecordStore, Suspension, Unsettled,
 };
-pub use service::{Fetching, Service};
+pub use service::{Service, StagedFetches};
 pub use settings::{NODE_SILENT, Settings};
 pub use sole_writer::{KERNEL_DELAY, SOLE_WRITER_CACHE_EXPIRY, SOLE_WRITER_CACHE_TIME};
 pub use stop::before_stopping;
-pub use transfer::import::look_through;
-pub use transfer::uploads::{Intake, Uploads};
+pub use transfer::import::verify_upload;
+pub use transfer::uploads::{UploadImporter, Uploads};

@@ -22,8 +22,7 @@ use litefs_py_store::SqliteFile;
 
 /// The programs on this node that may have a database open while it becomes an ordinary file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-// RENAME Except -> IgnoredUsers
-pub enum Except {
+pub enum IgnoredUsers {
     Nobody,
     /// This process, if it is the only one with connections and does not write.
     Process(u32),
@@ -48,8 +47,7 @@ impl OrdinaryFiles {
     }
 
     /// Sets the function that says whether a path is written as an ordinary file. Only the first call counts.
-    // RENAME share_names -> set_written_file_check
-    pub fn share_names(&self, is_written: IsWritten) {
+    pub fn set_written_file_check(&self, is_written: IsWritten) {
         let _ = self.is_written_as_file.set(is_written);
     }
 
@@ -71,17 +69,17 @@ impl OrdinaryFiles {
         &self,
         name: &DatabaseName,
         counts: fn(Usage) -> bool,
-        except: Except,
+        except: IgnoredUsers,
     ) -> Result<Option<String>, TransferError> {
         let shared = self.catalog.shared();
         let is_excepted = self.catalog.find(name).is_some_and(|database| match except {
-            Except::Nobody => false,
-            Except::Process(pid) => database.is_wal() && database.state().is_idle_in(pid),
-            Except::PlainHandles => !database.is_used(),
-            Except::Anybody => true,
+            IgnoredUsers::Nobody => false,
+            IgnoredUsers::Process(pid) => database.is_wal() && database.state().is_idle_in(pid),
+            IgnoredUsers::PlainHandles => !database.is_used(),
+            IgnoredUsers::Anybody => true,
         });
         if !is_excepted && counts(self.usage_here(name)) {
-            return Ok(Some(shared.name_or_id(shared.group.me())));
+            return Ok(Some(shared.name_or_id(shared.group.own_id())));
         }
         MemberSurvey::new(shared).user_elsewhere(name, counts)
     }
@@ -123,7 +121,7 @@ impl OrdinaryFiles {
         // With write-behind, a COMMIT returns before the log has it. The log has to know of all those before it
         // compares the position, and no further one may return early.
         let _no_tail = self.catalog.find(name).map(|database| database.suspend_pending());
-        let timeout = shared.settings.now().unlink_timeout;
+        let timeout = shared.settings.current().unlink_timeout;
         block_on(shared.commit_pending(name.as_str().as_bytes(), timeout))?;
         let verdict = OwnProposals::new(shared).verdict_on(make, timeout)?;
         let is_deleted = matches!(verdict, Verdict::Accepted { .. });
@@ -136,12 +134,12 @@ impl OrdinaryFiles {
     }
 
     /// Removes a database to which nothing was committed, unless a program has it open. Returns whether it did.
-    pub fn discard_empty(&self, name: &DatabaseName, except: Except) -> bool {
+    pub fn discard_empty(&self, name: &DatabaseName, except: IgnoredUsers) -> bool {
         let is_deleted = self.catalog.find(name).is_some_and(|database| {
             let is_needed = match except {
-                Except::Nobody | Except::Process(_) => database.is_open(),
-                Except::PlainHandles => database.is_used(),
-                Except::Anybody => false,
+                IgnoredUsers::Nobody | IgnoredUsers::Process(_) => database.is_open(),
+                IgnoredUsers::PlainHandles => database.is_used(),
+                IgnoredUsers::Anybody => false,
             };
             !is_needed && database.state().delete_if_only_here()
         });
@@ -162,14 +160,14 @@ mod tests {
     fn an_empty_database_is_discarded_only_if_nobody_needs_it() {
         let (node, committed) = TestNode::with_database();
         let files = node.databases.ordinary_files();
-        assert!(!files.discard_empty(&committed.name, Except::Nobody));
+        assert!(!files.discard_empty(&committed.name, IgnoredUsers::Nobody));
         let empty = node.create("empty.db");
         empty.open(FileKind::Database, Handle(1), Access::Write).unwrap();
         let user = |except| files.user_of(&empty.name, |usage| usage.is_open, except).unwrap();
-        assert_eq!(user(Except::Nobody).as_deref(), Some("n1"));
-        assert_eq!(user(Except::PlainHandles), None);
-        assert!(!files.discard_empty(&empty.name, Except::Nobody));
-        assert!(files.discard_empty(&empty.name, Except::PlainHandles));
+        assert_eq!(user(IgnoredUsers::Nobody).as_deref(), Some("n1"));
+        assert_eq!(user(IgnoredUsers::PlainHandles), None);
+        assert!(!files.discard_empty(&empty.name, IgnoredUsers::Nobody));
+        assert!(files.discard_empty(&empty.name, IgnoredUsers::PlainHandles));
         assert!(node.databases.find(&empty.name).is_none());
     }
 

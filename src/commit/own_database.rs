@@ -31,7 +31,7 @@ use litefs_py_base::clock::signed_unix_ms;
 use litefs_py_base::transfer::TransferError;
 use litefs_py_base::{DatabaseName, TransactionId};
 use litefs_py_logic::cluster::{Command, Commit, Verdict};
-use litefs_py_logic::gate::{self, ClusterLock, Life};
+use litefs_py_logic::gate::{self, ClusterLock, LifeStage};
 use litefs_py_store::{OwnConnection, OwnTransaction, StoreError};
 
 /// How long a reader tries while a transaction is being applied, and how often.
@@ -97,7 +97,7 @@ impl<'a> OwnDatabases<'a> {
             if !self.catalog.is_serving()
                 || database
                     .as_ref()
-                    .is_some_and(|found| found.state().lock().gate.life != Life::Serving)
+                    .is_some_and(|found| found.state().lock().gate.life != LifeStage::Serving)
             {
                 return Err(unavailable(format_args!("this node does not have {name} yet")));
             }
@@ -139,7 +139,7 @@ impl<'a> OwnDatabases<'a> {
         let mut missed_index = None;
         let shared = self.catalog.shared();
         loop {
-            if !shared.hears_majority() {
+            if !shared.has_recent_quorum() {
                 return Err(unavailable("no quorum answers in time"));
             }
             if Instant::now() >= deadline {
@@ -158,7 +158,7 @@ impl<'a> OwnDatabases<'a> {
                 {
                     // The log counts, too: a snapshot may have brought this database, and not yet the others.
                     let applied = shared.applied.borrow().index;
-                    if applied >= held.index && state.gate.shows(u64::MAX) {
+                    if applied >= held.index && state.gate.is_visible_up_to(u64::MAX) {
                         state.gate.reserve(shared.now() + TURN_MAX);
                         return Ok(WriteReservation(Some(Arc::clone(&database))));
                     }
@@ -166,7 +166,10 @@ impl<'a> OwnDatabases<'a> {
                     // slow, but not stuck, and keeps the lock to catch up. Otherwise it would never commit while others
                     // do.
                     let missed = *missed_index.get_or_insert(held.index);
-                    if missed < held.index && applied >= missed && state.gate.shows(missed) {
+                    if missed < held.index
+                        && applied >= missed
+                        && state.gate.is_visible_up_to(missed)
+                    {
                         state.gate.reserve(shared.now() + TURN_MAX);
                         missed_index = Some(held.index);
                     }
@@ -196,7 +199,7 @@ impl<'a> OwnDatabases<'a> {
         let target =
             LtxOutput::new(shared, transaction.bytes(), "making-own").map_err(unavailable)?;
         let target = transaction
-            .encode(target, shared.group.me().0, signed_unix_ms())
+            .encode(target, shared.group.own_id().0, signed_unix_ms())
             .map_err(unavailable)?;
         let payload = target.finish(shared).map_err(unavailable)?;
         // A large transaction is sent to the other nodes as a file, ahead of its log entry.
@@ -231,7 +234,7 @@ impl<'a> OwnDatabases<'a> {
         drop(reservation);
         // This waits until the other nodes have the announcement, and fails only if the node is stopping.
         let _ = announced.map(futures::executor::block_on);
-        let deadline = Instant::now() + shared.settings.now().stall_timeout();
+        let deadline = Instant::now() + shared.settings.current().stall_timeout();
         while Instant::now() < deadline {
             let Some(database) = self.catalog.find(name) else {
                 std::thread::sleep(POLL_INTERVAL);
@@ -283,7 +286,7 @@ impl<'a> OwnProposals<'a> {
     /// Tells the cluster that the tree contains all changes of files that the log has as separate records up to the
     /// entry `index`, so that the state machine can drop those.
     pub async fn commit_folded(self, index: u64, timeout: Duration) -> Result<(), TransferError> {
-        if !self.shared.hears_majority() {
+        if !self.shared.has_recent_quorum() {
             return Err(unavailable("no quorum answers in time"));
         }
         let (sender, mut receiver) = mpsc::unbounded_channel();
@@ -294,7 +297,7 @@ impl<'a> OwnProposals<'a> {
         self.shared.proposer.submit_external(make, WaitLimit::after(timeout), on_event);
         let shared = Arc::clone(self.shared);
         let watch = self.shared.runtime.spawn(async move {
-            while shared.hears_majority() {
+            while shared.has_recent_quorum() {
                 tokio::time::sleep(SILENCE_POLL_INTERVAL).await;
             }
             let _ = on_silence.send(Event::TimedOut);
@@ -329,7 +332,7 @@ impl<'a> OwnProposals<'a> {
         loop {
             match receiver.recv_timeout(SILENCE_POLL_INTERVAL) {
                 Ok(Event::Verdict { verdict, .. }) => return Ok(verdict),
-                Err(RecvTimeoutError::Timeout) if self.shared.hears_majority() => {}
+                Err(RecvTimeoutError::Timeout) if self.shared.has_recent_quorum() => {}
                 _ => return Err(undecided),
             }
         }

@@ -36,7 +36,7 @@ const FOLD_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl Replica for AllDatabases {
     /// Takes the state on top of which the log is replayed at the start.
-    fn begins(&self, state: &State) -> io::Result<()> {
+    fn on_replay_start(&self, state: &State) -> io::Result<()> {
         self.shared().proposer.note_state(state);
         self.shared().batches.take_state(state);
         self.shared().set_applications(state.applications());
@@ -145,7 +145,7 @@ impl<'a> LogEntries<'a> {
             shared.batches.apply(entry.index, command);
         }
         if matches!(command, Command::Folded { .. }) {
-            let shown = self.catalog.position_of(&DatabaseName::of_tree());
+            let shown = self.catalog.position_of(&DatabaseName::tree());
             shared.batches.lock().drop_folded(shown.txid.0);
         }
         let commits = command.commits();
@@ -186,7 +186,7 @@ impl<'a> LogEntries<'a> {
     /// Removes the database that this entry has deleted. It blocks the thread.
     fn apply_deletion(self, database: &DatabaseName, entry: EntryId) {
         let tree_shows = |index| {
-            self.catalog.find(&DatabaseName::of_tree()).is_none_or(|tree| tree.state().shows(index))
+            self.catalog.find(&DatabaseName::tree()).is_none_or(|tree| tree.state().shows(index))
         };
         self.catalog.deletions().note(database, entry.index, tree_shows);
         // During the replay, files that hold a later entry belong to a newer database of this name, which may be open.

@@ -31,8 +31,8 @@ use litefs_py_logic::cluster::{Command, Payload};
 use litefs_py_mesh::{Call, HandlerError, Versioned};
 
 /// The running fetches of staged files, by hash. Each channel gets the result of its fetch.
-// RENAME Fetching -> StagedFetches
-pub type Fetching = Arc<Mutex<HashMap<[u8; 32], watch::Receiver<Option<Result<(), GroupError>>>>>>;
+pub type StagedFetches =
+    Arc<Mutex<HashMap<[u8; 32], watch::Receiver<Option<Result<(), GroupError>>>>>>;
 
 /// The handler for the write path's calls.
 pub struct Service {
@@ -40,7 +40,7 @@ pub struct Service {
     pub arbiter: Arc<Arbiter>,
     pub databases: Arc<AllDatabases>,
     /// Files that are being fetched for other nodes' proposals.
-    pub fetching: Fetching,
+    pub fetching: StagedFetches,
 }
 
 impl Service {

@@ -64,8 +64,7 @@ impl LiveSettings {
 
     /// The settings as they are at present.
     #[must_use]
-    // RENAME now -> current
-    pub fn now(&self) -> Settings {
+    pub fn current(&self) -> Settings {
         *self.0.read()
     }
 

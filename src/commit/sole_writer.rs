@@ -33,7 +33,7 @@ impl Shared {
     /// The application's epoch, if it is running on this node. It runs only after this node's readers see all that
     /// others wrote, so it reads no old data.
     fn epoch_here(&self, application: &Application) -> Option<u64> {
-        let grant = application.grant.filter(|grant| grant.node == self.group.me())?;
+        let grant = application.grant.filter(|grant| grant.node == self.group.own_id())?;
         (application.state() == ApplicationState::Running).then_some(grant.epoch)
     }
 

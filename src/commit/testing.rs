@@ -28,7 +28,7 @@ use crate::databases::AllDatabases;
 use crate::file_api::{
     Access, DatabaseFiles, Errno, FileKind, Handle, LockRequest, Owner, Reply, Writer,
 };
-use crate::service::{Fetching, Service};
+use crate::service::{Service, StagedFetches};
 use crate::settings::Settings;
 use litefs_py_base::ports::{ByteRange, LockFile, LockKind};
 use litefs_py_base::{Boot, DatabaseName, EntryId, Incarnation, NodeId, SystemClock};
@@ -48,7 +48,7 @@ pub const TIMEOUT: Duration = Duration::from_secs(40);
 
 /// The name of the database at this path.
 pub fn name(name: &str) -> DatabaseName {
-    DatabaseName::of_path(name).unwrap()
+    DatabaseName::from_path(name).unwrap()
 }
 
 /// Waits until the condition is true.
@@ -187,7 +187,7 @@ impl TestGroup {
 }
 
 impl Group for TestGroup {
-    fn me(&self) -> NodeId {
+    fn own_id(&self) -> NodeId {
         self.me
     }
 
@@ -328,7 +328,7 @@ impl TestNode {
             group: group.clone(),
             arbiter: Arc::clone(&arbiter),
             databases: Arc::clone(&databases),
-            fetching: Fetching::default(),
+            fetching: StagedFetches::default(),
         });
         group.service.set(Arc::downgrade(&service)).unwrap();
         log.groups.lock().insert(me, Arc::downgrade(&group));
@@ -368,7 +368,7 @@ impl TestNode {
     pub fn transaction(&self, name: &DatabaseName, sql: &str) -> OwnTransaction {
         let mut connection = OwnConnection::open().unwrap();
         self.databases.own_databases().begin(name, &mut connection).unwrap();
-        connection.show(&OwnPages::default());
+        connection.set_overlay(&OwnPages::default());
         connection.sql.execute_batch(sql).unwrap();
         let transaction = connection.take_transaction().unwrap();
         self.databases.own_databases().end(name, &mut connection);

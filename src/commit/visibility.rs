@@ -196,9 +196,9 @@ impl<'a> Visibility<'a> {
         let Ok(path) = str::from_utf8(path) else { return Ok(()) };
         let Some(index) = self.catalog.deletions().recent_index_of(path) else { return Ok(()) };
         let tree =
-            self.catalog.find(&DatabaseName::of_tree()).filter(|tree| !tree.state().shows(index));
+            self.catalog.find(&DatabaseName::tree()).filter(|tree| !tree.state().shows(index));
         let Some(tree) = tree else { return Ok(()) };
-        let timeout = shared.settings.now().stall_timeout();
+        let timeout = shared.settings.current().stall_timeout();
         let shown =
             async move { tokio::time::timeout(timeout, tree.state().until_shown(index)).await };
         match shared.runtime.spawn(shown).await {
@@ -223,7 +223,7 @@ impl<'a> Visibility<'a> {
             shared.batches.lock().is_folded(index, shown.txid.0)
         };
         while name.is_tree() && !is_folded() {
-            if std::time::Instant::now() >= deadline || !shared.hears_majority() {
+            if std::time::Instant::now() >= deadline || !shared.has_recent_quorum() {
                 return false;
             }
             std::thread::sleep(FOLD_POLL_INTERVAL);

@@ -26,7 +26,7 @@ use super::units::{self, DurationText, Mode, SizeText, TimeoutText};
 use litefs_py_base::DatabaseName;
 use litefs_py_base::EngineKind;
 use litefs_py_base::console::EventType;
-use litefs_py_base::patterns::fits;
+use litefs_py_base::patterns::glob_matches;
 
 /// The whole of `/etc/litefs-py/config.yml`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -421,7 +421,7 @@ impl BackupSettings {
 
     /// Returns whether a pattern of `exclude` keeps this database out of the backup.
     pub fn excludes(&self, database: &DatabaseName) -> bool {
-        self.exclude.iter().any(|pattern| fits(pattern, database.as_str()))
+        self.exclude.iter().any(|pattern| glob_matches(pattern, database.as_str()))
     }
 }
 

@@ -27,14 +27,13 @@ const RECORDS_MAX: usize = 100_000;
 
 /// A gapless run of events: all those of the log entries after the index `after`, up to and including `until`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-// RENAME Records -> EventBatch
-pub struct Records {
+pub struct EventBatch {
     pub after: u64,
     pub until: u64,
-    pub records: Vec<Record>,
+    pub records: Vec<EventRecord>,
 }
 
-impl Records {
+impl EventBatch {
     /// Removes the records after this index.
     pub fn end_at(&mut self, index: u64) {
         self.until = self.until.min(index);
@@ -48,7 +47,7 @@ pub struct Backlog {
     /// The backlog has all events of the entries after this index, up to `until`.
     after: u64,
     until: EntryId,
-    records: VecDeque<Record>,
+    records: VecDeque<EventRecord>,
     /// The interned names of databases, so that all events of one database share one allocation.
     names: HashSet<Arc<DatabaseName>>,
 }
@@ -56,11 +55,11 @@ pub struct Backlog {
 impl Backlog {
     /// Creates the backlog of a node whose log continues after `entry`. The `earlier` events, such as those from the
     /// file, are used only if they reach that entry, because there would be a gap otherwise.
-    pub fn begin(entry: EntryId, earlier: Option<Records>) -> Self {
+    pub fn begin(entry: EntryId, earlier: Option<EventBatch>) -> Self {
         // Untouched capacity takes no physical memory, and the queue never has to be reallocated.
         let records = VecDeque::with_capacity(RECORDS_MAX);
         let mut backlog = Self { after: entry.index, until: entry, records, ..Self::default() };
-        let reaches = |earlier: &Records| (earlier.after..=earlier.until).contains(&entry.index);
+        let reaches = |earlier: &EventBatch| (earlier.after..=earlier.until).contains(&entry.index);
         if let Some(mut earlier) = earlier.filter(reaches) {
             earlier.end_at(entry.index);
             backlog.after = earlier.after;
@@ -71,27 +70,30 @@ impl Backlog {
 
     /// Adds the events of the next log entry. An entry with a new term and no other event becomes the event of a new
     /// leader: a leader's first entry has no command (Raft paper §8).
-    pub fn apply(&mut self, entry: EntryId, facts: impl IntoIterator<Item = Fact>) {
-        let leader = (entry.term > self.until.term).then_some(Fact::Leader { term: entry.term });
+    pub fn apply(&mut self, entry: EntryId, facts: impl IntoIterator<Item = EventPayload>) {
+        let leader =
+            (entry.term > self.until.term).then_some(EventPayload::Leader { term: entry.term });
         self.until = entry;
         if entry.index <= self.after {
             return;
         }
         let mut facts = facts.into_iter();
         for fact in facts.next().or(leader).into_iter().chain(facts) {
-            self.push(Record { index: entry.index, fact });
+            self.push(EventRecord { index: entry.index, fact });
         }
     }
 
     /// Appends an event, interns its database's name, and evicts the oldest event if the queue is full.
-    fn push(&mut self, mut record: Record) {
+    fn push(&mut self, mut record: EventRecord) {
         match &mut record.fact {
-            Fact::Position { database, .. } => match self.names.get(database) {
+            EventPayload::Position { database, .. } => match self.names.get(database) {
                 Some(known) => *database = Arc::clone(known),
                 None => _ = self.names.insert(Arc::clone(database)),
             },
-            Fact::Deleted { database, .. } => _ = self.names.remove(database),
-            Fact::Leader { .. } | Fact::Members(_) | Fact::Application(_) => {}
+            EventPayload::Deleted { database, .. } => _ = self.names.remove(database),
+            EventPayload::Leader { .. }
+            | EventPayload::Members(_)
+            | EventPayload::Application(_) => {}
         }
         if self.records.len() == RECORDS_MAX
             && let Some(oldest) = self.records.pop_front()
@@ -108,7 +110,7 @@ impl Backlog {
 
     /// Returns up to `count` events after an index, and more if needed to complete the last one's log entry. Returns
     /// `None` if the backlog does not reach back that far.
-    pub fn records_after(&self, after: u64, count: usize) -> Option<Records> {
+    pub fn records_after(&self, after: u64, count: usize) -> Option<EventBatch> {
         if after < self.after {
             return None;
         }
@@ -117,19 +119,21 @@ impl Backlog {
         let until = last.map_or(self.until.index.max(after), |last| last.index);
         let wanted = self.records.range(first..).take_while(|record| record.index <= until);
         let records = wanted.cloned().collect();
-        Some(Records { after, until, records })
+        Some(EventBatch { after, until, records })
     }
 
     /// Returns a copy of all events.
-    pub fn all(&self) -> Records {
+    pub fn all(&self) -> EventBatch {
         let records = self.records.iter().cloned().collect();
-        Records { after: self.after, until: self.until.index, records }
+        EventBatch { after: self.after, until: self.until.index, records }
     }
 
     /// Finds the index of the last entry that brought a database to this position (transaction id and checksum).
     pub fn index_of(&self, name: &DatabaseName, at: Position) -> Option<u64> {
-        let is_it = |record: &&Record| match &record.fact {
-            Fact::Position { database, position, .. } => *position == at && **database == *name,
+        let is_it = |record: &&EventRecord| match &record.fact {
+            EventPayload::Position { database, position, .. } => {
+                *position == at && **database == *name
+            }
             _ => false,
         };
         self.records.iter().rev().find(is_it).map(|record| record.index)
@@ -138,17 +142,15 @@ impl Backlog {
 
 /// One event, as a node stores it and sends it to other nodes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-// RENAME Record -> EventRecord
-pub struct Record {
+pub struct EventRecord {
     /// The index of the event's log entry.
     pub index: u64,
-    pub fact: Fact,
+    pub fact: EventPayload,
 }
 
 /// What an entry of the log did. An *incarnation* tells apart databases that had the same name at different times.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-// RENAME Fact -> EventPayload
-pub enum Fact {
+pub enum EventPayload {
     /// A commit has brought a database to this transaction id and checksum.
     Position { database: Arc<DatabaseName>, incarnation: Incarnation, position: Position },
     /// A database was deleted.
@@ -173,8 +175,7 @@ pub struct Placement {
 
 impl Placement {
     /// Looks up the placement of the application with this name.
-    // RENAME of -> for_application
-    pub fn of(name: &str, all: &Applications) -> Self {
+    pub fn for_application(name: &str, all: &Applications) -> Self {
         let application = all.get(name);
         let grant =
             application.and_then(Application::active_grant).map(|grant| (grant.node, grant.epoch));
@@ -184,15 +185,16 @@ impl Placement {
     /// Returns the new placement of the application that a log entry has changed, if any. An entry changes at most one.
     pub fn changed(before: &Applications, after: &Applications) -> Option<Self> {
         let mut names = after.all().chain(before.all()).map(|(name, _)| name);
-        let name = names.find(|name| Self::of(name, before) != Self::of(name, after))?;
-        Some(Self::of(name, after))
+        let name = names.find(|name| {
+            Self::for_application(name, before) != Self::for_application(name, after)
+        })?;
+        Some(Self::for_application(name, after))
     }
 }
 
-impl Fact {
+impl EventPayload {
     /// Returns one event for each database that the command has changed, and none if the state machine has refused it.
-    // RENAME of -> from_command
-    pub fn of(command: &Command, effect: Effect) -> Vec<Self> {
+    pub fn from_command(command: &Command, effect: Effect) -> Vec<Self> {
         let Effect::Accepted { incarnation, .. } = effect else { return Vec::new() };
         if let Command::Delete { database, .. } | Command::DeleteAt { database, .. } = command {
             return vec![Self::Deleted { database: Arc::new(database.clone()), incarnation }];
@@ -228,7 +230,7 @@ impl Fact {
 const MAGIC: &[u8; 8] = b"LFSPYEV1";
 
 /// Stores events durably. The file has [`MAGIC`], the big-endian CRC-32C of the rest, and the events in postcard.
-pub fn write_backlog(path: &Path, records: &Records) -> io::Result<()> {
+pub fn write_backlog(path: &Path, records: &EventBatch) -> io::Result<()> {
     let body = postcard::to_vec(records).map_err(io::Error::other)?;
     let crc = crc_fast::crc32_iscsi(&body).to_be_bytes();
     durable::write(path, &[MAGIC.as_slice(), &crc, &body].concat())
@@ -236,7 +238,7 @@ pub fn write_backlog(path: &Path, records: &Records) -> io::Result<()> {
 
 /// Reads the stored events. Returns `None` if the file is missing or damaged, which is harmless, because the other nodes
 /// have the same events.
-pub fn read_backlog(path: &Path) -> Option<Records> {
+pub fn read_backlog(path: &Path) -> Option<EventBatch> {
     let bytes = std::fs::read(path).ok()?;
     let (crc, body) = bytes.strip_prefix(MAGIC)?.split_first_chunk()?;
     let is_whole = u32::from_be_bytes(*crc) == crc_fast::crc32_iscsi(body);
@@ -255,7 +257,7 @@ mod tests {
     fn the_events_of_one_entry_are_returned_together() {
         let mut backlog = Backlog::begin(EntryId { term: 1, index: 0 }, None);
         for index in 1..=2 {
-            backlog.apply(EntryId { term: 1, index }, vec![Fact::Members(Vec::new()); 3]);
+            backlog.apply(EntryId { term: 1, index }, vec![EventPayload::Members(Vec::new()); 3]);
         }
         let first = backlog.records_after(0, 2).unwrap();
         assert_eq!((first.until, first.records.len()), (1, 3));
@@ -269,18 +271,18 @@ mod tests {
         Position { txid: Txid(txid), checksum: Checksum(Checksum::FLAG) }
     }
 
-    fn commit(txid: u64) -> Fact {
+    fn commit(txid: u64) -> EventPayload {
         let database = Arc::new(DatabaseName::new("app.db").unwrap());
-        Fact::Position { database, incarnation: Incarnation(2), position: at(txid) }
+        EventPayload::Position { database, incarnation: Incarnation(2), position: at(txid) }
     }
 
-    fn indexes(records: &Records) -> Vec<u64> {
+    fn indexes(records: &EventBatch) -> Vec<u64> {
         records.records.iter().map(|record| record.index).collect()
     }
 
     fn example() -> Backlog {
         let mut backlog = Backlog::begin(EntryId::default(), None);
-        backlog.apply(entry(0, 0), Some(Fact::Members(Vec::new())));
+        backlog.apply(entry(0, 0), Some(EventPayload::Members(Vec::new())));
         backlog.apply(entry(1, 1), None);
         backlog.apply(entry(1, 2), Some(commit(1)));
         backlog.apply(entry(1, 3), None);
@@ -295,7 +297,7 @@ mod tests {
         let backlog = example();
         let first = backlog.records_after(0, 3).unwrap();
         assert_eq!((indexes(&first), first.until), (vec![1, 2, 4], 4));
-        assert_eq!(first.records[2].fact, Fact::Leader { term: 3 });
+        assert_eq!(first.records[2].fact, EventPayload::Leader { term: 3 });
         let rest = backlog.records_after(first.until, 3).unwrap();
         assert_eq!((indexes(&rest), rest.until), (vec![5], 6));
         assert_eq!(backlog.records_after(9, 3).unwrap().until, 9, "a cursor never goes back");
@@ -328,13 +330,13 @@ mod tests {
         let position = Position { txid: Txid(1), checksum: Checksum(7) };
         let member = EventMember { name: "n".into(), address: "h:1".into(), voter: true };
         let facts = [
-            Fact::Leader { term: 1 },
-            Fact::Position { database: Arc::clone(&database), incarnation, position },
-            Fact::Deleted { database, incarnation },
-            Fact::Members(vec![member]),
+            EventPayload::Leader { term: 1 },
+            EventPayload::Position { database: Arc::clone(&database), incarnation, position },
+            EventPayload::Deleted { database, incarnation },
+            EventPayload::Members(vec![member]),
         ];
-        let records = (1..).zip(facts).map(|(index, fact)| Record { index, fact }).collect();
-        let records = Records { after: 0, until: 5, records };
+        let records = (1..).zip(facts).map(|(index, fact)| EventRecord { index, fact }).collect();
+        let records = EventBatch { after: 0, until: 5, records };
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("events");
         write_backlog(&path, &records).unwrap();

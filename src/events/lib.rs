@@ -13,5 +13,7 @@ pub mod incidents;
 pub mod messages;
 mod webhook;
 
-pub use backlog::{Backlog, Fact, Placement, Record, Records, read_backlog, write_backlog};
+pub use backlog::{
+    Backlog, EventBatch, EventPayload, EventRecord, Placement, read_backlog, write_backlog,
+};
 pub use webhook::{Webhook, WebhookError};

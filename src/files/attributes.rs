@@ -20,7 +20,7 @@ use super::context::Context;
 use super::database_entries::entry_beneath;
 use super::error::{FileError, Result};
 use super::finding::{Found, find_at};
-use super::instance::Instance;
+use super::instance::FileInstance;
 use super::lost_locks::LockCheck;
 use super::open::Change;
 use super::queue::ChangeKind;
@@ -86,12 +86,12 @@ impl Attributes {
     }
 
     /// Returns the attributes of an instance, which is one version of a file as the kernel knows it.
-    pub fn stat(&self, instance: Instance) -> Result<Stat> {
+    pub fn stat(&self, instance: FileInstance) -> Result<Stat> {
         self.stat_of(instance, self.context.tree.entry(instance.file)?)
     }
 
     /// The mode that [`Self::stat`] would show for a file, at a fraction of its cost.
-    pub fn mode(&self, instance: Instance) -> Result<u32> {
+    pub fn mode(&self, instance: FileInstance) -> Result<u32> {
         let entry = self.context.tree.entry(instance.file)?;
         let of_draft = self.context.open_files.get(instance).ok().and_then(|open| {
             let state = &open.draft.lock().state;
@@ -138,7 +138,7 @@ impl Attributes {
 
     /// Like [`Self::stat`], for a caller that has read the tree's `entry` already. If the instance is open, the size
     /// and the time are those of its draft.
-    pub fn stat_of(&self, instance: Instance, entry: Option<Entry>) -> Result<Stat> {
+    pub fn stat_of(&self, instance: FileInstance, entry: Option<Entry>) -> Result<Stat> {
         if let Ok(open) = self.context.open_files.get(instance) {
             let draft = open.draft.lock();
             let Entry { size, mtime_ns, version, .. } = draft.state.entry;
@@ -182,7 +182,11 @@ impl Attributes {
     ///
     /// A new file that was never published keeps the change in its draft, so that it costs no commit of its own.
     /// Otherwise the change is committed to the tree now, except for a time that belongs to unpublished writes.
-    pub async fn set_attributes(&self, instance: Instance, mut new: NewAttributes) -> Result<()> {
+    pub async fn set_attributes(
+        &self,
+        instance: FileInstance,
+        mut new: NewAttributes,
+    ) -> Result<()> {
         if let Ok(open) = self.context.open_files.get(instance) {
             let _writer = open.writer.lock().await;
             LockCheck::check_current_call()?;

@@ -32,7 +32,7 @@ use parking_lot::Mutex;
 use super::context::Context;
 use super::error::Result;
 use super::finding::COMPANIONS;
-use super::instance::Instance;
+use super::instance::FileInstance;
 use super::lookups::Revision;
 use super::tables::{Entry, FileId, ROOT, Subject};
 use litefs_py_commit::{KERNEL_DELAY, SOLE_WRITER_CACHE_EXPIRY, SOLE_WRITER_CACHE_TIME};
@@ -49,8 +49,7 @@ const SOLE_WRITER_TIMES: CacheTimes =
 
 /// The kind of request in which the kernel asks for an entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-// RENAME Asked -> EntryRequest
-pub enum Asked {
+pub enum EntryRequest {
     Attributes,
     Lookup,
     Listing,
@@ -110,10 +109,10 @@ impl KernelCache {
     /// file is cached only after a listing, for `ls -l`, because another node's change has to wait until it expires.
     pub fn allow_caching(
         &self,
-        instance: Instance,
+        instance: FileInstance,
         entry: &Entry,
         revision: Revision,
-        asked: Asked,
+        asked: EntryRequest,
     ) -> CacheTimes {
         // An empty file may be a database, or become one without any change of the tree.
         let may_change_unannounced =
@@ -138,9 +137,9 @@ impl KernelCache {
             return CacheTimes::default();
         }
         let has_name = match asked {
-            Asked::Attributes => false,
-            Asked::Lookup => entry.is_directory(),
-            Asked::Listing => {
+            EntryRequest::Attributes => false,
+            EntryRequest::Lookup => entry.is_directory(),
+            EntryRequest::Listing => {
                 entry.is_directory() || (instances.is_empty() && entry.hard_links == 0)
             }
         };
@@ -158,7 +157,7 @@ impl KernelCache {
     }
 
     /// Like [`Self::allow_caching`], for an entry that a program has just made. The kernel has its directory locked.
-    pub fn allow_caching_new(&self, instance: Instance) -> CacheTimes {
+    pub fn allow_caching_new(&self, instance: FileInstance) -> CacheTimes {
         let revision = self.context.tree.revision();
         let is_cached =
             self.context.tree.named(instance.file).ok().flatten().is_some_and(|entry| {
@@ -221,7 +220,7 @@ impl KernelCache {
 
     /// Returns whether the kernel may keep its cached pages of an instance that it has just opened
     /// (`FOPEN_KEEP_CACHE`). Pages of another version would show old content forever.
-    pub fn keeps_cache(&self, instance: Instance) -> bool {
+    pub fn keeps_cache(&self, instance: FileInstance) -> bool {
         let Ok(open) = self.context.open_files.get(instance) else { return false };
         // A new version may have come since the lookup. The kernel would read it only up to the old size.
         let size = open.draft.lock().state.entry.size;
@@ -234,7 +233,7 @@ impl KernelCache {
 
     /// Notes that the kernel has read or released a handle of the instance. That proves that it has finished the open,
     /// in which it dropped any pages that it was not allowed to keep (`fuse_open`).
-    pub fn note_opened(&self, instance: Instance) {
+    pub fn note_opened(&self, instance: FileInstance) {
         if let Ok(open) = self.context.open_files.get(instance) {
             open.cache.lock().matches_draft = true;
         }
@@ -262,7 +261,7 @@ pub struct Cached {
 /// The content of [`CachedEntries`].
 #[derive(Default)]
 struct CachedState {
-    all: BTreeMap<Instance, Cached>,
+    all: BTreeMap<FileInstance, Cached>,
     /// The length of `all` after expired items were last dropped.
     pruned_len: usize,
     /// Until this time, the kernel may have a name that `all` does not show, because a newer answer has replaced it.
@@ -280,7 +279,7 @@ pub fn is_other_name(one: &Entry, other: &Entry) -> bool {
 
 impl CachedEntries {
     /// Notes that the kernel is about to get the attributes of an instance, and also its name if `has_name` is set.
-    pub fn add(&self, instance: Instance, entry: Entry, revision: Revision, has_name: bool) {
+    pub fn add(&self, instance: FileInstance, entry: Entry, revision: Revision, has_name: bool) {
         let mut state = self.0.lock();
         let now = Instant::now();
         if state.all.len() >= PRUNE_MIN.max(2 * state.pruned_len) {
@@ -299,20 +298,23 @@ impl CachedEntries {
     }
 
     /// Returns what the kernel may still have cached of one file.
-    pub fn for_file(&self, file: FileId) -> Vec<(Instance, Cached)> {
-        self.unexpired(Instance { file, number: 0 }..=Instance { file, number: u16::MAX }, |_| true)
+    pub fn for_file(&self, file: FileId) -> Vec<(FileInstance, Cached)> {
+        self.unexpired(
+            FileInstance { file, number: 0 }..=FileInstance { file, number: u16::MAX },
+            |_| true,
+        )
     }
 
     /// Returns what the kernel may still have cached, and was read at another revision of the tree.
-    pub fn older_than(&self, revision: Revision) -> Vec<(Instance, Cached)> {
+    pub fn older_than(&self, revision: Revision) -> Vec<(FileInstance, Cached)> {
         self.unexpired(.., |cached| cached.revision != revision)
     }
 
     fn unexpired(
         &self,
-        instances: impl std::ops::RangeBounds<Instance>,
+        instances: impl std::ops::RangeBounds<FileInstance>,
         counts: impl Fn(&Cached) -> bool,
-    ) -> Vec<(Instance, Cached)> {
+    ) -> Vec<(FileInstance, Cached)> {
         let state = self.0.lock();
         let now = Instant::now();
         let all = state.all.range(instances);
@@ -334,7 +336,7 @@ mod tests {
     #[test]
     fn a_cached_name_is_remembered_when_its_entry_is_shown_again() {
         let cached = CachedEntries::default();
-        let instance = Instance { file: 5, number: 0 };
+        let instance = FileInstance { file: 5, number: 0 };
         let named = |name: &[u8]| Entry { id: 5, name: name.to_vec(), ..Entry::default() };
         let name_until = || cached.0.lock().all[&instance].name_until;
         let has_name = true;

@@ -21,7 +21,7 @@ use futures::future::{Either, select};
 
 use super::context::Context;
 use super::error::{FileError, Result};
-use super::instance::{Instance, inode_of};
+use super::instance::{FileInstance, inode_of};
 use super::open::{Change, Draft, DraftState, OpenFile, Opener, Origin, SplitAppend, Stage};
 use super::open_files::InTree;
 use super::process::can_write;
@@ -46,8 +46,7 @@ const DESCRIPTORS_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How the offset of a write is determined.
 #[derive(Debug, Clone, Copy)]
-// RENAME Writing -> WriteMode
-pub enum Writing {
+pub enum WriteMode {
     /// An ordinary write, at the offset that the kernel gives.
     AtOffset,
     /// The file was opened with `O_APPEND`. The number of the FUSE request identifies a write that the kernel resends
@@ -78,7 +77,7 @@ impl FileContent {
     }
 
     /// Whether a program that looked the name up again would get another instance.
-    pub fn is_superseded(&self, instance: Instance) -> Result<bool> {
+    pub fn is_superseded(&self, instance: FileInstance) -> Result<bool> {
         let Some(entry) = self.context.tree.named(instance.file)? else { return Ok(true) };
         Ok(self.context.open_files.get(instance).is_ok_and(|open| {
             let state = &open.draft.lock().state;
@@ -91,7 +90,7 @@ impl FileContent {
     /// database, and with EROFS if the handle would write and this node may not write the file.
     pub fn open(
         &self,
-        instance: Instance,
+        instance: FileInstance,
         handle: u64,
         access: Access,
         opener: Opener,
@@ -138,7 +137,7 @@ impl FileContent {
     }
 
     /// Reads from the draft. It returns fewer than `len` bytes only at the end of the file.
-    pub async fn read(&self, instance: Instance, offset: u64, len: u32) -> Result<Vec<u8>> {
+    pub async fn read(&self, instance: FileInstance, offset: u64, len: u32) -> Result<Vec<u8>> {
         let open = self.context.leases.usable(instance)?;
         let len = u64::from(len);
         let mut fetched = Vec::new();
@@ -174,7 +173,7 @@ impl FileContent {
     }
 
     /// lseek(2): finds the next hole or the next data from `offset` on. The end of the file counts as a hole.
-    pub async fn seek(&self, instance: Instance, offset: u64, wants_hole: bool) -> Result<u64> {
+    pub async fn seek(&self, instance: FileInstance, offset: u64, wants_hole: bool) -> Result<u64> {
         let open = self.context.leases.usable(instance)?;
         let may_have_filled_holes = {
             let draft = open.draft.lock();
@@ -192,7 +191,7 @@ impl FileContent {
     /// Applies `edit` to the draft. It first slows a fast writer down, and repeats the edit after fetching a block.
     async fn edit(
         &self,
-        instance: Instance,
+        instance: FileInstance,
         thread: u32,
         edit: impl Fn(&Arc<OpenFile>, &mut Draft) -> Result<()>,
     ) -> Result<()> {
@@ -240,19 +239,19 @@ impl FileContent {
     /// Writes to the draft. No quorum has the bytes when this returns, unless the program syncs after each append.
     pub async fn write(
         &self,
-        instance: Instance,
+        instance: FileInstance,
         offset: u64,
         bytes: &[u8],
-        how: Writing,
+        how: WriteMode,
         thread: u32,
     ) -> Result<()> {
         let tree = &*self.context.tree;
         tree.wait_for_throttle(bytes.len()).await;
         match how {
-            Writing::AtOffset => {
+            WriteMode::AtOffset => {
                 self.edit(instance, thread, |_, draft| draft.write(tree, offset, bytes)).await
             }
-            Writing::Append(request) => {
+            WriteMode::Append(request) => {
                 let append = |open: &Arc<OpenFile>, draft: &mut Draft| {
                     // The bytes landed at another offset, because the kernel does not know yet what other nodes
                     // appended.
@@ -273,7 +272,7 @@ impl FileContent {
                 self.publish_before_sync(&self.context.open_files.get(instance)?, thread).await;
                 Ok(())
             }
-            Writing::Mapped(handle) => {
+            WriteMode::Mapped(handle) => {
                 let opener = self
                     .context
                     .open_files
@@ -312,14 +311,14 @@ impl FileContent {
     }
 
     /// Empties the file for `O_TRUNC`.
-    pub async fn empty(&self, instance: Instance, thread: u32) -> Result<()> {
+    pub async fn empty(&self, instance: FileInstance, thread: u32) -> Result<()> {
         self.edit(instance, thread, |_, draft| {
             draft.truncate(&self.context.tree, 0, Change::Emptied)
         })
         .await
     }
 
-    pub async fn truncate(&self, instance: Instance, size: u64, thread: u32) -> Result<()> {
+    pub async fn truncate(&self, instance: FileInstance, size: u64, thread: u32) -> Result<()> {
         self.edit(instance, thread, |_, draft| {
             draft.truncate(&self.context.tree, size, Change::Rewritten)
         })
@@ -330,7 +329,7 @@ impl FileContent {
     /// holds, and with `grows` it extends the file to the end of the range.
     pub async fn allocate(
         &self,
-        instance: Instance,
+        instance: FileInstance,
         range: Range<u64>,
         zeroes: bool,
         grows: bool,
@@ -352,7 +351,7 @@ impl FileContent {
 
     /// fsync(2). It publishes the draft, and also waits for the earlier changes of the file's application that no
     /// quorum has yet.
-    pub async fn sync(&self, instance: Instance, thread: u32) -> Result<()> {
+    pub async fn sync(&self, instance: FileInstance, thread: u32) -> Result<()> {
         let open = self.context.open_files.get(instance)?;
         {
             let mut habit = open.appends.lock();
@@ -370,7 +369,7 @@ impl FileContent {
     }
 
     /// Handles the `close` of one descriptor, which publishes the draft if the handle can write.
-    pub async fn flush(&self, instance: Instance, handle: u64, thread: u32) -> Result<()> {
+    pub async fn flush(&self, instance: FileInstance, handle: u64, thread: u32) -> Result<()> {
         let open = self.context.open_files.get(instance)?;
         let writes = open.draft.lock().state.handles.get(&handle) == Some(&true);
         if !writes || self.awaits_content(&open, handle, thread).await {
@@ -443,7 +442,7 @@ impl FileContent {
 
     /// Handles the last close of a handle. The last writer publishes once more, because what a program stored through a
     /// mapping may have arrived after its last flush.
-    pub async fn release(&self, instance: Instance, handle: u64) -> Result<()> {
+    pub async fn release(&self, instance: FileInstance, handle: u64) -> Result<()> {
         let open = self.context.open_files.get(instance)?;
         let is_last_writer = {
             let handles = &open.draft.lock().state.handles;

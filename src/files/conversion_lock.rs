@@ -28,7 +28,7 @@ fn locker_of(file: FileId) -> Locker {
 
 /// Returns whether the `fcntl` locks of all nodes show the file as unused, used by a program, or being converted.
 pub fn use_by_locks(tables: &Tables<'_>, file: FileId) -> Result<FileUse> {
-    Ok(FileUse::of_locks(tables.locks().locked_ranges(file)?))
+    Ok(FileUse::from_locks(tables.locks().locked_ranges(file)?))
 }
 
 /// Returns when this node's tree shows no conversion of the file. `errno` is the answer if that takes too long.

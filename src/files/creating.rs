@@ -20,7 +20,7 @@ use std::sync::Arc;
 use super::content::FileContent;
 use super::context::Context;
 use super::error::{FileError, Result};
-use super::instance::Instance;
+use super::instance::FileInstance;
 use super::names::{NewEntry, RequestId, make_in};
 use super::open::{Draft, OpenFile, Opener, Origin, Stage};
 use super::open_files::OpenFiles;
@@ -47,7 +47,7 @@ impl Creator {
         new: &NewEntry,
         (handle, opener): (u64, Opener),
         thread: u32,
-    ) -> Result<Option<Instance>> {
+    ) -> Result<Option<FileInstance>> {
         if let Some(instance) = created_before(&self.context.open_files, new.request, handle) {
             return self.context.committer.commit_all().await.map(|()| Some(instance));
         }
@@ -67,7 +67,7 @@ impl Creator {
             Ok(None) | Err(FileError::Errno(libc::EEXIST)) => return Ok(None),
             Err(error) => return Err(error),
         };
-        let instance = Instance { file: entry.id, number: 0 };
+        let instance = FileInstance { file: entry.id, number: 0 };
         let mut draft = self.new_draft(instance, entry, (handle, opener));
         draft.state.origin = Origin::NewName;
         draft.state.users.path = path;
@@ -90,7 +90,7 @@ impl Creator {
         permissions: Permissions,
         (handle, opener): (u64, Opener),
         request: RequestId,
-    ) -> Result<Instance> {
+    ) -> Result<FileInstance> {
         if let Some(instance) = created_before(&self.context.open_files, request, handle) {
             return Ok(instance);
         }
@@ -104,7 +104,7 @@ impl Creator {
             Ok(Entry { id, permissions, mtime_ns, ctime_ns, version: id, ..Entry::default() })
         };
         let entry = self.context.queue.change(ChangeKind::NewName, draw).await?;
-        let instance = Instance { file: entry.id, number: 0 };
+        let instance = FileInstance { file: entry.id, number: 0 };
         let mut draft = self.new_draft(instance, entry, (handle, opener));
         draft.state.stage = Stage::Nameless;
         draft.save_best_effort();
@@ -115,7 +115,7 @@ impl Creator {
     /// Returns the draft of a new file, with the handle that writes it.
     fn new_draft(
         &self,
-        instance: Instance,
+        instance: FileInstance,
         entry: Entry,
         (handle, opener): (u64, Opener),
     ) -> Draft {
@@ -127,7 +127,7 @@ impl Creator {
 }
 
 /// Returns the file that the previous daemon created and opened for this request, if the request is a resent one.
-fn created_before(open_files: &OpenFiles, request: RequestId, handle: u64) -> Option<Instance> {
+fn created_before(open_files: &OpenFiles, request: RequestId, handle: u64) -> Option<FileInstance> {
     let has_handle = |open: &Arc<OpenFile>| open.draft.lock().state.handles.contains_key(&handle);
     let open_files = request.is_resent.then(|| open_files.all())?;
     open_files.into_iter().find(has_handle).map(|open| open.instance)
@@ -142,7 +142,7 @@ mod tests {
     fn only_a_resent_request_finds_the_file_that_has_its_handle() {
         let directory = tempfile::tempdir().unwrap();
         let open_files = OpenFiles::load(directory.path(), Start::NewMount).unwrap();
-        let instance = Instance { file: 5, number: 0 };
+        let instance = FileInstance { file: 5, number: 0 };
         let mut draft = open_files.new_draft(instance, Entry { id: 5, ..Entry::default() });
         draft.state.handles.insert(7, true);
         open_files.insert(draft);

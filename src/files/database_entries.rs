@@ -13,7 +13,7 @@ use futures::executor::block_on;
 use super::context::Context;
 use super::error::Result;
 use super::queue::ChangeKind;
-use super::tables::{Entry, Expected, FileId, Permissions, Tables};
+use super::tables::{Entry, ExpectedKind, FileId, Permissions, Tables};
 use litefs_py_base::DatabaseName;
 
 /// How long a lookup waits until a new database has its content.
@@ -92,7 +92,7 @@ impl DatabaseEntries {
             tree.check_grant(database.as_str().as_bytes())?;
             // A tombstone is the entry that a deleted database has left behind.
             if let Some(deleted) = part(tables, &database, "")?.filter(Entry::is_tombstone) {
-                tables.entries().remove(&deleted, Expected::File)?;
+                tables.entries().remove(&deleted, ExpectedKind::File)?;
             }
             let is_new = part(tables, &database, "")?.is_none();
             let mut entry =
@@ -113,7 +113,7 @@ impl DatabaseEntries {
                     && entry.size == 0
                     && tree.databases.find(&database).is_none() =>
             {
-                tables.entries().remove(&entry, Expected::File)
+                tables.entries().remove(&entry, ExpectedKind::File)
             }
             _ => Ok(()),
         };
@@ -170,7 +170,7 @@ mod tests {
     fn an_imported_database_gets_its_entry_and_its_directories_once() {
         let sql = tree();
         let tables = on(&sql, 1, 0);
-        let name = DatabaseName::of_path("a/b/db").unwrap();
+        let name = DatabaseName::from_path("a/b/db").unwrap();
         let [made, found] = [(); 2].map(|()| entry_beneath(FILE, &tables, &name).unwrap());
         assert_eq!((made.id, made.permissions), (found.id, FILE));
         assert_eq!(tables.entries().at(b"a/b").unwrap().unwrap().permissions, DIRECTORY);

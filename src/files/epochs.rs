@@ -21,7 +21,7 @@ use futures::future::{BoxFuture, join_all};
 use super::caching::KernelCache;
 use super::context::Context;
 use super::error::Result;
-use super::instance::Instance;
+use super::instance::FileInstance;
 use super::open::OpenFile;
 use super::pool::Pool;
 use super::publish::{Cause, Publisher};
@@ -71,7 +71,7 @@ impl Epochs {
             publisher: Arc::clone(publisher),
             gate_pool: Pool::new(context.tree.databases.cluster().runtime()),
         });
-        context.tree.databases.cluster().find_drafts_in(Arc::downgrade(&epochs) as _);
+        context.tree.databases.cluster().set_draft_source(Arc::downgrade(&epochs) as _);
         epochs
     }
 
@@ -138,7 +138,7 @@ impl Epochs {
     }
 
     /// Fences one open file, so that its handles cannot overwrite the work of a later epoch.
-    pub fn fence(&self, instance: Instance) -> Result<()> {
+    pub fn fence(&self, instance: FileInstance) -> Result<()> {
         self.context.open_files.get(instance).map(|open| open.draft.lock().fence())
     }
 

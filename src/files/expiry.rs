@@ -62,7 +62,7 @@ impl Expirer {
     ) -> Result<()> {
         let reused = tree.holds.reused_within(tree.expiry);
         // Without a quorum nobody could renew a row, so that time must not count toward its expiry.
-        if !tree.exists() || !tree.databases.cluster().hears_majority() {
+        if !tree.exists() || !tree.databases.cluster().has_recent_quorum() {
             self.timers = ExpiryTimers::default();
             return Ok(());
         }

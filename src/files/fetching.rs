@@ -176,7 +176,7 @@ impl Fetcher {
         }
         let all = &self.tree.blocks;
         all.store.check_room()?;
-        if !self.tree.databases.cluster().hears_majority() {
+        if !self.tree.databases.cluster().has_recent_quorum() {
             return Err(FileError::stopping());
         }
         let fetches = blocks.iter().map(|block| all.fetch(*block, self.tree.quorums()));

@@ -9,10 +9,10 @@
 //! below answer what the databases hide.
 
 use super::error::Result;
-use super::tables::{Action, Entry, Expected, FileId, Name, Tables, join};
+use super::tables::{Action, Entry, ExpectedKind, FileId, Name, Tables, join};
 use super::tree::Tree;
 use litefs_py_base::DatabaseName;
-use litefs_py_commit::Except;
+use litefs_py_commit::IgnoredUsers;
 use litefs_py_commit::file_api::DatabaseFiles;
 use litefs_py_logic::life_cycle::CONVERSION_LOCK;
 
@@ -78,7 +78,7 @@ pub fn find_to_change(
     match find_in(tree, tables, parent, name)? {
         Found::Nothing | Found::Companion(_, POSITION) => {
             if let Some(tombstone) = tables.entries().child(parent, name)? {
-                remove_entry(tables, &tombstone, Expected::File)?;
+                remove_entry(tables, &tombstone, ExpectedKind::File)?;
             }
             Ok(Found::Nothing)
         }
@@ -92,7 +92,7 @@ pub fn last_name_of(entry: &Entry) -> Option<FileId> {
 }
 
 /// Removes the name under which `entry` was found. It fails if the entry is not of the `expected` kind.
-pub fn remove_entry(tables: &Tables<'_>, entry: &Entry, expected: Expected) -> Result<()> {
+pub fn remove_entry(tables: &Tables<'_>, entry: &Entry, expected: ExpectedKind) -> Result<()> {
     tables.perform(Action::Remove {
         name: Name::from_entry(entry),
         expected,
@@ -140,7 +140,7 @@ impl Tree {
     /// A database without any commit exists only on this node. If no program has it open, and the file beneath it has
     /// been used or removed meanwhile, this discards the database and returns `None`.
     pub fn database_at(&self, path: &[u8]) -> Result<Option<DatabaseName>> {
-        let name = str::from_utf8(path).ok().and_then(|path| DatabaseName::of_path(path).ok());
+        let name = str::from_utf8(path).ok().and_then(|path| DatabaseName::from_path(path).ok());
         let Some(database) =
             name.filter(|name| !name.is_tree()).and_then(|name| self.databases.find(&name))
         else {
@@ -153,7 +153,7 @@ impl Tree {
         let is_outdated = database.state().incarnation().is_none()
             && !database.is_open()
             && self.read(has_changed)?
-            && self.databases.ordinary_files().discard_empty(&database.name, Except::Nobody);
+            && self.databases.ordinary_files().discard_empty(&database.name, IgnoredUsers::Nobody);
         Ok((!is_outdated).then(|| database.name.clone()))
     }
 
@@ -194,11 +194,11 @@ mod tests {
         tables.entries().link(&file, tables.next_number().unwrap(), ROOT, b"b").unwrap();
         for (name, last_of) in [(b"a", None), (b"b", Some(file.id))] {
             let name = Name::new(ROOT, name);
-            remove_entry(&tables, &tables.entries().existing(&name).unwrap(), Expected::File)
+            remove_entry(&tables, &tables.entries().existing(&name).unwrap(), ExpectedKind::File)
                 .unwrap();
             assert_eq!(
                 tables.take_performed(),
-                [Action::Remove { name, expected: Expected::File, last_of }]
+                [Action::Remove { name, expected: ExpectedKind::File, last_of }]
             );
         }
     }

@@ -47,7 +47,7 @@ impl Tree {
             let directory = application.options.directory.as_bytes();
             let is_touched = is_within(path, directory)
                 || (reach == Reach::Subtree && is_within(directory, path));
-            if is_touched && !application.may_write(cluster.me()) {
+            if is_touched && !application.may_write(cluster.own_id()) {
                 let why = format!(
                     "this directory belongs to the application {name}, which does not run here; write where it runs, or stop it"
                 );

@@ -19,8 +19,7 @@ pub fn file_of_inode(inode: u64) -> Option<FileId> {
 /// One of the versions of a file that are open on this node. The kernel has a separate inode for each, so that readers
 /// do not share a page cache of mixed versions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-// RENAME Instance -> FileInstance
-pub struct Instance {
+pub struct FileInstance {
     pub file: FileId,
     /// It tells the open versions of the file apart, and is reused once a version is closed.
     pub number: u16,

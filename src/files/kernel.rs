@@ -8,17 +8,17 @@ use std::io;
 use std::sync::{Arc, OnceLock};
 
 use super::error::Result;
-use super::instance::Instance;
+use super::instance::FileInstance;
 use super::open::{Draft, OpenFile};
 use super::pool::Pool;
 
 /// The kernel's cache of ordinary files. Only [`Self::drop_attributes`] never waits for requests of the mount.
 pub trait Kernel: Send + Sync {
     /// Makes the kernel ask for the attributes of an instance again.
-    fn drop_attributes(&self, instance: Instance);
+    fn drop_attributes(&self, instance: FileInstance);
 
     /// Makes the kernel write the changed pages of an instance, and drop all its pages. `size` is the file's new size.
-    fn drop_cache(&self, instance: Instance, size: Option<u64>);
+    fn drop_cache(&self, instance: FileInstance, size: Option<u64>);
 
     /// Makes the kernel start writing the changed pages of all files.
     fn write_back(&self) -> io::Result<()>;
@@ -46,7 +46,7 @@ impl Notifier {
     }
 
     /// Makes the kernel ask for the attributes again.
-    pub fn drop_attributes(&self, instance: Instance) {
+    pub fn drop_attributes(&self, instance: FileInstance) {
         if let Some(kernel) = self.kernel.get() {
             kernel.drop_attributes(instance);
         }

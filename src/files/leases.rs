@@ -27,7 +27,7 @@ use std::time::{Duration, Instant};
 
 use super::error::{FileError, Result};
 use super::held_locks::{HeldLocks, Holder, Lease, Renewal};
-use super::instance::Instance;
+use super::instance::FileInstance;
 use super::open::OpenFile;
 use super::open_files::OpenFiles;
 use super::queue::{ChangeKind, CommitQueue};
@@ -81,7 +81,7 @@ impl Leases {
     }
 
     /// Returns the open file, unless it is fenced, or has a lock that another node may have taken over.
-    pub fn usable(&self, instance: Instance) -> Result<Arc<OpenFile>> {
+    pub fn usable(&self, instance: FileInstance) -> Result<Arc<OpenFile>> {
         // After a pause, the holder must not overwrite the work of the next one.
         if self.held.has_lapsed(instance.file) {
             return Err(FileError::refused(
@@ -191,7 +191,7 @@ impl Leases {
     ) -> Result<()> {
         let began = (self.lease.clock)();
         // Without a quorum nobody could renew, so that time must not count against any lease.
-        if !self.tree.databases.cluster().hears_majority() {
+        if !self.tree.databases.cluster().has_recent_quorum() {
             seen.clear();
             return Ok(());
         }

@@ -13,7 +13,7 @@ use super::context::Context;
 use super::error::FileError::{self, Errno};
 use super::error::Result;
 use super::finding::{Found, find_to_change};
-use super::instance::Instance;
+use super::instance::FileInstance;
 use super::names::RequestId;
 use super::open::{OpenFile, SentParts};
 use super::publish::{Cause, Publisher};
@@ -35,7 +35,7 @@ impl Links {
     /// Gives the file the further name `name` in the directory `parent`. Returns its entry under the new name.
     pub async fn link(
         &self,
-        instance: Instance,
+        instance: FileInstance,
         (parent, name): (FileId, &[u8]),
         request: RequestId,
         thread: u32,

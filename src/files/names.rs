@@ -30,11 +30,11 @@ use super::lost_locks::LockCheck;
 use super::publish::{Cause, Publisher};
 use super::queue::ChangeKind;
 use super::records::ChangeScope;
-use super::tables::{Action, Entry, Expected, FileId, Name, Permissions, Tables, join};
+use super::tables::{Action, Entry, ExpectedKind, FileId, Name, Permissions, Tables, join};
 use super::to_file::ToFile;
 use super::tree::Tree;
 use litefs_py_base::DatabaseName;
-use litefs_py_commit::Except;
+use litefs_py_commit::IgnoredUsers;
 
 /// Identifies a FUSE request. After a restart of the daemon, the kernel resends the requests that were not answered,
 /// and the previous daemon may have carried them out already.
@@ -54,8 +54,7 @@ pub struct NewEntry {
 
 /// What a rename does if the new name exists (the flags of renameat2(2)).
 #[derive(Clone, Copy)]
-// RENAME Renaming -> RenameMode
-pub enum Renaming {
+pub enum RenameMode {
     Replace,
     NoReplace,
     /// The request is needed because a resent exchange must not swap the names back.
@@ -199,7 +198,7 @@ impl Names {
     }
 
     /// Removes a name, as for `unlink` or `rmdir`.
-    pub async fn remove(&self, parent: FileId, name: &[u8], expected: Expected) -> Result<()> {
+    pub async fn remove(&self, parent: FileId, name: &[u8], expected: ExpectedKind) -> Result<()> {
         let name = name.to_vec();
         let tree = Arc::clone(&self.context.tree);
         let remove = move |tables: &Tables<'_>| {
@@ -230,7 +229,7 @@ impl Names {
         &self,
         from: (FileId, &[u8]),
         to: (FileId, &[u8]),
-        how: Renaming,
+        how: RenameMode,
         (thread, process): (u32, u32),
     ) -> Result<()> {
         LockCheck::check_current_call()?;
@@ -239,7 +238,8 @@ impl Names {
         // one.
         let mut databases = Vec::new();
         let mut companions: &[&str] = &[];
-        for ((parent, name), is_moved) in [(from, true), (to, matches!(how, Renaming::Exchange(_)))]
+        for ((parent, name), is_moved) in
+            [(from, true), (to, matches!(how, RenameMode::Exchange(_)))]
         {
             self.context
                 .tree
@@ -262,19 +262,21 @@ impl Names {
                             if *suffix == "-journal" { &["-journal"] } else { &["-wal", "-shm"] };
                     }
                     if let Found::Database(name) | Found::Companion(name, _) = found {
-                        self.to_file.check_unused(&name, Except::Nobody).await?;
+                        self.to_file.check_unused(&name, IgnoredUsers::Nobody).await?;
                         databases.push(name);
                     }
                 }
             }
         }
-        self.to_file.turn_into_files(&databases, Except::Process(process), companions).await?;
+        self.to_file
+            .turn_into_files(&databases, IgnoredUsers::Process(process), companions)
+            .await?;
         // As the sole writer of an application's directory, this node lets the kernel cache more. The kernel moves
         // what it has cached along with the name, into a directory that other nodes may change. So the node then shows
         // no later change until that cache has expired.
         let is_from_own = self.context.tree.is_sole_writer(from.0);
         let leaves_own_epoch = is_from_own != self.context.tree.is_sole_writer(to.0)
-            && (is_from_own || matches!(how, Renaming::Exchange(_)));
+            && (is_from_own || matches!(how, RenameMode::Exchange(_)));
         let parents = [from.0, to.0];
         let from = (from.0, from.1.to_vec());
         let to = (to.0, to.1.to_vec());
@@ -288,12 +290,12 @@ impl Names {
             let rename = Action::Rename { from: Name::from_entry(&entry), to };
             match (how, other) {
                 // rename(2): two names of one file both stay.
-                (Renaming::Replace | Renaming::Exchange(_), Some(other))
+                (RenameMode::Replace | RenameMode::Exchange(_), Some(other))
                     if other.id == entry.id =>
                 {
                     Ok(None)
                 }
-                (Renaming::Exchange(request), other) => {
+                (RenameMode::Exchange(request), other) => {
                     let other = other.ok_or(Errno(libc::ENOENT))?;
                     tree.check_move(tables, &other, &Name::from_entry(&entry))?;
                     let stamp = stamp_of(&tree, request);
@@ -306,8 +308,8 @@ impl Names {
                     }
                     Ok(None)
                 }
-                (Renaming::Replace, Some(other)) => {
-                    remove_entry(tables, &other, Expected::for_entry(&entry))?;
+                (RenameMode::Replace, Some(other)) => {
+                    remove_entry(tables, &other, ExpectedKind::for_entry(&entry))?;
                     tables.perform(rename).map(|()| last_name_of(&other))
                 }
                 _ => tables.perform(rename).map(|()| None),
@@ -319,7 +321,7 @@ impl Names {
             .change(ChangeScope::new(&parents, ChangeKind::Small), rename)
             .await?;
         if leaves_own_epoch {
-            self.context.tree.databases.cluster().outlast_kernel_cache();
+            self.context.tree.databases.cluster().delay_tree_for_kernel_cache();
         }
         if let Some(replaced) = replaced {
             self.forget_drafts(replaced);

@@ -18,7 +18,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 
 use super::error::{FileError, Result};
-use super::instance::Instance;
+use super::instance::FileInstance;
 use super::open::{Change, Draft, DraftDirectory, OpenFile, Opener, Sharing};
 use super::state::Start;
 use super::tables::{Entry, FileId, PieceId};
@@ -36,14 +36,14 @@ pub(crate) struct InTree {
 /// An instance joins the table with its first handle. It leaves when it has no handle and nothing unpublished, or when
 /// it becomes a database. The table is locked before a draft, so whoever has locked a draft must not use the table.
 pub struct OpenFiles {
-    all: Mutex<BTreeMap<Instance, Arc<OpenFile>>>,
+    all: Mutex<BTreeMap<FileInstance, Arc<OpenFile>>>,
     directory: Arc<DraftDirectory>,
     /// The version whose pages the kernel may have cached, for each closed instance. Only the same version may use
     /// those pages again, or readers would get old content.
-    cached_versions: Mutex<BTreeMap<Instance, i64>>,
+    cached_versions: Mutex<BTreeMap<FileInstance, i64>>,
     /// The instances whose [`Sharing`] may be other than `Nothing`, so that a write need not check all open files. It
     /// is locked before `all`.
-    shared_instances: Mutex<BTreeSet<Instance>>,
+    shared_instances: Mutex<BTreeSet<FileInstance>>,
 }
 
 impl OpenFiles {
@@ -79,12 +79,12 @@ impl OpenFiles {
         self.all.lock().values().cloned().collect()
     }
 
-    pub(crate) fn get(&self, instance: Instance) -> Result<Arc<OpenFile>> {
+    pub(crate) fn get(&self, instance: FileInstance) -> Result<Arc<OpenFile>> {
         self.all.lock().get(&instance).cloned().ok_or(FileError::Errno(libc::ESTALE))
     }
 
     pub(crate) fn of_file(&self, file: FileId) -> Vec<Arc<OpenFile>> {
-        let instances = Instance { file, number: 0 }..=Instance { file, number: u16::MAX };
+        let instances = FileInstance { file, number: 0 }..=FileInstance { file, number: u16::MAX };
         self.all.lock().range(instances).map(|(_, open)| Arc::clone(open)).collect()
     }
 
@@ -100,7 +100,7 @@ impl OpenFiles {
     }
 
     /// Notes that the instance's [`Sharing`] has changed.
-    pub(crate) fn note_sharing(&self, instance: Instance) {
+    pub(crate) fn note_sharing(&self, instance: FileInstance) {
         self.shared_instances.lock().insert(instance);
     }
 
@@ -111,8 +111,8 @@ impl OpenFiles {
     pub fn instance_of(
         &self,
         entry: &Entry,
-        is_taken: impl Fn(Instance) -> bool,
-    ) -> Result<Instance> {
+        is_taken: impl Fn(FileInstance) -> bool,
+    ) -> Result<FileInstance> {
         let open = self.of_file(entry.id);
         let usable = open.iter().filter_map(|open| {
             let state = &open.draft.lock().state;
@@ -120,7 +120,7 @@ impl OpenFiles {
             (is_newest && !state.stage.is_fenced())
                 .then_some((state.is_unpublished(), open.instance))
         });
-        let mut all = (0..=u16::MAX).map(|number| Instance { file: entry.id, number });
+        let mut all = (0..=u16::MAX).map(|number| FileInstance { file: entry.id, number });
         let free = || {
             all.find(|instance| {
                 !is_taken(*instance) && open.iter().all(|open| open.instance != *instance)
@@ -139,7 +139,7 @@ impl OpenFiles {
     /// this handle, or `find` sees the database.
     pub(crate) fn open(
         &self,
-        instance: Instance,
+        instance: FileInstance,
         handle: u64,
         writes: bool,
         opener: Opener,
@@ -169,7 +169,7 @@ impl OpenFiles {
     }
 
     /// Returns the draft of a new, empty file, for [`Self::insert`].
-    pub(crate) fn new_draft(&self, instance: Instance, entry: Entry) -> Draft {
+    pub(crate) fn new_draft(&self, instance: FileInstance, entry: Entry) -> Draft {
         Draft::new(&self.directory, instance, entry, Vec::new())
     }
 
@@ -178,7 +178,7 @@ impl OpenFiles {
     }
 
     /// Removes an instance that has no handle and nothing unpublished, unless it is being written or published.
-    pub(crate) fn close_if_unused(&self, instance: Instance) {
+    pub(crate) fn close_if_unused(&self, instance: FileInstance) {
         let mut all = self.all.lock();
         let Some(open) = all.get(&instance).cloned() else { return };
         let writer = open.writer.try_lock();
@@ -200,10 +200,10 @@ impl OpenFiles {
     pub fn hand_over(
         &self,
         entry: &Entry,
-        preferred: Option<Instance>,
-        is_taken: impl Fn(Instance) -> bool,
-        take: impl FnOnce(Instance, &BTreeMap<u64, bool>) -> Result<()>,
-    ) -> Result<Instance> {
+        preferred: Option<FileInstance>,
+        is_taken: impl Fn(FileInstance) -> bool,
+        take: impl FnOnce(FileInstance, &BTreeMap<u64, bool>) -> Result<()>,
+    ) -> Result<FileInstance> {
         let mut all = self.all.lock();
         let unchanged =
             all.values().filter(|open| open.instance.file == entry.id).filter_map(|open| {
@@ -218,7 +218,7 @@ impl OpenFiles {
             draft.state.users.openers.clear();
             (draft.instance(), std::mem::take(&mut draft.state.handles))
         });
-        let mut others = (0..=u16::MAX).map(|number| Instance { file: entry.id, number });
+        let mut others = (0..=u16::MAX).map(|number| FileInstance { file: entry.id, number });
         let free = || {
             Some((
                 others.find(|instance| !is_taken(*instance) && !all.contains_key(instance))?,
@@ -231,7 +231,7 @@ impl OpenFiles {
     }
 
     /// Forgets the cached version of an instance whose inode the kernel has dropped.
-    pub fn forget(&self, instance: Instance) {
+    pub fn forget(&self, instance: FileInstance) {
         self.cached_versions.lock().remove(&instance);
     }
 }
@@ -240,7 +240,7 @@ impl OpenFiles {
 mod tests {
     use super::*;
 
-    const FIRST: Instance = Instance { file: 5, number: 0 };
+    const FIRST: FileInstance = FileInstance { file: 5, number: 0 };
 
     fn entry(version: i64) -> Entry {
         Entry { id: FIRST.file, version, ..Entry::default() }

@@ -147,7 +147,7 @@ impl Packer {
                         bytes.resize(count * PIECE_BYTES as usize, 0);
                     }
                     bytes.truncate(len as usize);
-                    Ok(Content::of_bytes(bytes))
+                    Ok(Content::from_bytes(bytes))
                 };
                 (*range, old.to_vec(), self.context.sender.start_block(read))
             };

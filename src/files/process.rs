@@ -43,7 +43,7 @@ pub fn has_open(pid: u32, inode: u64) -> bool {
 
 /// The parent of a process, and when the process was started.
 pub fn parent_and_start_ticks(pid: u32) -> Option<(u32, u64)> {
-    let stat = Stat::of(pid)?;
+    let stat = Stat::read(pid)?;
     Some((stat.parent(), stat.start_ticks()))
 }
 
@@ -64,7 +64,7 @@ pub fn has_mapped(thread: u32, inode: u64) -> Option<bool> {
 }
 
 pub fn is_killed(pid: u32) -> bool {
-    Stat::of(pid).is_some_and(|stat| stat.is_killed())
+    Stat::read(pid).is_some_and(|stat| stat.is_killed())
 }
 
 #[cfg(test)]

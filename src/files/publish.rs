@@ -29,7 +29,7 @@ use super::choice::{
 };
 use super::context::Context;
 use super::error::{FileError, Result};
-use super::instance::Instance;
+use super::instance::FileInstance;
 use super::merge::{Difference, Upload};
 use super::open::{
     Change, Draft, DraftState, Failure, OpenFile, Origin, SentParts, SplitAppend, Stage,
@@ -217,7 +217,7 @@ impl Publisher {
 
     /// Updates an open file to the newest version, for a program that has just got a lock. Any local writes are
     /// published first, so the program sees them on top of that version.
-    pub async fn refresh(self: &Arc<Self>, instance: Instance) -> Result<()> {
+    pub async fn refresh(self: &Arc<Self>, instance: FileInstance) -> Result<()> {
         let open = self.context.leases.usable(instance)?;
         let newer = |draft: &Draft| {
             self.context.tree.read(|tables| {

@@ -126,7 +126,7 @@ impl Sender {
             voters
         };
         let retry_time = databases.cluster().settings().stall_timeout();
-        let is_hopeless = move || !databases.cluster().hears_majority();
+        let is_hopeless = move || !databases.cluster().has_recent_quorum();
         self.tree
             .blocks
             .replicate((block, content, is_new), others, voters, retry_time, is_hopeless)
@@ -281,7 +281,7 @@ impl Sender {
             while window.len() < WINDOW_RANGES
                 && let Some(range) = ranges.next()
             {
-                let content = Content::of_bytes(read(BLOCK_BYTES)?);
+                let content = Content::from_bytes(read(BLOCK_BYTES)?);
                 let task = self.start_block(move |_| Ok(content.clone()));
                 window.push_back(BlockInFlight { range, outdated: 0, is_early: false, task });
             }

@@ -31,7 +31,7 @@ use super::process::{Lineage, has_mapped};
 use super::tables::Locker;
 use super::tree::Tree;
 use litefs_py_base::ports::{ByteRange, LockKind};
-use litefs_py_logic::life_cycle::is_of_sqlite;
+use litefs_py_logic::life_cycle::is_sqlite_lock;
 
 /// How long a write waits to learn whether another file is mapped. The kernel may be waiting for that very write.
 const MAPPING_TIMEOUT: Duration = Duration::from_secs(10);
@@ -86,7 +86,7 @@ pub async fn check_lock(
     (locker, range, kind): (Locker, ByteRange, LockKind),
     thread: u32,
 ) -> Result<()> {
-    if kind != LockKind::Exclusive || range.start != range.end || is_of_sqlite(range) {
+    if kind != LockKind::Exclusive || range.start != range.end || is_sqlite_lock(range) {
         return Ok(());
     }
     for open in open_files.of_file(locker.file) {

@@ -158,7 +158,7 @@ impl Files {
         let sender = Arc::new(Sender::new(&tree, &queue));
         let leases = Arc::new(Leases::load(&tree, &queue, &open_files, lease, start));
         let held = Arc::clone(leases.held());
-        tree.databases.cluster().find_lost_locks_by(Box::new(move |pid| held.check(pid).is_err()));
+        tree.databases.cluster().set_lost_lock_check(Box::new(move |pid| held.check(pid).is_err()));
         let context = Arc::new(Context {
             recorder,
             committer,

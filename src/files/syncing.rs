@@ -58,7 +58,7 @@ impl Syncer {
 
     /// Waits until no quorum answers.
     async fn until_silent(&self) {
-        while self.context.tree.databases.cluster().hears_majority() {
+        while self.context.tree.databases.cluster().has_recent_quorum() {
             self.context.tree.sleep(QUORUM_POLL_INTERVAL).await;
         }
     }
@@ -85,7 +85,7 @@ impl Syncer {
 
     /// Syncs all that only this node has to its disk, so that it survives a power loss. Blocks the calling thread.
     fn keep(&self) -> Result<()> {
-        self.context.tree.databases.cluster().pending().keep();
+        self.context.tree.databases.cluster().pending().sync_to_disk();
         let mut kept = self.context.committer.keep();
         for open in self.context.open_files.all() {
             let mut draft = open.draft.lock();

@@ -32,19 +32,19 @@ use super::conversion_lock::{ConversionLocks, await_conversion, use_by_locks};
 use super::database_entries::part;
 use super::error::{FileError, Result};
 use super::finding::is_filled;
-use super::instance::Instance;
+use super::instance::FileInstance;
 use super::open::OpenFile;
 use super::publish::{Cause, Publisher};
 use super::queue::ChangeKind;
 use super::space::check_room;
-use super::tables::{Entry, Expected, FileId, HOLE, PIECE_BYTES, ROOT, Tables};
+use super::tables::{Entry, ExpectedKind, FileId, HOLE, PIECE_BYTES, ROOT, Tables};
 use super::to_file::{POLL_INTERVAL, lasting_user};
 use super::tree::Tree;
 use super::tree_copy::write_out;
 use litefs_py_base::engine::WorkStage;
 use litefs_py_base::{DatabaseName, SQLITE_MAGIC};
 use litefs_py_commit::file_api::{DatabaseFiles, Databases};
-use litefs_py_commit::{Except, Usage};
+use litefs_py_commit::{IgnoredUsers, Usage};
 use litefs_py_logic::life_cycle::{Call, Content, DatabaseUse, FileUse, Form, Step};
 use litefs_py_store::{
     DatabaseHeader, SqliteFile, SqliteFileError, beside, play_back, read_schema,
@@ -64,8 +64,7 @@ type Parts = Vec<Option<Entry>>;
 
 /// The program that asks for SQLite's first lock.
 #[derive(Clone, Copy)]
-// RENAME Caller -> SqliteCaller
-pub struct Caller {
+pub struct SqliteCaller {
     pub uid: u32,
     pub thread: u32,
     pub handle: u64,
@@ -94,7 +93,7 @@ fn name_of(path: &[u8]) -> std::result::Result<DatabaseName, Rejection> {
     let Ok(path) = str::from_utf8(path) else {
         return Err(Rejection("its path is not UTF-8".to_owned()));
     };
-    DatabaseName::of_path(path).map_err(|why| Rejection(why.to_string()))
+    DatabaseName::from_path(path).map_err(|why| Rejection(why.to_string()))
 }
 
 fn parts(tables: &Tables<'_>, name: &DatabaseName) -> Result<Parts> {
@@ -188,8 +187,8 @@ impl ToDatabase {
     /// WAL.
     pub async fn turn_into_database(
         self: &Arc<Self>,
-        instance: Instance,
-        caller: Caller,
+        instance: FileInstance,
+        caller: SqliteCaller,
     ) -> Result<Option<DatabaseName>> {
         let open = self.context.open_files.get(instance)?;
         let file = instance.file;
@@ -371,7 +370,7 @@ impl ToDatabase {
     }
 
     /// Commits the local writes to an open file, including those that other handles have stored through a mapping.
-    async fn publish(&self, open: &Arc<OpenFile>, caller: Caller) -> Result<()> {
+    async fn publish(&self, open: &Arc<OpenFile>, caller: SqliteCaller) -> Result<()> {
         let may_be_mapped = {
             let mut openers = open.draft.lock().state.users.openers.clone().into_iter();
             openers.any(|(handle, opener)| opener.may_map && handle != caller.handle)
@@ -384,15 +383,20 @@ impl ToDatabase {
 
     /// Commits what programs on this node have written to the parts. Fails while a program on any node goes on writing
     /// them.
-    async fn publish_parts(&self, name: &DatabaseName, caller: Caller) -> Result<()> {
+    async fn publish_parts(&self, name: &DatabaseName, caller: SqliteCaller) -> Result<()> {
         for entry in self.context.tree.read(|tables| parts(tables, name))?.into_iter().flatten() {
             for open in self.context.open_files.of_file(entry.id) {
                 self.publish(&open, caller).await?;
             }
         }
         let writes = |usage: Usage| usage.is_written_as_file;
-        let writer =
-            lasting_user(&self.context.tree, &self.context.slow_pool, name, writes, Except::Nobody);
+        let writer = lasting_user(
+            &self.context.tree,
+            &self.context.slow_pool,
+            name,
+            writes,
+            IgnoredUsers::Nobody,
+        );
         let Some(node) = writer.await? else { return Ok(()) };
         let why =
             format!("a program on {node} is writing {name} without SQLite; let it close the file");
@@ -548,7 +552,7 @@ fn drop_parts(
             tracing::warn!(database = %name, kept = path, "a file was written while it became a database, and is set aside");
         }
         if !suffix.is_empty() {
-            tables.entries().remove(&entry, Expected::File)?;
+            tables.entries().remove(&entry, ExpectedKind::File)?;
         } else if entry.size > 0 {
             // With the time of the import as its stamp, the entry's own modification time stays valid.
             if let Some(import) = last_commit.filter(|time| time.is_copy) {
@@ -571,7 +575,7 @@ fn drop_parts(
         Some(entry)
             if is_own && Some(entry.permissions.uid) == owner && is_position(tables, &entry)? =>
         {
-            tables.entries().remove(&entry, Expected::File)
+            tables.entries().remove(&entry, ExpectedKind::File)
         }
         _ => Ok(()),
     }

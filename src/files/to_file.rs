@@ -27,13 +27,13 @@ use super::error::{FileError, Result};
 use super::finding::COMPANIONS;
 use super::pool::Pool;
 use super::queue::ChangeKind;
-use super::tables::{Entry, Expected, TOMBSTONE, Tables, check_size};
+use super::tables::{Entry, ExpectedKind, TOMBSTONE, Tables, check_size};
 use super::tree::Tree;
 use super::waiting::calling_thread;
 use litefs_py_base::DatabaseName;
 use litefs_py_base::transfer::TransferError;
 use litefs_py_commit::file_api::{DatabaseFiles, Databases};
-use litefs_py_commit::{Database, Except, Usage};
+use litefs_py_commit::{Database, IgnoredUsers, Usage};
 
 /// The kernel reports a last close only after `close` has returned. The daemon waits this long for it.
 pub const CLOSE_TIMEOUT: Duration = Duration::from_millis(300);
@@ -47,7 +47,7 @@ pub(super) async fn lasting_user(
     slow_pool: &Pool,
     name: &DatabaseName,
     counts: fn(Usage) -> bool,
-    except: Except,
+    except: IgnoredUsers,
 ) -> Result<Option<String>> {
     let deadline = Instant::now() + CLOSE_TIMEOUT;
     loop {
@@ -77,7 +77,7 @@ impl ToFile {
     }
 
     /// Fails with EBUSY if a program on any node has the database open, because a copy could lack its next COMMIT.
-    pub async fn check_unused(&self, name: &DatabaseName, except: Except) -> Result<()> {
+    pub async fn check_unused(&self, name: &DatabaseName, except: IgnoredUsers) -> Result<()> {
         let user = lasting_user(
             &self.context.tree,
             &self.context.slow_pool,
@@ -107,7 +107,7 @@ impl ToFile {
     }
 
     /// Removes a database to which nothing was committed, and uncovers the file beneath it. Returns whether it did.
-    pub fn discard_empty(&self, name: &DatabaseName, except: Except) -> bool {
+    pub fn discard_empty(&self, name: &DatabaseName, except: IgnoredUsers) -> bool {
         self.context.tree.databases.ordinary_files().discard_empty(name, except)
     }
 
@@ -117,7 +117,7 @@ impl ToFile {
     pub async fn turn_into_files(
         self: &Arc<Self>,
         names: &[DatabaseName],
-        except: Except,
+        except: IgnoredUsers,
         companions: &'static [&'static str],
     ) -> Result<()> {
         for name in names {
@@ -144,7 +144,7 @@ impl ToFile {
     async fn turn_into_file(
         self: &Arc<Self>,
         name: &DatabaseName,
-        except: Except,
+        except: IgnoredUsers,
         companions: &'static [&'static str],
     ) -> Result<bool> {
         let Some(database) = self.context.tree.databases.find(name) else { return Ok(true) };
@@ -240,7 +240,7 @@ impl ToFile {
         let tree = Arc::clone(&self.context.tree);
         let remove = move |tables: &Tables<'_>| match entry(&removed, tables)? {
             Some(entry) if tree.is_deleted(tables, &entry)? => {
-                tables.entries().remove(&entry, Expected::File)
+                tables.entries().remove(&entry, ExpectedKind::File)
             }
             _ => Ok(()),
         };
@@ -260,7 +260,7 @@ fn reset_companions(
 ) -> Result<()> {
     for suffix in COMPANIONS {
         if let Some(hidden) = tables.entries().file_at(format!("{name}{suffix}").as_bytes())? {
-            tables.entries().remove(&hidden, Expected::File)?;
+            tables.entries().remove(&hidden, ExpectedKind::File)?;
         }
         if companions.contains(&suffix) {
             tables.entries().insert(
@@ -289,7 +289,8 @@ mod tests {
             let mut old = tables.entries().insert(ROOT, name.as_bytes(), FILE, b"").unwrap();
             tables.contents().append(&mut old, b"old", (1, 3)).unwrap();
         }
-        reset_companions(&tables, &DatabaseName::of_path("db").unwrap(), &main, &["-wal"]).unwrap();
+        reset_companions(&tables, &DatabaseName::from_path("db").unwrap(), &main, &["-wal"])
+            .unwrap();
         let size_of = |name: &str| tables.entries().at(name.as_bytes()).unwrap().map(|it| it.size);
         assert_eq!(["db-wal", "db-journal", "db-shm"].map(size_of), [Some(0), None, None]);
     }

@@ -121,7 +121,7 @@ impl Tree {
             expiry,
             defaults,
             failed_commits: AtomicU64::new(0),
-            name: DatabaseName::of_tree(),
+            name: DatabaseName::tree(),
             directory,
             size_limit: Mutex::default(),
             holds: Holds::default(),
@@ -136,7 +136,7 @@ impl Tree {
 
     /// Returns this node's id, in the form in which the tables store it.
     pub fn node(&self) -> i64 {
-        self.databases.cluster().me().0.cast_signed()
+        self.databases.cluster().own_id().0.cast_signed()
     }
 
     /// The directory for copies that are needed only during a conversion.
@@ -213,7 +213,7 @@ impl Tree {
     fn read_stored<T>(&self, work: impl Fn(&OwnConnection) -> Result<T>) -> Result<T> {
         let read = |connection: &mut OwnConnection| {
             self.databases.own_databases().begin(&self.name, connection)?;
-            connection.show(&OwnPages::default());
+            connection.set_overlay(&OwnPages::default());
             work(connection)
         };
         off_worker(|| self.with_connection(&read))
@@ -248,7 +248,7 @@ impl Tree {
                 let mut overlay = self.overlay.lock();
                 (self.begin(&mut overlay, connection)?, overlay.stamp(), overlay.bytes())
             };
-            let own_id = self.databases.cluster().me();
+            let own_id = self.databases.cluster().own_id();
             if !applications.has_grant(own_id, &writer.directory, writer.epoch)
                 || bytes > OVERLAY_BYTES_MAX
             {
@@ -365,7 +365,7 @@ impl Tree {
                 // A reader that has begun on the previous tree still needs these records, and holds this lock
                 // meanwhile.
                 let _overlay = self.overlay.lock();
-                self.own_records.drop_folded(self.databases.cluster().me(), &marks);
+                self.own_records.drop_folded(self.databases.cluster().own_id(), &marks);
                 Ok(true)
             }
             OwnOutcome::Refused => Ok(false),

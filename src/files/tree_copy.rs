@@ -215,11 +215,10 @@ impl Extent {
 
     /// Whether these bytes have the hash of the extent's block, which compares them without a download. `None` means
     /// that the hash cannot tell, because the extent is not exactly one block.
-    // RENAME proves -> matches_block_hash
-    pub fn proves(&self, bytes: &[u8]) -> Option<bool> {
+    pub fn matches_block_hash(&self, bytes: &[u8]) -> Option<bool> {
         let block = self.block.filter(|block| {
             self.index() == 0 && self.len == block.bytes && self.patches.is_empty()
         })?;
-        Some(Content::of_bytes(bytes.to_vec()).sha256 == block.sha256)
+        Some(Content::from_bytes(bytes.to_vec()).sha256 == block.sha256)
     }
 }

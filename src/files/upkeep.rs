@@ -55,9 +55,9 @@ impl Files {
         let revoke = Box::new(move |keys: &[u64]| cache.upgrade()?.revoke_cached(keys));
         self.context.tree.databases.listen_to_announcements(revoke);
         let to_database = Arc::downgrade(&self.to_database);
-        self.context.tree.databases.ordinary_files().share_names(Box::new(move |name| {
-            to_database.upgrade().is_some_and(|part| part.is_written(name))
-        }));
+        self.context.tree.databases.ordinary_files().set_written_file_check(Box::new(
+            move |name| to_database.upgrade().is_some_and(|part| part.is_written(name)),
+        ));
         let writeback = Arc::downgrade(&self.writeback);
         std::thread::Builder::new()
             .name("files-writeback".into())
@@ -242,7 +242,7 @@ impl CommitTimes {
             {
                 continue;
             }
-            if !databases.cluster().hears_majority() || tree.is_stopped() {
+            if !databases.cluster().has_recent_quorum() || tree.is_stopped() {
                 break;
             }
             if databases.member_survey().ask_commit_time(&database)? {
@@ -266,7 +266,8 @@ mod tests {
 
     #[test]
     fn one_failure_keeps_no_other_database_waiting_and_is_retried() {
-        let all = BTreeSet::from(["a/db", "b/db"].map(|path| DatabaseName::of_path(path).unwrap()));
+        let all =
+            BTreeSet::from(["a/db", "b/db"].map(|path| DatabaseName::from_path(path).unwrap()));
         let mut tidier = Tidier::default();
         let checks = |fails| {
             let mut count = 0;
@@ -281,7 +282,7 @@ mod tests {
 
     #[test]
     fn a_database_is_asked_about_once_at_each_position() {
-        let name = DatabaseName::of_path("db").unwrap();
+        let name = DatabaseName::from_path("db").unwrap();
         let [first, second] = [1, 2].map(|txid| {
             let mut position = Position::EMPTY;
             position.txid.0 = txid;

@@ -43,7 +43,7 @@ impl Tree {
     /// the processor.
     pub async fn until_quorum_or_stop(&self) {
         let _first = self.quorum_line.lock().await;
-        while !self.databases.cluster().hears_majority() && !self.is_stopped() {
+        while !self.databases.cluster().has_recent_quorum() && !self.is_stopped() {
             self.sleep(QUORUM_POLL_INTERVAL).await;
         }
     }
@@ -61,7 +61,7 @@ impl Tree {
 
     /// Waits until this node shows all that was committed before the call, if a quorum can say what that is.
     pub async fn catch_up(&self) {
-        if self.databases.cluster().hears_majority() {
+        if self.databases.cluster().has_recent_quorum() {
             self.databases.visibility().catch_up(&self.name, CATCH_UP_TIMEOUT).await;
         }
     }

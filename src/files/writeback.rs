@@ -24,7 +24,7 @@ use futures::stream::FuturesUnordered;
 
 use super::context::Context;
 use super::error::Result;
-use super::instance::Instance;
+use super::instance::FileInstance;
 use super::open::{Change, Draft, OpenFile, WriterGuard};
 use super::publish::{Cause, Publisher};
 use super::records::Uncommitted;
@@ -98,11 +98,11 @@ impl Writeback {
         }
     }
 
-    async fn write_back_one(self: Arc<Self>, open: Arc<OpenFile>) -> Instance {
+    async fn write_back_one(self: Arc<Self>, open: Arc<OpenFile>) -> FileInstance {
         let began = Instant::now();
         let was_overdue = open.draft.lock().state.stage.is_overdue();
         // The first attempt is made in any case: its failure makes the draft survive a power loss.
-        if (!was_overdue || self.context.tree.databases.cluster().hears_majority())
+        if (!was_overdue || self.context.tree.databases.cluster().has_recent_quorum())
             && let Err(error) = self.publisher.publish(&open, Cause::Writeback).await
             && error.is_worth_logging()
         {

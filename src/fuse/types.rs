@@ -152,8 +152,7 @@ pub enum FileType {
 
 impl FileType {
     /// Reads the type from an `st_mode`. Returns `None` for a device.
-    // RENAME of -> from_mode
-    pub fn of(mode: u32) -> Option<Self> {
+    pub fn from_mode(mode: u32) -> Option<Self> {
         let all = [Self::Directory, Self::RegularFile, Self::Symlink, Self::Socket, Self::Pipe];
         all.into_iter().find(|kind| kind.mode() == mode & libc::S_IFMT)
     }

@@ -40,7 +40,7 @@ use litefs_py_base::applications::{ApplicationError, ClientSources, SettleReques
 use litefs_py_base::engine::BoxedFuture;
 use litefs_py_mesh::client_source::{DroppedClients, connect_for};
 use litefs_py_mesh::open_port_with;
-use litefs_py_mesh::open_requests::{Exchange, OpenRequests};
+use litefs_py_mesh::open_requests::{OpenRequests, RequestTracker};
 use litefs_py_mesh::output_gate::{Counters, OutputGate};
 use litefs_py_mesh::relay::{Side, relay};
 
@@ -106,7 +106,7 @@ impl Route {
 /// Where one connection has gone.
 enum Destination {
     /// To the instance on this machine. The [`Exchange`] tracks whether the connection has an open request.
-    Local(Exchange),
+    Local(RequestTracker),
     /// To the instance of this epoch on another machine.
     Remote { epoch: u64 },
 }
@@ -311,7 +311,7 @@ impl Forwarder {
                 }
                 let sources = self.sources.borrow().clone();
                 let gate = self.gate.borrow().clone().filter(|gate| gate.epoch == epoch);
-                let exchange = self.requests.follow();
+                let exchange = self.requests.track();
                 let connecting =
                     connect_for(Some(client), to, sources.as_ref(), &self.dropped_clients);
                 let instance = connecting.await.ok()?;

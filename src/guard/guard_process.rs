@@ -30,8 +30,7 @@ use super::signals::{SignalAction, Signals};
 
 /// What the guards of one process share, one after the other. A port stays open for as long as each definition has it,
 /// so an update refuses no connection.
-// RENAME Station -> GuardProcess
-pub struct Station {
+pub struct GuardProcess {
     /// The API of the litefs-py daemon on this machine.
     pub(super) node: Arc<dyn Node>,
     /// A random number that tells this process from another guard on the same machine.
@@ -75,7 +74,7 @@ async fn notify_systemd() {
     }
 }
 
-impl Station {
+impl GuardProcess {
     /// Installs the signal handlers, and raises the limit of open files. It opens no port yet.
     pub fn new(node: Arc<dyn Node>) -> Result<Self, GuardError> {
         let open_files = raise_open_files();

@@ -25,7 +25,7 @@ use super::confinement::{LastRefusal, Writable};
 use super::incomplete_copy;
 use super::isolation::{self, Isolation};
 use super::paths::is_mounted;
-use super::payload::{Kind, Payload};
+use super::payload::{Payload, PayloadKind};
 use super::processes::{MARKER_VARIABLE, kill_marked};
 use super::programs;
 use super::settings::Settings;
@@ -155,7 +155,7 @@ impl Instance {
             command.arg("--isolation").arg(serde_json::to_string(&isolation)?);
         }
         match &payload.kind {
-            Kind::Command(words) if payload.is_plain() => command.arg("--").args(words),
+            PayloadKind::Command(words) if payload.is_plain() => command.arg("--").args(words),
             _ => command.arg(format!("--application={}", settings.name)),
         };
         for variable in NOT_INHERITED {

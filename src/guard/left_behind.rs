@@ -16,7 +16,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::Instant;
 
 use super::compose::layer::Layer;
-use super::compose::{Project, Started};
+use super::compose::{Project, ProjectContainers};
 use super::gaps::databases_outside;
 use super::observation::Process;
 use super::payload::Payload;
@@ -46,10 +46,14 @@ pub struct LeftBehind {
 
 /// Finds the directories with data in the writable layers of a project's containers. Returns `None` if a layer cannot
 /// be read. This call blocks.
-fn in_containers(started: &Started, payload: &Payload, ready: SystemTime) -> Option<Reports> {
+fn in_containers(
+    started: &ProjectContainers,
+    payload: &Payload,
+    ready: SystemTime,
+) -> Option<Reports> {
     let mut reports = Reports::new();
     for container in started.running() {
-        for path in Layer::of(container).left_behind(&payload.accepted, ready).ok()? {
+        for path in Layer::for_container(container).left_behind(&payload.accepted, ready).ok()? {
             let (name, directory) = (container.name(), path.display());
             let report = format!(
                 "data grows in {directory} of the container {name}, which a failover loses; give --replicate or --local for that"
@@ -66,7 +70,7 @@ fn on_machine(settings: &Settings, payload: &Payload) -> Reports {
     if settings.mode.origin().is_some() || settings.shares_machine || !geteuid().is_root() {
         return Reports::new();
     }
-    let processes: Vec<_> = payload.processes().into_iter().filter_map(Process::of).collect();
+    let processes: Vec<_> = payload.processes().into_iter().filter_map(Process::from_pid).collect();
     let caches = payload.units().map_or_default(Units::caches);
     let watched = settings.mode.adopted().map_or_default(|observed| observed.watched.clone());
     let paths = Survey::new(settings, payload, &processes, &[], &caches).left_behind(&watched);

@@ -51,8 +51,7 @@ const PAYLOAD_FILE: &str = "payload.json";
 
 /// The three kinds of application that a guard can run.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-// RENAME Kind -> PayloadKind
-pub enum Kind {
+pub enum PayloadKind {
     /// A program with its arguments.
     Command(Vec<OsString>),
     Units(Units),
@@ -63,7 +62,7 @@ pub enum Kind {
 /// empty in a payload that was read from its file.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Payload {
-    pub kind: Kind,
+    pub kind: PayloadKind,
     /// The directories and files that are kept on the mount.
     pub places: Vec<Place>,
     /// The paths, as the application sees them, that the user has left unreplicated with `--local`.
@@ -147,10 +146,9 @@ pub fn own_service() -> Option<String> {
 
 impl Payload {
     /// A payload that is only this command, without places or confinement.
-    // RENAME of_command -> from_command
-    pub fn of_command(command: Vec<OsString>) -> Self {
+    pub fn from_command(command: Vec<OsString>) -> Self {
         Self {
-            kind: Kind::Command(command),
+            kind: PayloadKind::Command(command),
             places: Vec::new(),
             accepted: Vec::new(),
             mode: Mode::ByHand,
@@ -164,14 +162,14 @@ impl Payload {
         }
     }
 
-    fn new(kind: Kind, places: Vec<Place>, user: Option<User>, settings: &Settings) -> Self {
+    fn new(kind: PayloadKind, places: Vec<Place>, user: Option<User>, settings: &Settings) -> Self {
         let takes_usual_paths =
             settings.mode.policy().replaces_original && !settings.shares_machine;
         let installed = if takes_usual_paths { settings.installation.as_ref() } else { None };
         let confinement = match &kind {
-            Kind::Command(_) => Confinement::for_command(settings, &places, user.as_ref()),
-            Kind::Units(_) => Confinement::for_units(settings, &places, user.as_ref()),
-            Kind::Compose(_) => Confinement::Unwanted,
+            PayloadKind::Command(_) => Confinement::for_command(settings, &places, user.as_ref()),
+            PayloadKind::Units(_) => Confinement::for_units(settings, &places, user.as_ref()),
+            PayloadKind::Compose(_) => Confinement::Unwanted,
         };
         Self {
             kind,
@@ -200,7 +198,7 @@ impl Payload {
         let (kind, user) = match &settings.workload {
             Workload::Command(command) => {
                 check_command(command)?;
-                (Kind::Command(command.clone()), Some(user_of_command(settings)?))
+                (PayloadKind::Command(command.clone()), Some(user_of_command(settings)?))
             }
             Workload::Units { units, is_derived } => {
                 units.all().try_for_each(|unit| unit.check(settings.mode.policy().drop_in))?;
@@ -211,13 +209,17 @@ impl Payload {
                         return Err(units.main.failure(why.to_owned()));
                     }
                 }
-                (Kind::Units(units.clone()), units.user())
+                (PayloadKind::Units(units.clone()), units.user())
             }
             Workload::Compose { invocation, original_file } => {
                 let (project, model, layout) =
                     Project::resolve(settings, invocation, original_file.as_deref()).await?;
-                let mut payload =
-                    Self::new(Kind::Compose(Box::new(project)), layout.places(), None, settings);
+                let mut payload = Self::new(
+                    PayloadKind::Compose(Box::new(project)),
+                    layout.places(),
+                    None,
+                    settings,
+                );
                 payload.accepted.extend(layout.local_targets.iter().cloned());
                 payload.plan = Some(Box::new((model, layout)));
                 return Ok(payload);
@@ -227,7 +229,7 @@ impl Payload {
         // `--data-at` shows the application's whole directory at one path, which replaces the places below that.
         if let Some(whole) = &choices.whole {
             places.retain(|one| one.original.as_ref().is_some_and(|it| !it.starts_with(whole)));
-            places.push(Place { directory: PathBuf::new(), ..Place::of_host(whole) });
+            places.push(Place { directory: PathBuf::new(), ..Place::from_host_path(whole) });
         }
         let originals: Vec<_> = places.iter().filter_map(|one| one.original.as_deref()).collect();
         choices.check(&originals, &settings.mount)?;
@@ -237,11 +239,11 @@ impl Payload {
     /// Whether it is a command without places. That is only processes below the guard, with nothing to install or clean
     /// up.
     pub fn is_plain(&self) -> bool {
-        matches!(self.kind, Kind::Command(_)) && self.places.is_empty()
+        matches!(self.kind, PayloadKind::Command(_)) && self.places.is_empty()
     }
 
     pub fn project(&self) -> Option<&Project> {
-        if let Kind::Compose(project) = &self.kind { Some(project) } else { None }
+        if let PayloadKind::Compose(project) = &self.kind { Some(project) } else { None }
     }
 
     /// The Compose project with its [`Self::plan`]. Returns `None` for other kinds, and for a payload that was read
@@ -251,7 +253,7 @@ impl Payload {
     }
 
     pub fn units(&self) -> Option<&Units> {
-        if let Kind::Units(units) = &self.kind { Some(units) } else { None }
+        if let PayloadKind::Units(units) = &self.kind { Some(units) } else { None }
     }
 
     pub fn docker(&self) -> Option<&Docker> {
@@ -321,13 +323,13 @@ impl Payload {
         durable::write_with_mode(&directory, PAYLOAD_FILE, 0o600, &serde_json::to_vec(self)?)?;
         fs::write(directory.join(LOG_UNITS_FILE), log_units.join("\n"))?;
         match &self.kind {
-            Kind::Command(_) => Ok(()),
-            Kind::Units(units) => units.install(
+            PayloadKind::Command(_) => Ok(()),
+            PayloadKind::Units(units) => units.install(
                 &settings.name,
                 settings.mode.policy().drop_in,
                 self.confinement.writable(),
             ),
-            Kind::Compose(project) => project.install(),
+            PayloadKind::Compose(project) => project.install(),
         }
     }
 
@@ -353,7 +355,7 @@ impl Payload {
             if has_packages {
                 Units::install_dpkg_hook()?;
             }
-            UsualPaths::of(&installation)?.take(&places)
+            UsualPaths::load(&installation)?.take(&places)
         };
         blocking::run(take).await.map_err(GuardError::system("set this machine's own files aside"))
     }
@@ -405,22 +407,22 @@ impl Payload {
         }
         self.give_to_user(data)?;
         match &self.installation {
-            Some(installation) => UsualPaths::of(installation)?.bind(data)?,
+            Some(installation) => UsualPaths::load(installation)?.bind(data)?,
             None => self.bound().iter().try_for_each(|place| usual_paths::bind(place, data))?,
         }
         if let Some(writable) = self.confinement.writable() {
             writable.create_missing(self.user.as_ref())?;
         }
         match &self.kind {
-            Kind::Command(_) => {}
-            Kind::Units(_) if self.is_isolated => {}
-            Kind::Units(_) => self
+            PayloadKind::Command(_) => {}
+            PayloadKind::Units(_) if self.is_isolated => {}
+            PayloadKind::Units(_) => self
                 .places
                 .iter()
                 .filter_map(|place| place.original.as_deref())
                 .for_each(create_tmpfiles),
             // The project's whole directory may be among the places.
-            Kind::Compose(project) => project.link_override(),
+            PayloadKind::Compose(project) => project.link_override(),
         }
         Ok(())
     }
@@ -429,7 +431,7 @@ impl Payload {
     pub(super) fn other_user(&self) -> Option<&User> {
         self.user
             .as_ref()
-            .filter(|user| matches!(self.kind, Kind::Command(_)) && !user.is_current())
+            .filter(|user| matches!(self.kind, PayloadKind::Command(_)) && !user.is_current())
     }
 
     /// Gives a command's data to the user of `--user`. This call blocks.
@@ -456,9 +458,9 @@ impl Payload {
     /// unmounts the data from the usual paths. This call blocks.
     pub fn kill(&self) {
         match &self.kind {
-            Kind::Command(_) => {}
-            Kind::Units(units) => units.kill(),
-            Kind::Compose(project) => project.kill(),
+            PayloadKind::Command(_) => {}
+            PayloadKind::Units(units) => units.kill(),
+            PayloadKind::Compose(project) => project.kill(),
         }
         self.unbind();
         self.sealed_tree.iter().for_each(SealedTree::unmount);
@@ -468,7 +470,8 @@ impl Payload {
     fn unbind(&self) {
         match &self.installation {
             Some(installation) => {
-                if let Err(error) = UsualPaths::of(installation).and_then(|paths| paths.unbind()) {
+                if let Err(error) = UsualPaths::load(installation).and_then(|paths| paths.unbind())
+                {
                     tracing::warn!("{error}");
                 }
             }
@@ -479,9 +482,9 @@ impl Payload {
     /// The ids of the application's processes. For a command, these are the caller's descendants. This call blocks.
     pub fn processes(&self) -> Vec<u32> {
         match &self.kind {
-            Kind::Command(_) => sample_descendants(),
-            Kind::Units(units) => units.processes(),
-            Kind::Compose(project) => project.processes(),
+            PayloadKind::Command(_) => sample_descendants(),
+            PayloadKind::Units(units) => units.processes(),
+            PayloadKind::Compose(project) => project.processes(),
         }
     }
 
@@ -507,9 +510,11 @@ impl Payload {
     /// What systemd, Docker and the kernel say about the running application. A command always counts as up.
     pub async fn condition(&self, query: ConditionQuery) -> Condition {
         match &self.kind {
-            Kind::Command(_) => Condition::Up,
-            Kind::Compose(project) => project.condition(self.mode.observation(), query).await,
-            Kind::Units(units) => {
+            PayloadKind::Command(_) => Condition::Up,
+            PayloadKind::Compose(project) => {
+                project.condition(self.mode.observation(), query).await
+            }
+            PayloadKind::Units(units) => {
                 let units = units.clone();
                 let mode = self.mode.clone();
                 match blocking::run(move || units.condition(mode.observation(), query)).await {

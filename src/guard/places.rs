@@ -62,8 +62,7 @@ impl Place {
     }
 
     /// The place of an absolute path of the machine.
-    // RENAME of_host -> from_host_path
-    pub fn of_host(path: &Path) -> Self {
+    pub fn from_host_path(path: &Path) -> Self {
         let directory = Path::new(HOST_DIRECTORY).join(path.strip_prefix("/").unwrap_or(path));
         Self { original: Some(path.to_owned()), ..Self::new(path.display().to_string(), directory) }
     }
@@ -141,8 +140,7 @@ pub fn belongs_to_the_machine(path: &Path) -> bool {
 }
 
 /// Whether the file's extension marks it as a log, a PID file, a lock or a socket.
-// RENAME is_of_a_run -> is_runtime_file
-pub fn is_of_a_run(path: &Path) -> bool {
+pub fn is_runtime_file(path: &Path) -> bool {
     path.extension().is_some_and(|it| RUNTIME_EXTENSIONS.iter().any(|known| it == *known))
 }
 
@@ -185,7 +183,10 @@ pub struct Choices {
 impl Choices {
     /// Like [`Place::from_host_path`], and it also finds out whether the path is a single file.
     pub fn place_of(&self, path: &Path) -> Place {
-        Place { is_file: self.files.contains(path) || path.is_file(), ..Place::of_host(path) }
+        Place {
+            is_file: self.files.contains(path) || path.is_file(),
+            ..Place::from_host_path(path)
+        }
     }
 
     /// Whether the path is at or below a value of `--local`.
@@ -239,8 +240,8 @@ mod tests {
 
     #[test]
     fn a_place_inside_another_is_part_of_it() {
-        let places =
-            ["/srv/a/b", "/srv/a.b", "/srv/a", "/srv/a"].map(|one| Place::of_host(one.as_ref()));
+        let places = ["/srv/a/b", "/srv/a.b", "/srv/a", "/srv/a"]
+            .map(|one| Place::from_host_path(one.as_ref()));
         let labels: Vec<_> = outermost(places.into()).into_iter().map(|one| one.label).collect();
         assert_eq!(labels, ["/srv/a", "/srv/a.b"]);
     }
@@ -249,7 +250,7 @@ mod tests {
     fn files_that_were_not_copied_keep_the_application_from_starting() {
         let local = tempfile::tempdir().unwrap();
         let data = tempfile::tempdir().unwrap();
-        let place = Place::of_host(local.path());
+        let place = Place::from_host_path(local.path());
         fs::create_dir(local.path().join("empty")).unwrap();
         place.check_copied(data.path()).unwrap();
         fs::write(local.path().join("empty/file"), "").unwrap();
@@ -262,7 +263,7 @@ mod tests {
     fn a_place_behind_a_link_is_refused() {
         let data = tempfile::tempdir().unwrap();
         std::os::unix::fs::symlink("/", data.path().join("host")).unwrap();
-        assert!(Place::of_host("/usr".as_ref()).create(data.path()).is_err());
+        assert!(Place::from_host_path("/usr".as_ref()).create(data.path()).is_err());
     }
 
     #[test]

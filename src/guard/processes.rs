@@ -24,7 +24,7 @@ const POLL_INTERVAL_MAX: Duration = Duration::from_millis(100);
 
 /// The id of each process's parent, by its own id.
 fn parents() -> BTreeMap<i32, i32> {
-    pids().filter_map(|pid| Some((pid.cast_signed(), Stat::of(pid)?.ppid))).collect()
+    pids().filter_map(|pid| Some((pid.cast_signed(), Stat::read(pid)?.ppid))).collect()
 }
 
 /// These processes and all their descendants.

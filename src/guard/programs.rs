@@ -68,7 +68,7 @@ fn hash_of(path: &Path) -> io::Result<String> {
     let mut file = File::open(path)?;
     let metadata = file.metadata()?;
     let stamp = Stamp {
-        file: FileId::of(&metadata),
+        file: FileId::from_metadata(&metadata),
         ctime: metadata.ctime(),
         ctime_nsec: metadata.ctime_nsec(),
     };

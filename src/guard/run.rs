@@ -25,7 +25,7 @@ use super::blocking;
 use super::compose::RetireScope;
 use super::error::GuardError;
 use super::forwarder::Forwarder;
-use super::guard_process::{KeptGrant, Station, hold_address};
+use super::guard_process::{GuardProcess, KeptGrant, hold_address};
 use super::health::{ProbeSources, first_in_use};
 use super::heartbeat::{Heartbeat, Renewal, one_line};
 use super::holding;
@@ -87,7 +87,7 @@ struct Guard {
     /// It turns true when the guard has to exit, and stays so.
     is_stopping: watch::Sender<bool>,
     /// Why it exits, once it has to.
-    departure: Cell<Departure>,
+    departure: Cell<GuardExit>,
     /// The signals that are meant for the application.
     signals: broadcast::Sender<Signal>,
     /// The limit of open files that the application gets.
@@ -96,8 +96,7 @@ struct Guard {
 
 /// Why a guard has ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-// RENAME Departure -> GuardExit
-pub enum Departure {
+pub enum GuardExit {
     /// The process got a signal to stop.
     Signalled,
     /// Its definition is no longer the approved one.
@@ -108,9 +107,9 @@ pub enum Departure {
 /// has passed its checks and is registered.
 pub async fn run(
     settings: Settings,
-    process: &mut Station,
+    process: &mut GuardProcess,
     on_start: impl FnOnce(),
-) -> Result<Departure, GuardError> {
+) -> Result<GuardExit, GuardError> {
     let node = Arc::clone(&process.node);
     let resolved = match resolve(&settings, &*node).await {
         Err(error)
@@ -164,7 +163,7 @@ pub async fn run(
         forwarder: Arc::clone(&process.forwarder),
         address,
         is_stopping: watch::Sender::new(false),
-        departure: Cell::new(Departure::Outdated),
+        departure: Cell::new(GuardExit::Outdated),
         signals: broadcast::Sender::new(SIGNALS_MAX),
         open_files: process.open_files,
         settings: Arc::new(settings),
@@ -200,7 +199,7 @@ impl Guard {
         loop {
             match signals.receive().await {
                 SignalAction::Stop => {
-                    self.departure.set(Departure::Signalled);
+                    self.departure.set(GuardExit::Signalled);
                     self.is_stopping.send_replace(true);
                 }
                 // Without an instance on this machine, nobody gets it.
@@ -399,7 +398,7 @@ impl Guard {
         let InstanceReport::Running { epoch, .. } = self.heartbeat.report.borrow().instance else {
             return None;
         };
-        let is_replaced = *self.is_stopping.borrow() && self.departure.get() == Departure::Outdated;
+        let is_replaced = *self.is_stopping.borrow() && self.departure.get() == GuardExit::Outdated;
         // The clients of an address that nothing forwards have to get to another machine.
         let has_direct_clients = self.address.is_some()
             && !self.settings.forwards_to_other_instances()

@@ -14,8 +14,7 @@ use super::systemd::Unit;
 
 /// A running application, as its watchdog process knows it.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-// RENAME Running -> RunningInstance
-pub enum Running {
+pub enum RunningInstance {
     /// The main process of a command, and the paths that it can write. There are none if it is not confined.
     Process {
         pid: u32,
@@ -42,7 +41,7 @@ pub async fn container_of(
     })
 }
 
-impl Running {
+impl RunningInstance {
     /// The id of the main process. `service` chooses among the services of a Compose project.
     pub(crate) async fn main_process(&self, service: Option<&str>) -> Result<u32, GuardError> {
         match self {

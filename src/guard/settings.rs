@@ -50,8 +50,7 @@ pub enum WriteBehind {
 
 /// Where a definition is installed on this machine, and which one it is.
 #[derive(Debug, Clone)]
-// RENAME Installed -> InstalledDefinition
-pub struct Installed {
+pub struct InstalledDefinition {
     /// The local directory with the definition's files.
     pub directory: PathBuf,
     /// The node's configuration file.
@@ -94,7 +93,7 @@ pub struct Settings {
     /// Whether the application was started by hand, added or cloned.
     pub mode: Mode,
     /// It is `None` unless the guard runs a definition.
-    pub installation: Option<Installed>,
+    pub installation: Option<InstalledDefinition>,
     /// The applications after which it starts, on the same machine.
     pub with: Vec<String>,
     /// The guards of the other nodes run on this machine too, as in `litefs-py dev`. They all listen on the same ports.

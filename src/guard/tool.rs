@@ -26,7 +26,7 @@ pub fn command(program: &str) -> Command {
 /// Runs a command, and returns its trimmed standard output. Fails unless it exits with 0. This call blocks.
 pub fn output(command: &mut Command) -> io::Result<String> {
     let output = command.output();
-    judge(command, output)
+    check_output(command, output)
 }
 
 /// Runs `docker` with these arguments, like [`output`].
@@ -38,13 +38,12 @@ pub fn docker(words: &[&str]) -> io::Result<String> {
 pub async fn output_async(command: Command) -> io::Result<String> {
     let mut command = tokio::process::Command::from(command);
     let output = command.kill_on_drop(true).output().await;
-    judge(command.as_std(), output)
+    check_output(command.as_std(), output)
 }
 
 /// Turns the result of a command into its trimmed standard output, or into an error. The error is the last line that
 /// the program has printed, because warnings and progress come first.
-// RENAME judge -> check_output
-pub fn judge(command: &Command, output: io::Result<Output>) -> io::Result<String> {
+pub fn check_output(command: &Command, output: io::Result<Output>) -> io::Result<String> {
     let program = command.get_program().display();
     let output = output
         .map_err(|error| io::Error::new(error.kind(), format!("cannot run {program}: {error}")))?;

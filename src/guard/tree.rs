@@ -54,17 +54,15 @@ pub fn unless_removed<T>(outcome: io::Result<T>) -> io::Result<Option<T>> {
 
 /// The number and the size of the files at and below a path.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-// RENAME Extent -> TreeSize
-pub struct Extent {
+pub struct TreeSize {
     /// The number of all names but those of directories.
     pub files: u64,
     pub bytes: u64,
 }
 
-impl Extent {
+impl TreeSize {
     /// Adds up the result of [`walk`].
-    // RENAME of -> from_entries
-    pub fn of(entries: &[(PathBuf, Metadata)]) -> Self {
+    pub fn from_entries(entries: &[(PathBuf, Metadata)]) -> Self {
         let files = entries.iter().filter(|(_, found)| !found.is_dir());
         Self {
             files: files.clone().count() as u64,
@@ -74,7 +72,7 @@ impl Extent {
 
     /// Measures a path. What cannot be read counts as nothing.
     pub fn at(path: &Path) -> Self {
-        Self::of(&walk(path).unwrap_or_default())
+        Self::from_entries(&walk(path).unwrap_or_default())
     }
 }
 

@@ -175,7 +175,7 @@ pub enum OwnFiles {
 /// machine's again.
 pub fn give_back(installation: &Path, own_files: OwnFiles) -> Result<(), GuardError> {
     let failed = GuardError::system("give the usual paths back");
-    let mut paths = UsualPaths::of(installation).map_err(&failed)?;
+    let mut paths = UsualPaths::load(installation).map_err(&failed)?;
     paths.release(own_files).map_err(failed)
 }
 
@@ -289,14 +289,13 @@ impl ManagedPath {
         if has_content(&self.path) {
             fs::rename(&self.path, free_name_beside(&self.path))?;
         }
-        durable::take(aside, &self.path)
+        durable::move_file(aside, &self.path)
     }
 }
 
 impl UsualPaths {
     /// Reads the list of the definition that is installed in this directory. It is empty if no path was taken yet.
-    // RENAME of -> load
-    pub fn of(installation: &Path) -> io::Result<Self> {
+    pub fn load(installation: &Path) -> io::Result<Self> {
         let bytes = unless_removed(fs::read(installation.join(STATE_FILE)))?;
         let taken = bytes.map(|bytes| serde_json::from_slice(&bytes)).transpose()?;
         Ok(Self { installation: installation.to_owned(), taken: taken.unwrap_or_default() })
@@ -436,11 +435,11 @@ mod tests {
             tar.unwrap().status.success()
         };
 
-        UsualPaths::of(top.path()).unwrap().take(&places).unwrap();
+        UsualPaths::load(top.path()).unwrap().take(&places).unwrap();
         let saved = [&directory, &file].map(is_saved);
         let is_written = fs::write(directory.join("new"), "").is_ok();
         let aside = fs::read_to_string(top.path().join("data.before-litefs-py/rows"));
-        UsualPaths::of(top.path()).unwrap().release(OwnFiles::PutBack).unwrap();
+        UsualPaths::load(top.path()).unwrap().release(OwnFiles::PutBack).unwrap();
 
         assert_eq!(saved, [false, false]);
         assert!(!is_written);

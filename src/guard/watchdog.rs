@@ -42,10 +42,10 @@ use super::exec;
 use super::health::Condition;
 use super::heartbeat::one_line;
 use super::isolation::Isolation;
-use super::payload::{Kind, Payload};
+use super::payload::{Payload, PayloadKind};
 use super::processes::terminate_descendants;
 use super::release_command::ReleaseCommand;
-use super::running::Running;
+use super::running::RunningInstance;
 use super::signals::Signals;
 use super::systemd::Units;
 use super::tool::{self, OWN_PROGRAM};
@@ -141,11 +141,11 @@ pub async fn run(
     let (pass_on, orders) = mpsc::unbounded_channel();
     let main_pid = Cell::new(0);
     let running = || match &payload.kind {
-        Kind::Command(_) => {
-            Running::Process { pid: main_pid.get(), writable: launch.writable.clone() }
+        PayloadKind::Command(_) => {
+            RunningInstance::Process { pid: main_pid.get(), writable: launch.writable.clone() }
         }
-        Kind::Units(units) => Running::Service(units.main.clone()),
-        Kind::Compose(project) => Running::Project(project.clone()),
+        PayloadKind::Units(units) => RunningInstance::Service(units.main.clone()),
+        PayloadKind::Compose(project) => RunningInstance::Project(project.clone()),
     };
     let instance = async {
         let how = match (task, &payload.kind) {
@@ -156,12 +156,14 @@ pub async fn run(
                 }
                 Ok(status.to_string())
             }
-            (_, Kind::Command(words)) => {
+            (_, PayloadKind::Command(words)) => {
                 let status = run_command(child_for(words), launch, orders, &main_pid).await;
                 status.map(|status| status.to_string())
             }
-            (_, Kind::Units(units)) => run_units(units, orders).await,
-            (_, Kind::Compose(project)) => run_project(project, task, orders, &answers).await,
+            (_, PayloadKind::Units(units)) => run_units(units, orders).await,
+            (_, PayloadKind::Compose(project)) => {
+                run_project(project, task, orders, &answers).await
+            }
         };
         if let Some(refusals) = &refusals {
             refusals.settle().await;
@@ -249,20 +251,20 @@ fn child_for(words: &[OsString]) -> Command {
 /// working directory. For a Compose project, it runs in a new container.
 async fn run_release_command(
     command: &ReleaseCommand,
-    kind: &Kind,
+    kind: &PayloadKind,
     launch: &Launch,
     orders: mpsc::UnboundedReceiver<u64>,
 ) -> io::Result<ExitStatus> {
     let mut child = child_for(&command.words());
     let mut launch = launch.clone();
     match kind {
-        Kind::Command(_) => {}
-        Kind::Units(units) => {
+        PayloadKind::Command(_) => {}
+        PayloadKind::Units(units) => {
             let why = "a release command cannot run as a DynamicUser";
             launch.user = Some(units.user().ok_or_else(|| io::Error::other(why))?.name);
             units.main.apply_environment(&mut child)?;
         }
-        Kind::Compose(project) => {
+        PayloadKind::Compose(project) => {
             project.open()?;
             let run = command.in_container(project)?;
             return tokio::process::Command::from(run).kill_on_drop(true).status().await;

@@ -111,7 +111,7 @@ pub async fn serve_port(listener: TcpListener, access: Access, litefs: Socket) {
 
 async fn user_of(client: &TcpStream) -> Option<LocalUser> {
     let (from, to) = (client.peer_addr().ok()?, client.local_addr().ok()?);
-    tokio::task::spawn_blocking(move || LocalUser::of_connection(from, to)).await.ok()?
+    tokio::task::spawn_blocking(move || LocalUser::from_connection(from, to)).await.ok()?
 }
 
 async fn pass_on(mut client: TcpStream, litefs: Socket) -> io::Result<()> {

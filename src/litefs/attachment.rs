@@ -79,7 +79,7 @@ pub async fn keep_attached(litefs: Arc<Litefs>) {
                 litefs.tunnels.close_all();
                 stale = litefs.allow_attachment(&holder, last_tenure).await;
             }
-            let status = litefs.seen();
+            let status = litefs.cached_status();
             let attached = status.attached_to.is_some() && is_allowed();
             let overwritten =
                 || stale.iter().all(|(name, at)| status.positions.get(name) != Some(at));

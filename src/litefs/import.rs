@@ -42,7 +42,7 @@ impl Litefs {
     /// # Errors
     /// The name is taken.
     pub fn must_be_free(&self, name: &DatabaseName) -> Result<(), TransferError> {
-        check_free(name, &self.seen().positions)
+        check_free(name, &self.cached_status().positions)
     }
 
     /// Imports a database. `as_wal` switches it to WAL mode; otherwise it keeps its journal mode.

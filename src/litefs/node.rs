@@ -45,8 +45,7 @@ use litefs_py_raft::RaftNode;
 
 /// The arguments of [`Litefs::new`].
 pub struct Parts {
-    // RENAME me -> node_id
-    pub me: NodeId,
+    pub node_id: NodeId,
     /// The TLS connections to the other nodes.
     pub mesh: Mesh,
     pub raft: Arc<RaftNode>,
@@ -145,7 +144,7 @@ impl Litefs {
     /// Creates the state. Nothing runs until [`Self::start`].
     #[must_use]
     pub fn new(parts: Parts) -> Arc<Self> {
-        let Parts { me, mesh, raft, settings, unmount, prepare_mount_point } = parts;
+        let Parts { node_id: me, mesh, raft, settings, unmount, prepare_mount_point } = parts;
         let process = ProcessState {
             status: Mutex::default(),
             is_mounted: Mutex::new(false),
@@ -217,7 +216,7 @@ impl Litefs {
 
     async fn status_from_files(&self) -> LitefsStatus {
         // If the process has exited, the cached status has only positions, so the result says that it does not run.
-        let known = self.seen();
+        let known = self.cached_status();
         let directory = self.settings.directory.clone();
         let read = tokio::task::spawn_blocking(move || {
             let positions = litefs_positions(&directory).unwrap_or_default();
@@ -228,8 +227,7 @@ impl Litefs {
 
     /// Returns the status of this node's LiteFS as of the last poll.
     #[must_use]
-    // RENAME seen -> cached_status
-    pub fn seen(&self) -> LitefsStatus {
+    pub fn cached_status(&self) -> LitefsStatus {
         self.process.status.lock().clone()
     }
 
@@ -248,7 +246,7 @@ impl Litefs {
     /// Returns how old the data on this node may be, or `None` if LiteFS has not reported its lag yet.
     #[must_use]
     pub fn lag(&self) -> Option<Duration> {
-        let status = self.seen();
+        let status = self.cached_status();
         if status.primary {
             return Some(Duration::ZERO);
         }
@@ -274,7 +272,7 @@ impl Litefs {
     /// open. Those are all databases on a replica, and on a primary that is handing over.
     fn replicated_databases(&self) -> Positions {
         let is_handing_over = self.switchover.try_lock().is_err();
-        let mut status = self.seen();
+        let mut status = self.cached_status();
         let stays_primary = status.primary && !is_handing_over && self.holds_lease();
         // An open file would keep LiteFS from unmounting.
         let is_serving = status.running && self.mounted() && !self.tasks.stopping.is_cancelled();
@@ -284,8 +282,7 @@ impl Litefs {
 
     /// Returns the reasons why LiteFS or the application does not run here. The list is empty if all is well.
     #[must_use]
-    // RENAME troubles -> failures
-    pub fn troubles(&self) -> Vec<String> {
+    pub fn failures(&self) -> Vec<String> {
         let mut failures = Vec::from_iter(self.process.failure.lock().clone());
         if let BeforeExec::Failed(why) = &*self.process.before_exec.lock() {
             failures.push(why.clone());
@@ -387,10 +384,9 @@ impl Litefs {
 
     /// Prepares for a shutdown: a primary hands over to another node, if it can. This node's LiteFS does not become
     /// primary again.
-    // RENAME give_up -> retire
-    pub async fn give_up(self: &Arc<Self>, within: Duration) {
+    pub async fn retire(self: &Arc<Self>, within: Duration) {
         self.tasks.retiring.cancel();
-        if !self.seen().primary {
+        if !self.cached_status().primary {
             return;
         }
         // If all nodes stop at the same time, there is soon nobody to hand over to.

@@ -43,11 +43,11 @@ impl Socket {
 
     pub fn listen(&self) -> io::Result<UnixListener> {
         self.remove()?;
-        UnixListener::bind(ShortPath::of(&self.0)?.as_path())
+        UnixListener::bind(ShortPath::for_socket(&self.0)?.as_path())
     }
 
     pub async fn connect(&self) -> io::Result<UnixStream> {
-        let short = ShortPath::of(&self.0)?;
+        let short = ShortPath::for_socket(&self.0)?;
         UnixStream::connect(short.as_path()).await
     }
 }

@@ -30,7 +30,7 @@ use super::positions::{LitefsStatus, Positions, holds_all_of};
 use super::process::application::BeforeExec;
 use litefs_py_base::engine::SwitchoverError;
 use litefs_py_base::{Backoff, NodeId, Position};
-use litefs_py_logic::cluster::{LeaseChange, Part};
+use litefs_py_logic::cluster::{IntendedRole, LeaseChange};
 use litefs_py_mesh::{Call, PeerEventKind};
 
 /// The longest time for which writers are blocked.
@@ -249,8 +249,9 @@ const PROMOTION_POLL_INTERVAL: Duration = Duration::from_millis(20);
 impl Litefs {
     /// Whether this node may become the primary, now or once it has become the voter that the cluster intends it to be.
     pub(crate) fn is_candidate(&self) -> bool {
-        let part = self.raft.state().registry().part(self.node_id);
-        self.settings.candidate && part.map_or_else(|| self.votes(), |part| part == Part::Voter)
+        let part = self.raft.state().registry().intended_role(self.node_id);
+        self.settings.candidate
+            && part.map_or_else(|| self.votes(), |part| part == IntendedRole::Voter)
     }
 
     /// Whether this node may take the lease now: it is a candidate, and a Raft voter.
@@ -267,7 +268,7 @@ impl Litefs {
     pub(crate) async fn promote(self: &Arc<Self>, asker: &str) {
         let mut backoff = Backoff::new(RETRY_DELAY.0, RETRY_DELAY.1);
         let mut logged = None;
-        while !(self.holds_lease() && self.seen().primary) {
+        while !(self.holds_lease() && self.cached_status().primary) {
             if self.holds_lease() {
                 sleep(PROMOTION_POLL_INTERVAL).await;
                 continue;

@@ -35,8 +35,7 @@ const UNUSED_IN_HEADER: std::ops::Range<usize> = 72..92;
 
 /// Whether a lock lies within SQLite's lock bytes. One that merely covers them, as `lockf` of a whole file does, is not
 /// one of SQLite's.
-// RENAME is_of_sqlite -> is_sqlite_lock
-pub fn is_of_sqlite(range: ByteRange) -> bool {
+pub fn is_sqlite_lock(range: ByteRange) -> bool {
     PENDING <= range.start && range.end < SHARED_FIRST + SHARED_SIZE
 }
 
@@ -72,8 +71,7 @@ pub enum FileUse {
 
 impl FileUse {
     /// Returns the use that these byte-range locks show.
-    // RENAME of_locks -> from_locks
-    pub fn of_locks(ranges: impl IntoIterator<Item = ByteRange>) -> Self {
+    pub fn from_locks(ranges: impl IntoIterator<Item = ByteRange>) -> Self {
         let use_of = |range| if range == CONVERSION_LOCK { Self::Converted } else { Self::Used };
         ranges.into_iter().map(use_of).max().unwrap_or(Self::Unused)
     }
@@ -108,10 +106,11 @@ pub enum Call {
 
 impl Call {
     /// Classifies a lock request. Returns `None` for one that can change no form.
-    // RENAME of_lock -> from_lock
-    pub fn of_lock(kind: LockKind, range: ByteRange) -> Option<Self> {
+    pub fn from_lock(kind: LockKind, range: ByteRange) -> Option<Self> {
         match kind {
-            LockKind::Shared | LockKind::Exclusive if is_of_sqlite(range) => Some(Self::SqliteLock),
+            LockKind::Shared | LockKind::Exclusive if is_sqlite_lock(range) => {
+                Some(Self::SqliteLock)
+            }
             LockKind::Exclusive => Some(Self::OtherWriteLock),
             LockKind::Shared | LockKind::Unlock => None,
         }
@@ -119,8 +118,7 @@ impl Call {
 
     /// Classifies a write. An encrypted database can leave the first 32 bytes readable, so the unused bytes of the
     /// header are checked too.
-    // RENAME of_write -> from_write
-    pub fn of_write(offset: u64, bytes: &[u8]) -> Self {
+    pub fn from_write(offset: u64, bytes: &[u8]) -> Self {
         let is_plain = || {
             DatabaseHeader::parse(bytes).is_ok()
                 && bytes[UNUSED_IN_HEADER].iter().all(|byte| *byte == 0)
@@ -230,24 +228,24 @@ mod tests {
 
     #[test]
     fn a_lock_is_told_by_its_bytes() {
-        let call = |kind, start, end| Call::of_lock(kind, ByteRange { start, end });
+        let call = |kind, start, end| Call::from_lock(kind, ByteRange { start, end });
         let whole = i64::MAX.cast_unsigned();
         assert_eq!(call(LockKind::Shared, PENDING, PENDING), Some(Call::SqliteLock));
         assert_eq!(call(LockKind::Exclusive, 0, whole), Some(Call::OtherWriteLock));
         assert_eq!(call(LockKind::Shared, 0, whole), None);
         assert_eq!(call(LockKind::Unlock, PENDING, PENDING), None);
-        assert_eq!(FileUse::of_locks([]), FileUse::Unused);
-        assert_eq!(FileUse::of_locks([CONVERSION_LOCK]), FileUse::Converted);
-        assert_eq!(FileUse::of_locks([ByteRange { start: 0, end: whole }]), FileUse::Used);
+        assert_eq!(FileUse::from_locks([]), FileUse::Unused);
+        assert_eq!(FileUse::from_locks([CONVERSION_LOCK]), FileUse::Converted);
+        assert_eq!(FileUse::from_locks([ByteRange { start: 0, end: whole }]), FileUse::Used);
     }
 
     #[test]
     fn a_header_that_is_readable_only_at_its_start_is_not_sqlites() {
         let mut page = [&MAGIC[..], &[16, 0, 1, 1, 0, 64, 32, 32], &[0; 488]].concat();
-        assert_eq!(Call::of_write(0, &page), Call::SqliteHeader);
-        assert_eq!(Call::of_write(512, &page), Call::Change);
-        assert_eq!(Call::of_write(0, &page[..99]), Call::OtherHeader);
+        assert_eq!(Call::from_write(0, &page), Call::SqliteHeader);
+        assert_eq!(Call::from_write(512, &page), Call::Change);
+        assert_eq!(Call::from_write(0, &page[..99]), Call::OtherHeader);
         page[32..].fill(0xa7);
-        assert_eq!(Call::of_write(0, &page), Call::OtherHeader);
+        assert_eq!(Call::from_write(0, &page), Call::OtherHeader);
     }
 }

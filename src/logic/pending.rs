@@ -58,8 +58,7 @@ pub struct Frames {
 }
 
 impl Frames {
-    // RENAME of -> from_transaction
-    pub fn of(transaction: &WalTransaction) -> Self {
+    pub fn from_transaction(transaction: &WalTransaction) -> Self {
         Self { latest: transaction.latest.iter().copied().collect(), tip: transaction.tip }
     }
 
@@ -209,8 +208,7 @@ impl Pending {
     }
 
     /// Returns the number of the newest change.
-    // RENAME made -> newest_change
-    pub fn made(&self) -> u64 {
+    pub fn newest_change(&self) -> u64 {
         self.newest_change
     }
 

@@ -4,19 +4,19 @@
 //! `litefs-py member address`, or from a node whose configuration has a new address. It is written into the *registry*,
 //! the list of intended members in the replicated state, which Raft's membership then follows.
 
-use super::membership::Membership;
-use super::roster::Known;
+use super::membership::MembershipManager;
+use super::roster::MemberList;
 use litefs_py_base::NodeId;
 use litefs_py_base::member_address::{Reach, check_member};
 use litefs_py_base::members::{MemberRefusal, Told};
-use litefs_py_logic::cluster::{Change, Node, Part};
+use litefs_py_logic::cluster::{Change, IntendedRole, Node};
 use litefs_py_mesh::Peer;
 
 /// Checks whether the other members could reach this address, without connecting to it. `node` is the member that moves
 /// there, or `None` for a new one.
-pub fn check(known: &Known, node: Option<NodeId>, address: &str) -> Result<(), MemberRefusal> {
+pub fn check(known: &MemberList, node: Option<NodeId>, address: &str) -> Result<(), MemberRefusal> {
     // Who could connect to such an address: nobody (`0.0.0.0`), this machine alone (loopback), or other machines.
-    let reach = Reach::of(address);
+    let reach = Reach::for_address(address);
     if reach == Reach::Nobody {
         return refused(format!(
             "{address} is no address that others can reach: give the one that they connect to"
@@ -30,7 +30,7 @@ pub fn check(known: &Known, node: Option<NodeId>, address: &str) -> Result<(), M
                 other.name
             ));
         }
-        let others = Reach::of(&other.address);
+        let others = Reach::for_address(&other.address);
         if reach == Reach::ThisMachine && others != Reach::ThisMachine {
             return refused(format!(
                 "{address} is reached from this machine alone, and {} is at {}; give the address that the \
@@ -54,7 +54,7 @@ fn refused(why: String) -> Result<(), MemberRefusal> {
     Err(MemberRefusal::Refused(why))
 }
 
-impl Membership {
+impl MembershipManager {
     /// On the leader: changes a member's address. The caller holds `busy`, the lock that allows one change at a time.
     pub(super) async fn set_address(
         &self,
@@ -67,7 +67,7 @@ impl Membership {
         let id =
             id.ok_or_else(|| MemberRefusal::Unknown(format!("there is no member named {name:?}")))?;
         let name = known.name_of(id);
-        if self.raft.state().registry().part(id) == Some(Part::Leaving) {
+        if self.raft.state().registry().intended_role(id) == Some(IntendedRole::Leaving) {
             return Err(MemberRefusal::Conflict(format!(
                 "{name} is being removed; cancel that first: litefs-py member promote {name}"
             )));
@@ -94,8 +94,9 @@ impl Membership {
             )));
         }
         // The member keeps its role. One that the registry does not list yet gets the role that it has in Raft.
-        let part = self.raft.state().registry().part(id);
-        let votes = if known.voters.contains(&id) { Part::Voter } else { Part::Learner };
+        let part = self.raft.state().registry().intended_role(id);
+        let votes =
+            if known.voters.contains(&id) { IntendedRole::Voter } else { IntendedRole::Learner };
         let record = Node { name: name.clone(), address, part: part.unwrap_or(votes) };
         self.change(Change::Register { node: id, record }).await?;
         self.settle().await?;
@@ -105,14 +106,14 @@ impl Membership {
 
 #[cfg(test)]
 mod tests {
-    use super::super::roster::Named;
+    use super::super::roster::RosterEntry;
     use super::*;
 
-    fn known(addresses: &[&str]) -> Known {
+    fn known(addresses: &[&str]) -> MemberList {
         let named = |(id, address): (u64, &&str)| {
-            (NodeId(id), Named { name: format!("n{id}"), address: (*address).to_owned() })
+            (NodeId(id), RosterEntry { name: format!("n{id}"), address: (*address).to_owned() })
         };
-        Known { members: (1..).zip(addresses).map(named).collect(), ..Known::default() }
+        MemberList { members: (1..).zip(addresses).map(named).collect(), ..MemberList::default() }
     }
 
     #[test]

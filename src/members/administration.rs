@@ -13,13 +13,13 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::address;
 use super::endpoints::AdministerCall;
-use super::membership::{Membership, unavailable};
-use super::roster::Known;
+use super::membership::{MembershipManager, unavailable};
+use super::roster::MemberList;
 use litefs_py_base::NodeId;
 use litefs_py_base::clock::unix_seconds;
 use litefs_py_base::member_address::check_member;
 use litefs_py_base::members::{MemberRefusal, MemberRequest, TokenStatus, TokenUse, Told};
-use litefs_py_logic::cluster::{Change, Node, Part, TokenState};
+use litefs_py_logic::cluster::{Change, IntendedRole, Node, TokenState};
 use litefs_py_mesh::{Call, JoinToken, secret_sha256};
 
 /// The delay before a retry while there is no leader.
@@ -38,7 +38,7 @@ fn changes_a_member(request: &MemberRequest) -> bool {
     ) || matches!(request, AddWitness { .. } | RemoveWitness)
 }
 
-impl Membership {
+impl MembershipManager {
     /// Does what an operator asked for, here or by way of the leader. Waits up to `time` for a leader.
     ///
     /// # Errors
@@ -123,9 +123,9 @@ impl Membership {
                 Ok(Told::Revoked { id })
             }
             MemberRequest::Add { name, address, learner } => self.add(name, address, learner).await,
-            MemberRequest::Remove { name } => self.set_role(&name, Part::Removed).await,
-            MemberRequest::Promote { name } => self.set_role(&name, Part::Voter).await,
-            MemberRequest::Demote { name } => self.set_role(&name, Part::Learner).await,
+            MemberRequest::Remove { name } => self.set_role(&name, IntendedRole::Removed).await,
+            MemberRequest::Promote { name } => self.set_role(&name, IntendedRole::Voter).await,
+            MemberRequest::Demote { name } => self.set_role(&name, IntendedRole::Learner).await,
             MemberRequest::SetAddress { name, address } => self.set_address(&name, address).await,
             MemberRequest::AddWitness { address, token } => self.add_witness(address, &token).await,
             MemberRequest::RemoveWitness => self.remove_witness().await,
@@ -149,7 +149,8 @@ impl Membership {
                 TokenState::Unused if token.expires <= now => (TokenUse::Expired, None),
                 TokenState::Unused => (TokenUse::Unused, None),
             };
-            let role = if token.part == Part::Learner { "learner" } else { "voter" }.to_owned();
+            let role =
+                if token.part == IntendedRole::Learner { "learner" } else { "voter" }.to_owned();
             TokenStatus { id: id.clone(), expires_seconds: token.expires, role, state, node }
         });
         tokens.collect()
@@ -166,7 +167,7 @@ impl Membership {
         let token = JoinToken::create(&authority.signs.certificate_pem).map_err(unavailable)?;
         let now = unix_seconds();
         let expires = now + ttl_seconds;
-        let part = if learner { Part::Learner } else { Part::Voter };
+        let part = if learner { IntendedRole::Learner } else { IntendedRole::Voter };
         let id = token.id.clone();
         let secret_sha256 = secret_sha256(&token.secret());
         let change = Change::CreateToken { id: id.clone(), secret_sha256, expires, part, now };
@@ -190,7 +191,7 @@ impl Membership {
         }
         address::check(&known, None, &address)?;
         let id = self.next_number(&known);
-        let part = if learner { Part::Learner } else { Part::Voter };
+        let part = if learner { IntendedRole::Learner } else { IntendedRole::Voter };
         let record = Node { name: name.clone(), address, part };
         self.change(Change::Register { node: id, record }).await?;
         self.settle().await?;
@@ -198,33 +199,34 @@ impl Membership {
     }
 
     /// Makes a member a voter or a learner, or removes it. Asking for its present role cancels a change that waits.
-    async fn set_role(&self, name: &str, part: Part) -> Result<Told, MemberRefusal> {
+    async fn set_role(&self, name: &str, part: IntendedRole) -> Result<Told, MemberRefusal> {
         let known = self.current_members().await;
         let id = known.by_name(name);
         let id =
             id.ok_or_else(|| MemberRefusal::Unknown(format!("there is no member named {name:?}")))?;
         let votes = known.voters.contains(&id);
         let waits = self.waiting_change(id).is_some();
-        let is_removed = self.raft.state().registry().part(id) == Some(Part::Removed);
+        let is_removed =
+            self.raft.state().registry().intended_role(id) == Some(IntendedRole::Removed);
         match part {
-            Part::Voter | Part::Learner if is_removed => {
+            IntendedRole::Voter | IntendedRole::Learner if is_removed => {
                 return Err(MemberRefusal::Conflict(format!(
                     "the removal of {name} is final already; it can join again afterwards"
                 )));
             }
-            Part::Voter if votes && !waits => {
+            IntendedRole::Voter if votes && !waits => {
                 return Err(MemberRefusal::Conflict(format!("{name} votes already")));
             }
-            Part::Learner if !votes && !waits => {
+            IntendedRole::Learner if !votes && !waits => {
                 return Err(MemberRefusal::Conflict(format!("{name} is a learner already")));
             }
-            Part::Voter if !votes => self.check_quorum_with(&known, id, name)?,
-            Part::Learner | Part::Removed if votes => {
+            IntendedRole::Voter if !votes => self.check_quorum_with(&known, id, name)?,
+            IntendedRole::Learner | IntendedRole::Removed if votes => {
                 self.check_quorum_without(&known, id, name)?;
             }
             _ => {}
         }
-        if id == self.own_id && part != Part::Voter {
+        if id == self.own_id && part != IntendedRole::Voter {
             // Another node has to lead first. The caller then asks that one.
             let to = self.hand_over(&known.voters).await.map_err(unavailable)?;
             tracing::info!(to = known.name_of(to), "handed over before leaving");
@@ -235,7 +237,7 @@ impl Membership {
         let member = known.members.get(&id);
         let address = member.map_or_default(|member| member.address.clone());
         // A voter is first marked as leaving. It stays a full member until its removal is safe.
-        let record = if part == Part::Removed && votes && !is_removed {
+        let record = if part == IntendedRole::Removed && votes && !is_removed {
             Node::leaving(known.name_of(id))
         } else {
             Node { name: known.name_of(id), address, part }
@@ -243,8 +245,8 @@ impl Membership {
         self.change(Change::Register { node: id, record }).await?;
         self.settle().await?;
         let what = match (part, self.raft.membership().borrow().voters.contains(&id)) {
-            (Part::Voter, false) => Some(format!("{name} votes once it has caught up")),
-            (Part::Learner | Part::Removed, true) => Some(format!(
+            (IntendedRole::Voter, false) => Some(format!("{name} votes once it has caught up")),
+            (IntendedRole::Learner | IntendedRole::Removed, true) => Some(format!(
                 "{name} stops voting once a quorum of the other voters has all large files"
             )),
             _ => None,
@@ -260,7 +262,7 @@ impl Membership {
     /// Refuses to make a member a voter if no majority of the resulting voters is reachable.
     fn check_quorum_with(
         &self,
-        known: &Known,
+        known: &MemberList,
         id: NodeId,
         name: &str,
     ) -> Result<(), MemberRefusal> {
@@ -279,7 +281,7 @@ impl Membership {
     /// Refuses to take a member's vote away if no majority of the remaining voters is reachable.
     fn check_quorum_without(
         &self,
-        known: &Known,
+        known: &MemberList,
         id: NodeId,
         name: &str,
     ) -> Result<(), MemberRefusal> {

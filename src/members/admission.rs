@@ -11,13 +11,15 @@ use tokio::time::timeout;
 
 use super::address;
 use super::endpoints::JoinCall;
-use super::membership::{Membership, ca_of, unavailable};
+use super::membership::{MembershipManager, ca_of, unavailable};
 use litefs_py_base::NodeId;
 use litefs_py_base::clock::{unix_ms, unix_seconds};
 use litefs_py_base::member_address::check_member;
 use litefs_py_base::members::MemberRefusal;
-use litefs_py_logic::cluster::{Change, Part, Refused, State, TokenState};
-use litefs_py_mesh::{Admission, CLOCK_OFF, Call, JoinAnswer, JoinRequest, secret_sha256};
+use litefs_py_logic::cluster::{Change, IntendedRole, Refused, State, TokenState};
+use litefs_py_mesh::{
+    Admission, CLOCK_SKEW_WARNING_MS, Call, JoinAnswer, JoinRequest, secret_sha256,
+};
 
 /// How long the leader may take to decide about a new node: less than the node waits for its answer.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(15);
@@ -26,7 +28,7 @@ const JOIN_TIMEOUT: Duration = Duration::from_secs(15);
 const STILL_LEAVING: &str = "; its removal still waits, and litefs-py status says why. A node with another name and \
                              address can join now";
 
-impl Membership {
+impl MembershipManager {
     /// Answers a node that wants to join and connected to this one.
     pub async fn join(&self, request: JoinRequest) -> JoinAnswer {
         let leader = match self.leader() {
@@ -151,13 +153,13 @@ impl Membership {
 /// Whether the node was let in under this name, and has not been removed since.
 fn is_still_member(state: &State, node: NodeId, name: &str) -> bool {
     let known = state.registry().nodes().get(&node);
-    known.is_some_and(|known| known.name == name && known.part != Part::Removed)
+    known.is_some_and(|known| known.name == name && known.part != IntendedRole::Removed)
 }
 
 /// Logs a warning if another node's clock is far from this one's.
 pub fn check_clock(name: &str, their_unix_ms: u64) {
     let off = unix_ms().abs_diff(their_unix_ms);
-    if off > CLOCK_OFF {
+    if off > CLOCK_SKEW_WARNING_MS {
         tracing::warn!(
             node = name,
             off_seconds = off / 1000,
@@ -185,7 +187,7 @@ mod tests {
             id: token.clone(),
             secret_sha256: [1; 32],
             expires: 9,
-            part: Part::Voter,
+            part: IntendedRole::Voter,
             now: 1,
         };
         state.change(id(1), &create).unwrap();
@@ -198,7 +200,7 @@ mod tests {
         state.change(id(2), &admit).unwrap();
         assert!(is_still_member(&state, node, "n4"));
         assert!(!is_still_member(&state, node, "n1"));
-        let record = Node { name, address, part: Part::Removed };
+        let record = Node { name, address, part: IntendedRole::Removed };
         state.change(id(3), &Change::Register { node, record }).unwrap();
         assert!(!is_still_member(&state, node, "n4"), "it was removed");
     }

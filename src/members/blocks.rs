@@ -13,7 +13,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::membership::{Membership, unavailable};
+use super::membership::{MembershipManager, unavailable};
 use super::steps::Voters;
 use litefs_py_base::members::{MemberRefusal, Told};
 use litefs_py_base::{DatabaseName, NodeId, QuorumSet};
@@ -33,13 +33,13 @@ pub(super) enum Shortage {
     Tree(FileError),
 }
 
-impl Membership {
+impl MembershipManager {
     /// Returns the index of the first set of voters in which a quorum has all blocks so far. Writers notice nothing of
     /// this check, so a node that cannot store blocks does not hold them up.
     pub(super) async fn first_with_blocks(&self, choices: &[Voters]) -> Result<usize, Shortage> {
         let Some(files) = self.files.get() else {
             let has_tree =
-                self.config.has_files() && self.databases.find(&DatabaseName::of_tree()).is_some();
+                self.config.has_files() && self.databases.find(&DatabaseName::tree()).is_some();
             return if has_tree { Err(Shortage::Starting) } else { Ok(0) };
         };
         self.wait_for_blocks(choices, files.retention.last_published().map_err(Shortage::Tree)?)
@@ -77,7 +77,8 @@ impl Membership {
             let is_ready = |voters: &Voters| {
                 // A release that knows no blocks never answers, and such a node must not begin to vote.
                 voters.difference(&present).all(|id| lacking.get(id) != Some(&None))
-                    && QuorumSet::of(voters.iter().copied()).is_met(|id| !lacking.contains_key(&id))
+                    && QuorumSet::from_voters(voters.iter().copied())
+                        .is_met(|id| !lacking.contains_key(&id))
             };
             if let Some(index) = choices.iter().position(is_ready) {
                 return Ok(index);

@@ -17,15 +17,15 @@ use tokio::time::sleep;
 use super::admission::check_clock;
 use super::endpoints::{HereCall, LeaveCall, RenewCall};
 use super::founding;
-use super::membership::{Membership, unavailable};
+use super::membership::{MembershipManager, unavailable};
 use super::returning::StrangerRefusal;
-use super::roster::Known;
+use super::roster::MemberList;
 use super::rotation::RotationDelay;
 use litefs_py_base::NodeId;
 use litefs_py_base::durable;
 use litefs_py_base::members::{MemberRefusal, MemberRequest};
 use litefs_py_commit::Arbiter;
-use litefs_py_logic::cluster::Part;
+use litefs_py_logic::cluster::IntendedRole;
 use litefs_py_mesh::{Call, Identity, LogMembers, request_certificate};
 use litefs_py_store::off_worker;
 use litefs_py_supervision::Job;
@@ -47,7 +47,7 @@ const HERE_TIMEOUT: Duration = Duration::from_secs(1);
 const ANNOUNCED_FILE: &str = "address";
 
 /// Keeps the roster and the mesh up to date with the log's list of members. Runs until the node stops.
-pub async fn follow_members(membership: Arc<Membership>, arbiter: Arc<Arbiter>) {
+pub async fn follow_members(membership: Arc<MembershipManager>, arbiter: Arc<Arbiter>) {
     let mut changes = membership.raft.membership();
     let known = membership.roster.now();
     if known.index.is_some() && membership.raft.applied().borrow().is_some() {
@@ -69,7 +69,7 @@ pub async fn follow_members(membership: Arc<Membership>, arbiter: Arc<Arbiter>) 
 }
 
 /// Updates the roster if Raft's members or the registry's removed nodes differ from it.
-async fn follow_once(membership: &Membership, arbiter: &Arbiter) {
+async fn follow_once(membership: &MembershipManager, arbiter: &Arbiter) {
     let before = membership.roster.now();
     let same_members = membership.raft.membership().borrow().index == before.index;
     if same_members && removed(membership).keys().all(|id| before.removed.contains_key(id)) {
@@ -84,7 +84,7 @@ async fn follow_once(membership: &Membership, arbiter: &Arbiter) {
 }
 
 /// Connects to the members that the roster has gained, and disconnects those that it has lost.
-async fn act_on_roster(membership: &Membership, arbiter: &Arbiter, before: &Known) {
+async fn act_on_roster(membership: &MembershipManager, arbiter: &Arbiter, before: &MemberList) {
     let known = membership.roster.now();
     if known.index.is_some() {
         founding::remember(&membership.config, &known);
@@ -108,16 +108,16 @@ async fn act_on_roster(membership: &Membership, arbiter: &Arbiter, before: &Know
 }
 
 /// The former members, as far as this node has applied the log.
-fn removed(membership: &Membership) -> BTreeMap<NodeId, String> {
+fn removed(membership: &MembershipManager) -> BTreeMap<NodeId, String> {
     let state = membership.raft.state();
     let nodes = state.registry().nodes().iter();
-    let removed = nodes.filter(|(_, node)| node.part == Part::Removed);
+    let removed = nodes.filter(|(_, node)| node.part == IntendedRole::Removed);
     removed.map(|(id, node)| (*id, node.name.clone())).collect()
 }
 
 /// Tells the mesh what it has to exchange with other nodes when they connect: the log index of this node's list of
 /// members, the removed members, and the cluster's version.
-pub fn tell_mesh(membership: &Membership) {
+pub fn tell_mesh(membership: &MembershipManager) {
     let known = membership.roster.now();
     let applied = membership.raft.applied().borrow().map(|entry| entry.index);
     // An entry that is not applied yet may never be committed.
@@ -128,7 +128,7 @@ pub fn tell_mesh(membership: &Membership) {
 
 /// Waits until another member says that this node was removed, and then tells the node to stop. A node that was away
 /// cannot learn that from its own log.
-pub async fn listen_for_removal(membership: Arc<Membership>) {
+pub async fn listen_for_removal(membership: Arc<MembershipManager>) {
     let mut removed_by = membership.mesh.removed_by();
     if let Ok(by) = removed_by.wait_for(Option::is_some).await
         && let Some(by) = *by
@@ -140,13 +140,13 @@ pub async fn listen_for_removal(membership: Arc<Membership>) {
 /// Whether this node has applied everything that the leader has committed by now. Its own idea of what is
 /// committed does not show that: while it catches up, it knows only of entries that it was sent, and would take an
 /// old list of members for the present one.
-async fn is_current(membership: &Membership) -> bool {
+async fn is_current(membership: &MembershipManager) -> bool {
     let Ok(committed) = membership.raft.read_index(POLL_INTERVAL).await else { return false };
     membership.raft.status().applied.is_some_and(|applied| applied.index >= committed.index)
 }
 
 /// Renews this node's certificate whenever that is due, until the node stops.
-pub async fn keep_certificate(membership: Arc<Membership>) {
+pub async fn keep_certificate(membership: Arc<MembershipManager>) {
     let renew = || async {
         update_trusted_cas(&membership);
         // An expired certificate is replaced by an interim one first, so that the node can reach the leader.
@@ -158,7 +158,7 @@ pub async fn keep_certificate(membership: Arc<Membership>) {
 }
 
 /// Runs the periodic checks once a second, until the node stops.
-pub async fn maintain_membership(membership: Arc<Membership>) {
+pub async fn maintain_membership(membership: Arc<MembershipManager>) {
     let mut clocks_compared: Option<Instant> = None;
     let mut rotation_delay = RotationDelay::default();
     let mut is_announced = false;
@@ -192,7 +192,7 @@ pub async fn maintain_membership(membership: Arc<Membership>) {
 }
 
 /// Trusts the CAs that the log lists.
-fn update_trusted_cas(membership: &Membership) {
+fn update_trusted_cas(membership: &MembershipManager) {
     let state = membership.raft.state();
     let Some(authority) = state.registry().authority() else { return };
     let trusted = authority.trusted_pem();
@@ -206,7 +206,7 @@ fn update_trusted_cas(membership: &Membership) {
     }
 }
 
-async fn renew_certificate_if_due(membership: &Membership) -> Result<(), MemberRefusal> {
+async fn renew_certificate_if_due(membership: &MembershipManager) -> Result<(), MemberRefusal> {
     let state = membership.raft.state();
     let Some(authority) = state.registry().authority() else { return Ok(()) };
     if membership.certificates.is_due(&authority.signs.certificate_pem) {
@@ -217,7 +217,7 @@ async fn renew_certificate_if_due(membership: &Membership) -> Result<(), MemberR
 }
 
 /// Creates a new key, asks the leader to sign a certificate for it, and begins to use both.
-async fn renew(membership: &Membership) -> Result<(), MemberRefusal> {
+async fn renew(membership: &MembershipManager) -> Result<(), MemberRefusal> {
     let (key_pem, request) = request_certificate().map_err(unavailable)?;
     let leader = membership.leader()?;
     let chain_pem = if leader == membership.own_id {
@@ -232,7 +232,7 @@ async fn renew(membership: &Membership) -> Result<(), MemberRefusal> {
 
 /// Logs a warning for each member whose clock is far from this node's. The answer about its certificates includes its
 /// time.
-async fn compare_clocks(membership: &Membership) {
+async fn compare_clocks(membership: &MembershipManager) {
     for node in membership.roster.others(membership.own_id) {
         if let Ok(report) = membership.ask_certificates(node).await {
             check_clock(&membership.roster.now().name_of(node), report.unix_ms);
@@ -245,8 +245,8 @@ async fn compare_clocks(membership: &Membership) {
 ///
 /// The address that was announced last is kept in a file. So an unchanged configuration does not undo a change that an
 /// operator has made in the log since.
-async fn announce_address(membership: &Membership) -> Result<bool, MemberRefusal> {
-    let Membership { own_id, config, mesh, roster, .. } = membership;
+async fn announce_address(membership: &MembershipManager) -> Result<bool, MemberRefusal> {
+    let MembershipManager { own_id, config, mesh, roster, .. } = membership;
     let own = config.members.iter().find(|member| member.id == config.node.id);
     let known = roster.now();
     let Some(own) = own else { return Ok(false) };
@@ -276,7 +276,7 @@ async fn announce_address(membership: &Membership) -> Result<bool, MemberRefusal
 }
 
 /// Gives the cluster its CA's key, if the configuration has it and the cluster does not.
-async fn adopt_configured_ca(membership: &Membership) {
+async fn adopt_configured_ca(membership: &MembershipManager) {
     let held = membership.raft.state().registry().authority().is_some();
     if held || membership.certificates.configured_ca().is_none() {
         return;

@@ -20,7 +20,7 @@ use serde::{Deserialize, Serialize};
 
 use litefs_py_base::clock::unix_ms;
 use litefs_py_config::{Config, TlsSettings};
-use litefs_py_logic::cluster::Root;
+use litefs_py_logic::cluster::RootCertificate;
 use litefs_py_mesh::{
     Ca, Identity, Mesh, MeshError, ca_sha256, certificate_dates, is_signed_by, request_certificate,
     write_private, write_public,
@@ -166,7 +166,7 @@ impl Certificates {
 
     /// Presents an interim certificate for as long as the stored one is not valid by its dates. `own_cas` returns the
     /// CAs whose keys this node has. The caller repeats this periodically.
-    pub fn bridge_expiry(&self, mesh: &Mesh, own_cas: impl FnOnce() -> Vec<Root>) {
+    pub fn bridge_expiry(&self, mesh: &Mesh, own_cas: impl FnOnce() -> Vec<RootCertificate>) {
         let loaded = self.current();
         let now = SystemTime::now();
         let dates = certificate_dates(&loaded.identity.chain_pem);
@@ -191,7 +191,7 @@ impl Certificates {
         &self,
         mesh: &Mesh,
         loaded: &Credentials,
-        cas: &[Root],
+        cas: &[RootCertificate],
     ) -> Result<Interim, MeshError> {
         // The others may have finished a rotation, in which this node has got a certificate of the next CA.
         let last_signer = cas.iter().find(|ca| self.is_signed_by(loaded, &ca.certificate_pem));

@@ -10,16 +10,16 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::certificates::CertificateReport;
-use super::membership::Membership;
+use super::membership::MembershipManager;
 use super::peers::{ChangeFailure, propose_here};
-use super::roster::Known;
+use super::roster::MemberList;
 use crate::witness;
 use litefs_py_base::NodeId;
 use litefs_py_base::history::{Cause, LeaderChange};
 use litefs_py_base::member_address::check_member;
 use litefs_py_base::members::{MemberRefusal, MemberRequest, Told};
 use litefs_py_config::EngineKind;
-use litefs_py_logic::cluster::{Change, Registration};
+use litefs_py_logic::cluster::{Change, WitnessRegistration};
 use litefs_py_mesh::{Call, HandlerError, JoinAnswer, JoinRequest, calls};
 
 calls! {
@@ -40,9 +40,9 @@ calls! {
     /// Asks the leader why changes of the members wait, for each member.
     pub WaitingCall = 74: Postcard<()> => Postcard<BTreeMap<NodeId, String>>;
     /// Asks a node to try this witness, the third voter of a two-node cluster. The answer is the error, if there is one.
-    pub WitnessCall = 75: Json<Registration> => Json<Option<String>>;
+    pub WitnessCall = 75: Json<WitnessRegistration> => Json<Option<String>>;
     /// Asks a node for its list of the members, if it knows that list to be committed.
-    pub MembersCall = 76: Postcard<()> => Json<Option<Known>>;
+    pub MembersCall = 76: Postcard<()> => Json<Option<MemberList>>;
     /// Announces that the caller is about to hand the leadership over, and why.
     pub HandOverCall = 80: Json<Handover> => Postcard<()>;
     /// Asks a node for the changes of the leader that it knows of.
@@ -70,7 +70,7 @@ pub struct LeaderReport {
     pub changes: Vec<LeaderChange>,
 }
 
-impl Membership {
+impl MembershipManager {
     /// The numbers of the calls that [`Membership::answer`] answers.
     pub const METHODS: [u8; 14] = [
         SwitchoverCall::NUMBER,

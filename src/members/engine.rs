@@ -14,7 +14,7 @@ use futures::future::join_all;
 use tokio::time::timeout;
 
 use super::endpoints::EngineCall;
-use super::membership::{ANSWER_TIMEOUT, Membership};
+use super::membership::{ANSWER_TIMEOUT, MembershipManager};
 use litefs_py_base::NodeId;
 use litefs_py_base::engine::{ProblemKind, SafetyProblem};
 use litefs_py_base::members::MemberRefusal;
@@ -37,7 +37,7 @@ pub struct OtherEngine {
 /// notification.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-impl Membership {
+impl MembershipManager {
     /// Fails if the log, as far as it is applied, shows another engine than this node's. It also suspends or resumes
     /// the writes to this node's mount, which is read-only during a dispute.
     pub fn check_engine(&self) -> Result<(), OtherEngine> {

@@ -20,7 +20,7 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
-use super::roster::{Known, MEMBERS_FILE, Roster};
+use super::roster::{MEMBERS_FILE, MemberList, Roster};
 use litefs_py_base::durable;
 use litefs_py_config::Config;
 use litefs_py_store::off_worker;
@@ -31,20 +31,19 @@ struct FoundingFile {
     cluster: String,
     node: u64,
     /// The members as this node knew them last.
-    known: Known,
+    known: MemberList,
 }
 
 /// The path of the founding file that belongs to this certificate.
 #[must_use]
-// RENAME file_of -> founding_file_path
-pub fn file_of(certificate: &Path) -> PathBuf {
+pub fn founding_file_path(certificate: &Path) -> PathBuf {
     certificate.with_extension("cluster")
 }
 
 /// Reads the members from the founding file. Returns `None` if there is no such file for this cluster and node, which
 /// means that the cluster was not founded before, as far as this node knows.
-pub fn remembered(config: &Config) -> Option<Known> {
-    let path = file_of(&config.mesh.tls.cert);
+pub fn remembered(config: &Config) -> Option<MemberList> {
+    let path = founding_file_path(&config.mesh.tls.cert);
     let bytes = std::fs::read(&path).ok()?;
     match serde_json::from_slice::<FoundingFile>(&bytes) {
         Ok(founded) if founded.cluster == config.cluster && founded.node == config.node.id => {
@@ -59,8 +58,8 @@ pub fn remembered(config: &Config) -> Option<Known> {
 }
 
 /// Writes the founding file with these members, unless it says the same already. A failure is only logged.
-pub fn remember(config: &Config, known: &Known) {
-    let path = file_of(&config.mesh.tls.cert);
+pub fn remember(config: &Config, known: &MemberList) {
+    let path = founding_file_path(&config.mesh.tls.cert);
     let cluster = config.cluster.clone();
     let node = config.node.id;
     let founded = FoundingFile { cluster, node, known: known.clone() };
@@ -82,8 +81,7 @@ pub fn remember(config: &Config, known: &Known) {
 
 /// What a node finds at its start.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-// RENAME Found -> StartupState
-pub struct Found {
+pub struct StartupState {
     pub has_log: bool,
     /// Whether the configuration says `bootstrap: true`.
     pub is_configured: bool,
@@ -118,13 +116,13 @@ pub fn known_members(config: &Config) -> Vec<(String, String)> {
 
 /// Decides what a starting node does, by the table at the top of this file.
 #[must_use]
-pub fn first_step(found: Found) -> FirstStep {
+pub fn first_step(found: StartupState) -> FirstStep {
     match found {
-        Found { has_log: true, .. } => FirstStep::Continue,
-        Found { was_founded: true, others: 1.., .. } => FirstStep::Fetch,
-        Found { was_founded: true, .. } => FirstStep::Stop,
-        Found { is_configured: true, .. } => FirstStep::Found,
-        Found { .. } => FirstStep::Wait,
+        StartupState { has_log: true, .. } => FirstStep::Continue,
+        StartupState { was_founded: true, others: 1.., .. } => FirstStep::Fetch,
+        StartupState { was_founded: true, .. } => FirstStep::Stop,
+        StartupState { is_configured: true, .. } => FirstStep::Found,
+        StartupState { .. } => FirstStep::Wait,
     }
 }
 
@@ -143,7 +141,7 @@ mod tests {
     #[test]
     fn a_cluster_is_founded_once() {
         let all = |has_log, is_configured, was_founded, others| {
-            first_step(Found { has_log, is_configured, was_founded, others })
+            first_step(StartupState { has_log, is_configured, was_founded, others })
         };
         for bits in 0..16_u8 {
             let bit = |n: u8| bits & (1 << n) != 0;
@@ -163,12 +161,12 @@ mod tests {
         let mut config = example();
         config.mesh.tls.cert = directory.path().join("node.crt");
         assert_eq!(remembered(&config), None);
-        let known = Known { index: Some(7), ..Known::default() };
+        let known = MemberList { index: Some(7), ..MemberList::default() };
         remember(&config, &known);
         assert_eq!(remembered(&config), Some(known));
         config.node.id += 1;
         assert_eq!(remembered(&config), None);
-        std::fs::write(file_of(&config.mesh.tls.cert), "{").unwrap();
+        std::fs::write(founding_file_path(&config.mesh.tls.cert), "{").unwrap();
         assert_eq!(remembered(&config), None);
     }
 }

@@ -106,7 +106,7 @@ impl NodeGroup {
     /// that.
     pub fn quorum_age(&self) -> Option<Duration> {
         let raft = self.raft.get()?;
-        if raft.leadership().borrow().me_leading {
+        if raft.leadership().borrow().is_leader {
             // Raft counts from the moment when the heartbeat was sent.
             Some(raft.quorum_age()?.saturating_sub(*self.round_trip.lock()))
         } else {
@@ -199,7 +199,7 @@ impl NodeGroup {
 }
 
 impl Group for NodeGroup {
-    fn me(&self) -> NodeId {
+    fn own_id(&self) -> NodeId {
         self.own_id
     }
 
@@ -242,9 +242,9 @@ impl Group for NodeGroup {
         self.leadership.subscribe()
     }
 
-    fn hurry(&self, node: NodeId) {
+    fn expedite(&self, node: NodeId) {
         if let Ok(raft) = self.raft.running() {
-            raft.hurry(node);
+            raft.expedite(node);
         }
     }
 

@@ -17,8 +17,8 @@ use litefs_py_base::console::{Incident, IncidentKind};
 use litefs_py_base::durable;
 use litefs_py_base::engine::{ProblemKind, SafetyProblem, Status};
 use litefs_py_base::history::{Cause, LeaderChange};
-use litefs_py_events::incidents::List;
-use litefs_py_events::incidents::planned::Work;
+use litefs_py_events::incidents::IncidentList;
+use litefs_py_events::incidents::planned::PlannedWork;
 
 /// How many changes of the leader are kept, which makes about 100 KB.
 const CHANGES_MAX: usize = 500;
@@ -32,7 +32,7 @@ pub struct History {
     /// The changes of the leader, sorted by term, oldest first.
     changes: Mutex<Vec<LeaderChange>>,
     /// All other incidents.
-    incidents: Mutex<List>,
+    incidents: Mutex<IncidentList>,
     news: watch::Sender<()>,
     /// A lock that is held while the file is written.
     saving: tokio::sync::Mutex<()>,
@@ -111,7 +111,7 @@ impl History {
     }
 
     /// Reads or changes the incidents other than the changes of the leader.
-    pub fn update<T>(&self, change: impl FnOnce(&mut List) -> T) -> T {
+    pub fn update<T>(&self, change: impl FnOnce(&mut IncidentList) -> T) -> T {
         let mut list = self.incidents.lock();
         let before = list.clone();
         let result = change(&mut list);
@@ -123,8 +123,12 @@ impl History {
     pub fn explain(&self, status: &Status, problems: Vec<SafetyProblem>) -> Vec<SafetyProblem> {
         let last_change = self.last_change();
         let list = &*self.incidents.lock();
-        let work =
-            Work { status, list, last_change: last_change.as_ref(), now_ms: signed_unix_ms() };
+        let work = PlannedWork {
+            status,
+            list,
+            last_change: last_change.as_ref(),
+            now_ms: signed_unix_ms(),
+        };
         problems.into_iter().map(|problem| work.explain(problem)).collect()
     }
 

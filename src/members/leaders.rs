@@ -36,8 +36,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
 const HANDOVER_VALID: Duration = Duration::from_secs(30);
 
 /// Watches the leadership and the connections to the other nodes, and records each change of the leader with its cause.
-// RENAME Leaders -> LeaderTracker
-pub struct Leaders {
+pub struct LeaderTracker {
     own_id: NodeId,
     roster: Arc<Roster>,
     /// How long a leader is silent before another node asks for votes.
@@ -82,7 +81,7 @@ struct Observed {
     no_leader_since: Option<Instant>,
 }
 
-impl Leaders {
+impl LeaderTracker {
     pub fn new(
         own_id: NodeId,
         roster: Arc<Roster>,
@@ -167,7 +166,7 @@ impl Leaders {
     /// The answer to another node that asks who led, and when.
     pub(super) fn report(&self) -> LeaderReport {
         let leadership = *self.raft.leadership().borrow();
-        let leading = leadership.me_leading.then_some(leadership.term);
+        let leading = leadership.is_leader.then_some(leadership.term);
         LeaderReport { leading, changes: self.history.changes() }
     }
 

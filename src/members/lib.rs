@@ -44,15 +44,17 @@ pub use caretaker::{
 pub use certificates::Certificates;
 pub use certificates::TlsFileError;
 pub use engine::OtherEngine;
-pub use founding::{FirstStep, Found, file_of, first_step, known_members, remember, remembered};
+pub use founding::{
+    FirstStep, StartupState, first_step, founding_file_path, known_members, remember, remembered,
+};
 pub use group::NodeGroup;
 pub use history::History;
-pub use leaders::Leaders;
-pub use membership::{LateFiles, Membership};
+pub use leaders::LeaderTracker;
+pub use membership::{LateFiles, MembershipManager};
 pub use mesh::make_mesh;
 pub use peer_watch::watch_peers;
 pub use peers::ChangeFailure;
 pub use peers::Peers;
 pub use raft_port::{RaftPort, leadership_of};
-pub use roster::{Known, MEMBERS_FILE, Named, Roster};
+pub use roster::{MEMBERS_FILE, MemberList, Roster, RosterEntry};
 pub use stale_copy::DuplicateNode;

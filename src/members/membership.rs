@@ -20,9 +20,9 @@ use tokio::time::timeout;
 use super::certificates::{CertificateReport, Certificates};
 use super::endpoints::IdentityCall;
 use super::engine::OtherEngine;
-use super::leaders::Leaders;
+use super::leaders::LeaderTracker;
 use super::peers::Peers;
-use super::roster::{Known, Roster};
+use super::roster::{MemberList, Roster};
 use litefs_py_base::NodeId;
 use litefs_py_base::history::Cause;
 use litefs_py_base::members::MemberRefusal;
@@ -30,7 +30,7 @@ use litefs_py_blocks::Blocks;
 use litefs_py_commit::AllDatabases;
 use litefs_py_config::Config;
 use litefs_py_files::Files;
-use litefs_py_logic::cluster::{Authority, Change, Refused, Root};
+use litefs_py_logic::cluster::{Authority, Change, Refused, RootCertificate};
 use litefs_py_mesh::{Ca, Call, CallError, Mesh};
 use litefs_py_raft::{ProposeError, RaftError, RaftNode};
 
@@ -60,15 +60,14 @@ pub type LateFiles = Arc<OnceLock<Arc<Files>>>;
 ///   *block* of the large files, which are replicated outside the log, or the cluster could outlive those files.
 /// - A leader hands over before it loses its own vote.
 /// - A member's number is never used again.
-// RENAME Membership -> MembershipManager
-pub struct Membership {
+pub struct MembershipManager {
     pub(super) own_id: NodeId,
     /// The configuration that this node was started with.
     pub(super) config: Config,
     pub(super) peers: Peers,
     pub(super) mesh: Mesh,
     pub(super) raft: Arc<RaftNode>,
-    pub(super) leaders: Arc<Leaders>,
+    pub(super) leaders: Arc<LeaderTracker>,
     pub(super) roster: Arc<Roster>,
     pub certificates: Arc<Certificates>,
     pub(super) databases: Arc<AllDatabases>,
@@ -97,18 +96,18 @@ pub fn ca_of(authority: &Authority) -> Result<Ca, MemberRefusal> {
     Ca::from_pem(root.certificate_pem.clone(), &root.key_pem, place, place).map_err(unavailable)
 }
 
-impl Membership {
+impl MembershipManager {
     pub fn new(
         config: Config,
         peers: Peers,
         raft: Arc<RaftNode>,
-        leaders: Arc<Leaders>,
+        leaders: Arc<LeaderTracker>,
         certificates: Arc<Certificates>,
         databases: Arc<AllDatabases>,
         blocks: Arc<Blocks>,
     ) -> Arc<Self> {
         Arc::new(Self {
-            own_id: peers.me(),
+            own_id: peers.own_id(),
             config,
             peers: peers.clone(),
             mesh: peers.mesh,
@@ -153,7 +152,7 @@ impl Membership {
     /// Whether this node leads, and has applied the first entry of its term.
     pub fn leads(&self) -> bool {
         let leadership = *self.raft.leadership().borrow();
-        leadership.me_leading && leadership.first_entry_applied
+        leadership.is_leader && leadership.first_entry_applied
     }
 
     pub fn leader(&self) -> Result<NodeId, MemberRefusal> {
@@ -164,14 +163,14 @@ impl Membership {
     /// Waits briefly if this node was just elected, until it has applied the first entry of its term and [`Self::leads`].
     pub async fn until_leading(&self) {
         let mut leadership = self.raft.leadership();
-        let settled = leadership.wait_for(|now| !now.me_leading || now.first_entry_applied);
+        let settled = leadership.wait_for(|now| !now.is_leader || now.first_entry_applied);
         // The caller checks again whether this node leads.
         let _ = timeout(ANSWER_TIMEOUT, settled).await;
     }
 
     /// Returns the roster once it has caught up with Raft's membership, which it follows a moment later. An operator
     /// who makes two changes in a row must not meet the old list.
-    pub(super) async fn current_members(&self) -> Arc<Known> {
+    pub(super) async fn current_members(&self) -> Arc<MemberList> {
         let mut list = self.roster.changes();
         let index = self.raft.membership().borrow().index;
         let _ = timeout(ANSWER_TIMEOUT, list.wait_for(|known| known.index >= index)).await;
@@ -179,7 +178,7 @@ impl Membership {
     }
 
     /// The number for a new member. Numbers are never used again.
-    pub(super) fn next_number(&self, known: &Known) -> NodeId {
+    pub(super) fn next_number(&self, known: &MemberList) -> NodeId {
         let present: BTreeSet<NodeId> = known.members.keys().copied().collect();
         self.raft.state().registry().next_number(&present)
     }
@@ -231,7 +230,7 @@ impl Membership {
         let (certificate, key) = configured.map_err(|error| refused(&error))?;
         Ca::from_pem(certificate.clone(), &key, "mesh.tls.ca", "mesh.tls.ca_key")
             .map_err(|error| refused(&error))?;
-        let signs = Root { certificate_pem: certificate, key_pem: key };
+        let signs = RootCertificate { certificate_pem: certificate, key_pem: key };
         let authority = Authority { signs, rotation: None };
         self.change(Change::Certify(authority.clone())).await?;
         tracing::info!("the cluster holds its CA's key from now on");

@@ -20,11 +20,11 @@ pub fn make_mesh(
     };
     let mesh = Mesh::new(MeshConfig {
         cluster: config.cluster.clone(),
-        me,
+        local: me,
         peers: roster.now().peers(),
         identity: certificates.identity(),
         ca_pem: certificates.ca_pem(),
     })?;
-    mesh.set_first_contacts(roster.first_contacts());
+    mesh.set_fallback_addresses(roster.first_contacts());
     Ok(mesh)
 }

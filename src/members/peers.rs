@@ -16,7 +16,7 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::endpoints::ProposeCall;
 use super::group::NodeGroup;
-use super::roster::{Known, Roster};
+use super::roster::{MemberList, Roster};
 use litefs_py_base::applications::ApplicationError;
 use litefs_py_base::{ClusterVersion, NodeId, QuorumSet, UpgradeUnfinished};
 use litefs_py_commit::peers::Group;
@@ -46,13 +46,12 @@ impl Peers {
     }
 
     /// The id of this node.
-    // RENAME me -> own_id
-    pub fn me(&self) -> NodeId {
-        self.mesh.me().id
+    pub fn own_id(&self) -> NodeId {
+        self.mesh.local().id
     }
 
     /// All members, including this node.
-    pub fn known(&self) -> Arc<Known> {
+    pub fn known(&self) -> Arc<MemberList> {
         self.roster.now()
     }
 
@@ -61,7 +60,7 @@ impl Peers {
     }
 
     pub fn others(&self) -> Vec<NodeId> {
-        self.roster.others(self.me())
+        self.roster.others(self.own_id())
     }
 
     pub fn voters_except(&self, node: NodeId) -> Vec<NodeId> {
@@ -145,7 +144,7 @@ pub(super) async fn propose_here(raft: &RaftNode, change: Change) -> Result<u64,
     // A new leader may not have applied the entry that raised the version.
     let mut leadership = raft.leadership();
     let _stopped =
-        leadership.wait_for(|now| !now.me_leading || now.first_entry_applied).await.is_err();
+        leadership.wait_for(|now| !now.is_leader || now.first_entry_applied).await.is_err();
     match raft.change_registry(change).await {
         Ok(verdict) => Ok(verdict.map(|()| raft.state().applied().index)?),
         Err(ProposeError::NotLeader { .. }) => Err(ChangeFailure::NoLeader),
@@ -182,7 +181,7 @@ impl Peers {
     async fn propose_once(&self, change: &Change, timeout: Duration) -> Result<u64, ChangeFailure> {
         let leader = self.raft.leadership().borrow().leader;
         let leader = leader.filter(|leader| self.is_up(*leader)).ok_or(ChangeFailure::NoLeader)?;
-        if leader == self.me() {
+        if leader == self.own_id() {
             return propose_here(&self.raft, change.clone()).await;
         }
         match ProposeCall::call(self, leader, change, timeout).await {
@@ -242,7 +241,7 @@ impl Peers {
         let mut all: std::collections::BTreeMap<_, _> =
             members.into_iter().map(|(node, member)| (node, member.name)).collect();
         all.extend(self.others().into_iter().map(|node| (node, self.name_of(node))));
-        all.remove(&self.me());
+        all.remove(&self.own_id());
         all.into_iter().filter_map(obstacle).collect()
     }
 }

@@ -74,6 +74,6 @@ impl RaftPort {
 
 /// Converts Raft's view of the leadership into the write path's.
 pub fn leadership_of(now: raft::Leadership) -> Leadership {
-    let ready = now.me_leading && now.first_entry_applied;
+    let ready = now.is_leader && now.first_entry_applied;
     Leadership { term: now.term, leader: now.leader, ready }
 }

@@ -13,11 +13,11 @@ use std::time::Duration;
 use tokio::time::timeout;
 
 use super::endpoints::WaitingCall;
-use super::membership::{ANSWER_TIMEOUT, Membership, unavailable};
+use super::membership::{ANSWER_TIMEOUT, MembershipManager, unavailable};
 use super::steps::{self, Step, Voters};
 use litefs_py_base::NodeId;
 use litefs_py_base::members::{MemberRefusal, WaitingChange};
-use litefs_py_logic::cluster::{Change, Node, Part};
+use litefs_py_logic::cluster::{Change, IntendedRole, Node};
 use litefs_py_mesh::Call;
 use litefs_py_raft::{self as raft, FormerVoters, RaftError};
 
@@ -42,7 +42,7 @@ fn note(reasons: &mut Reasons, present: &Voters, next: &Voters, why: &str) {
     }
 }
 
-impl Membership {
+impl MembershipManager {
     /// Applies a change of the registry to Raft's membership, and waits until `GET /members` on this node shows it.
     pub(super) async fn settle(&self) -> Result<(), MemberRefusal> {
         self.reconcile().await?;
@@ -127,7 +127,8 @@ impl Membership {
                 let mut keep = voters.is_superset(&present.voters);
                 for id in &present.voters - &voters {
                     self.make_removal_final(id).await?;
-                    keep |= self.raft.state().registry().part(id) != Some(Part::Removed);
+                    keep |= self.raft.state().registry().intended_role(id)
+                        != Some(IntendedRole::Removed);
                 }
                 return self.take(Step::Voters { voters, keep }).await.map(|()| true);
             };
@@ -171,10 +172,14 @@ impl Membership {
     /// when it hears of that.
     async fn make_removal_final(&self, node: NodeId) -> Result<(), MemberRefusal> {
         let record = self.raft.state().registry().nodes().get(&node).cloned();
-        let Some(record) = record.filter(|record| record.part == Part::Leaving) else {
+        let Some(record) = record.filter(|record| record.part == IntendedRole::Leaving) else {
             return Ok(());
         };
-        self.change(Change::Register { node, record: Node { part: Part::Removed, ..record } }).await
+        self.change(Change::Register {
+            node,
+            record: Node { part: IntendedRole::Removed, ..record },
+        })
+        .await
     }
 
     /// The change of this member that was accepted and is not done yet.

@@ -13,9 +13,9 @@ use std::time::{Duration, Instant};
 use futures::future::join_all;
 
 use super::endpoints::MembersCall;
-use super::membership::{ANSWER_TIMEOUT, Membership};
-use super::roster::Known;
-use litefs_py_logic::cluster::{Root, Rotation};
+use super::membership::{ANSWER_TIMEOUT, MembershipManager};
+use super::roster::MemberList;
+use litefs_py_logic::cluster::{RootCertificate, Rotation};
 use litefs_py_mesh::{Call, Stranger};
 
 /// An error is logged if no member has confirmed a stranger for this long.
@@ -28,7 +28,7 @@ pub(super) struct StrangerRefusal {
     is_reported: bool,
 }
 
-impl Membership {
+impl MembershipManager {
     /// While this node's certificate is expired, presents an interim one that it signs itself, until the leader has
     /// renewed it. Without one, it could not even ask for the renewal.
     pub fn bridge_expiry(&self) {
@@ -36,11 +36,11 @@ impl Membership {
     }
 
     /// The CAs whose keys this node has. The one that signs comes first.
-    fn own_cas(&self) -> Vec<Root> {
+    fn own_cas(&self) -> Vec<RootCertificate> {
         let state = self.raft.state();
         let Some(authority) = state.registry().authority() else {
             let configured = self.certificates.configured_ca().and_then(Result::ok);
-            let root = |(certificate_pem, key_pem)| Root { certificate_pem, key_pem };
+            let root = |(certificate_pem, key_pem)| RootCertificate { certificate_pem, key_pem };
             return configured.map(root).into_iter().collect();
         };
         match &authority.rotation {
@@ -50,7 +50,7 @@ impl Membership {
     }
 
     /// This node's list of the members, if it is known to be committed.
-    pub(super) fn committed_members(&self) -> Option<Known> {
+    pub(super) fn committed_members(&self) -> Option<MemberList> {
         let known = self.roster.now();
         let applied = self.raft.applied().borrow().map(|entry| entry.index);
         let is_applied = |index| applied.is_some_and(|applied| applied >= index);

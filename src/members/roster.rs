@@ -28,9 +28,8 @@ pub const MEMBERS_FILE: &str = "members";
 
 /// The members at one moment.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-// RENAME Known -> MemberList
-pub struct Known {
-    pub members: BTreeMap<NodeId, Named>,
+pub struct MemberList {
+    pub members: BTreeMap<NodeId, RosterEntry>,
     pub voters: BTreeSet<NodeId>,
     /// The index of the log entry that the list is from, or `None` if it is wholly or partly from the configuration.
     pub index: Option<u64>,
@@ -41,16 +40,15 @@ pub struct Known {
 
 /// The name and address of one member.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-// RENAME Named -> RosterEntry
-pub struct Named {
+pub struct RosterEntry {
     pub name: String,
     pub address: String,
 }
 
-impl Known {
+impl MemberList {
     /// Finds a member by its name, ignoring case.
     pub fn by_name(&self, name: &str) -> Option<NodeId> {
-        let same = |(_, member): &(_, &Named)| member.name.eq_ignore_ascii_case(name);
+        let same = |(_, member): &(_, &RosterEntry)| member.name.eq_ignore_ascii_case(name);
         self.members.iter().find(same).map(|(id, _)| *id)
     }
 
@@ -60,11 +58,11 @@ impl Known {
     }
 
     pub fn quorum_set(&self) -> QuorumSet {
-        QuorumSet::of(self.voters.iter().copied())
+        QuorumSet::from_voters(self.voters.iter().copied())
     }
 
     pub fn peers(&self) -> Vec<Peer> {
-        let peer = |(id, member): (&NodeId, &Named)| Peer {
+        let peer = |(id, member): (&NodeId, &RosterEntry)| Peer {
             id: *id,
             name: member.name.clone(),
             address: member.address.clone(),
@@ -74,8 +72,10 @@ impl Known {
 
     /// Converts the list into Raft's initial members.
     pub fn as_members(&self) -> Members {
-        let member =
-            |named: &Named| Member { name: named.name.clone(), address: named.address.clone() };
+        let member = |named: &RosterEntry| Member {
+            name: named.name.clone(),
+            address: named.address.clone(),
+        };
         self.members.iter().map(|(id, named)| (*id, member(named))).collect()
     }
 }
@@ -84,24 +84,24 @@ impl Known {
 pub struct Roster {
     path: PathBuf,
     /// The members that the configuration lists.
-    configured: BTreeMap<NodeId, Named>,
-    known: watch::Sender<Arc<Known>>,
+    configured: BTreeMap<NodeId, RosterEntry>,
+    known: watch::Sender<Arc<MemberList>>,
 }
 
 impl Roster {
     /// Reads the list from `path`. If there is none, it uses `remembered`, which is the copy that is kept beside the
     /// certificate for a node that has lost its data directory, and otherwise the configuration.
-    pub fn open(config: &Config, path: PathBuf, remembered: Option<Known>) -> Self {
-        let configured: BTreeMap<NodeId, Named> = config
+    pub fn open(config: &Config, path: PathBuf, remembered: Option<MemberList>) -> Self {
+        let configured: BTreeMap<NodeId, RosterEntry> = config
             .members
             .iter()
             .map(|member| {
                 let name = member.name.clone();
                 let address = member.address.clone();
-                (NodeId(member.id), Named { name, address })
+                (NodeId(member.id), RosterEntry { name, address })
             })
             .collect();
-        let first = read_known(&path).or(remembered).unwrap_or_else(|| Known {
+        let first = read_known(&path).or(remembered).unwrap_or_else(|| MemberList {
             voters: configured.keys().copied().collect(),
             members: configured.clone(),
             index: None,
@@ -116,12 +116,12 @@ impl Roster {
     }
 
     /// The present list.
-    pub fn now(&self) -> Arc<Known> {
+    pub fn now(&self) -> Arc<MemberList> {
         Arc::clone(&self.known.borrow())
     }
 
     /// Receives each new list.
-    pub fn changes(&self) -> watch::Receiver<Arc<Known>> {
+    pub fn changes(&self) -> watch::Receiver<Arc<MemberList>> {
         self.known.subscribe()
     }
 
@@ -144,13 +144,15 @@ impl Roster {
         current: bool,
     ) -> bool {
         let Some(index) = membership.index else { return false };
-        let named =
-            |member: &Member| Named { name: member.name.clone(), address: member.address.clone() };
+        let named = |member: &Member| RosterEntry {
+            name: member.name.clone(),
+            address: member.address.clone(),
+        };
         let members = membership.members.iter().map(|(id, member)| (*id, named(member)));
         let before = self.now();
         // A number that was removed never comes back.
         let removed = before.removed.clone().into_iter().chain(removed).collect();
-        let mut known = Known {
+        let mut known = MemberList {
             members: members.collect(),
             voters: membership.voters.clone(),
             index: Some(index),
@@ -181,7 +183,7 @@ impl Roster {
 
     /// Adopts the committed list of another member if it is newer, and returns whether it was. This node would
     /// otherwise refuse the members that have joined during its absence.
-    pub fn adopt(&self, mut known: Known) -> bool {
+    pub fn adopt(&self, mut known: MemberList) -> bool {
         let before = self.now();
         if known.index <= before.index {
             return false;
@@ -192,7 +194,7 @@ impl Roster {
     }
 
     /// Publishes a new list, and stores it if it is from the log.
-    fn replace(&self, known: Known) {
+    fn replace(&self, known: MemberList) {
         if known.index.is_some()
             && let Err(error) = self.keep(&known)
         {
@@ -201,13 +203,13 @@ impl Roster {
         self.known.send_replace(Arc::new(known));
     }
 
-    fn keep(&self, known: &Known) -> std::io::Result<()> {
+    fn keep(&self, known: &MemberList) -> std::io::Result<()> {
         off_worker(|| durable::write(&self.path, &serde_json::to_vec_pretty(known)?))
     }
 }
 
 /// The list that is stored at `path`, unless it is missing or damaged.
-fn read_known(path: &Path) -> Option<Known> {
+fn read_known(path: &Path) -> Option<MemberList> {
     let bytes = std::fs::read(path).ok()?;
     match serde_json::from_slice(&bytes) {
         Ok(known) => Some(known),

@@ -12,10 +12,10 @@
 use std::time::{Duration, Instant};
 
 use super::certificates::CertificateReport;
-use super::membership::{Membership, unavailable};
+use super::membership::{MembershipManager, unavailable};
 use litefs_py_base::hex;
 use litefs_py_base::members::{CaStep, MemberRefusal, Told, WaitsFor};
-use litefs_py_logic::cluster::{Authority, Change, Root, Rotation};
+use litefs_py_logic::cluster::{Authority, Change, RootCertificate, Rotation};
 use litefs_py_mesh::{Ca, ca_sha256};
 
 /// A warning names the members that have not been ready for this long.
@@ -46,7 +46,7 @@ impl RotationDelay {
     }
 }
 
-impl Membership {
+impl MembershipManager {
     /// Creates the new CA, and begins the first step.
     pub(super) async fn start_rotation(&self) -> Result<Told, MemberRefusal> {
         let _one_change = self.busy.lock().await;
@@ -57,8 +57,10 @@ impl Membership {
             return Err(MemberRefusal::Conflict(why.into()));
         }
         let next = Ca::create(&self.config.cluster).map_err(unavailable)?;
-        let next =
-            Root { certificate_pem: next.certificate_pem().to_owned(), key_pem: next.key_pem() };
+        let next = RootCertificate {
+            certificate_pem: next.certificate_pem().to_owned(),
+            key_pem: next.key_pem(),
+        };
         authority.rotation = Some(Rotation::Spreading { next });
         self.change(Change::Certify(authority)).await?;
         tracing::info!("the CA is being rotated: first, all members have to trust the new one");

@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::watch::Sender;
 
-use super::membership::Membership;
+use super::membership::MembershipManager;
 use litefs_py_base::NodeId;
 use litefs_py_mesh::Stranger;
 use litefs_py_raft::RaftError;
@@ -47,7 +47,7 @@ fn has_stale_log(leads: bool, lacks_entry: bool, heard: Duration, acknowledged: 
     leads && lacks_entry && acknowledged <= heard
 }
 
-impl Membership {
+impl MembershipManager {
     /// Looks for another process with this node's identity at the address where the others reach this node. One of
     /// the two machines is then a copy. If both took part, there could be two leaders in one term.
     ///

@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use litefs_py_base::NodeId;
 use litefs_py_base::members::MemberChange;
-use litefs_py_logic::cluster::{Node, Part};
+use litefs_py_logic::cluster::{IntendedRole, Node};
 use litefs_py_raft::{Member, Membership};
 
 /// A set of voting nodes.
@@ -63,8 +63,8 @@ pub fn next(wanted: &BTreeMap<NodeId, Node>, present: &Membership) -> Option<Ste
 pub fn change_of(node: &Node, votes: bool) -> Option<MemberChange> {
     match node.part {
         _ if !node.stays() => Some(MemberChange::Removal),
-        Part::Voter if !votes => Some(MemberChange::Promotion),
-        Part::Learner if votes => Some(MemberChange::Demotion),
+        IntendedRole::Voter if !votes => Some(MemberChange::Promotion),
+        IntendedRole::Learner if votes => Some(MemberChange::Demotion),
         _ => None,
     }
 }
@@ -101,7 +101,7 @@ mod tests {
 
     use super::*;
 
-    fn node(part: Part) -> Node {
+    fn node(part: IntendedRole) -> Node {
         Node { name: "n".into(), address: "h:1".into(), part }
     }
 
@@ -155,7 +155,7 @@ mod tests {
     fn a_new_voter_becomes_a_learner_first_even_while_a_removal_waits() {
         let wanted = BTreeMap::from([
             (NodeId(2), Node::leaving("n".into())),
-            (NodeId(4), node(Part::Voter)),
+            (NodeId(4), node(IntendedRole::Voter)),
         ]);
         let mut members = present(&[1, 2, 3], &[]);
         let step = next(&wanted, &members).unwrap();
@@ -170,7 +170,7 @@ mod tests {
 
     #[test]
     fn a_member_that_moved_is_reached_there() {
-        let wanted = BTreeMap::from([(NodeId(2), node(Part::Voter))]);
+        let wanted = BTreeMap::from([(NodeId(2), node(IntendedRole::Voter))]);
         let mut members = present(&[1, 2], &[]);
         let step = best(&wanted, &members).unwrap();
         assert!(matches!(&step, Step::Move(NodeId(2), member) if member.address == "h:1"));
@@ -187,7 +187,7 @@ mod tests {
     /// The remaining voters may lack blocks of large files, which the removal would lose.
     #[test]
     fn finishing_a_change_takes_no_waiting_removal_along() {
-        let wanted = BTreeMap::from([(NodeId(2), node(Part::Removed))]);
+        let wanted = BTreeMap::from([(NodeId(2), node(IntendedRole::Removed))]);
         let members = Membership { joint: true, ..present(&[1, 2, 3, 4], &[]) };
         let step = Step::Voters { voters: ids(&[1, 2, 3, 4]), keep: true };
         assert_eq!(next(&wanted, &members), Some(step));
@@ -203,9 +203,9 @@ mod tests {
             joint in any::<bool>(),
         ) {
             let part = |number| match number {
-                0 => Part::Voter,
-                1 => Part::Learner,
-                _ => Part::Removed,
+                0 => IntendedRole::Voter,
+                1 => IntendedRole::Learner,
+                _ => IntendedRole::Removed,
             };
             let wanted: BTreeMap<_, _> =
                 parts.iter().map(|(id, number)| (NodeId(*id), node(part(*number)))).collect();
@@ -230,9 +230,9 @@ mod tests {
                 let there = members.members.contains_key(id);
                 let votes = members.voters.contains(id);
                 let meant = match node.part {
-                    Part::Voter => (true, true),
-                    Part::Learner => (true, false),
-                    Part::Removed | Part::Leaving => (false, false),
+                    IntendedRole::Voter => (true, true),
+                    IntendedRole::Learner => (true, false),
+                    IntendedRole::Removed | IntendedRole::Leaving => (false, false),
                 };
                 prop_assert!(last(id) || (there, votes) == meant);
             }

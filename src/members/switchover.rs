@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use super::endpoints::SwitchoverCall;
-use super::membership::Membership;
+use super::membership::MembershipManager;
 use litefs_py_base::NodeId;
 use litefs_py_base::engine::SwitchoverError;
 use litefs_py_base::history::Cause;
@@ -20,7 +20,7 @@ const SECOND_TIMEOUT: Duration = Duration::from_secs(10);
 /// The prefix of the leader's error message to another node if the request cannot be met.
 const REFUSED: &str = "refused: ";
 
-impl Membership {
+impl MembershipManager {
     /// Asks another node, which leads, to do [`Self::switch_over`].
     pub async fn ask_to_switch_over(
         &self,

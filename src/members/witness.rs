@@ -11,13 +11,13 @@ use futures::future::join_all;
 use tokio::time::{sleep, timeout};
 
 use super::endpoints::WitnessCall;
-use super::membership::Membership;
+use super::membership::MembershipManager;
 use super::reconciling::STEP_TIMEOUT;
 use litefs_py_base::NodeId;
 use litefs_py_base::member_address::check_address;
 use litefs_py_base::members::{MemberRefusal, Told};
 use litefs_py_config::EngineKind;
-use litefs_py_logic::cluster::{Change, Registration};
+use litefs_py_logic::cluster::{Change, WitnessRegistration};
 use litefs_py_mesh::Call;
 use litefs_py_witness::{Client, PORT_DEFAULT, Question, Token, Witness, WitnessError};
 
@@ -30,12 +30,12 @@ fn refused(why: &impl ToString) -> MemberRefusal {
 }
 
 /// Checks that this node could use the witness, and leaves its record as it is.
-pub async fn probe(witness: &Registration) -> Result<(), WitnessError> {
+pub async fn probe(witness: &WitnessRegistration) -> Result<(), WitnessError> {
     let question = Question { must_write: true, ..Question::default() };
     Client::new(&witness.address, &witness.token).ask(question).await?.check_usable(witness.id)
 }
 
-impl Membership {
+impl MembershipManager {
     /// Registers a witness, once all members have reached it. With the token of the present witness, this changes its
     /// address. With another one, it replaces a witness that has failed and cannot be removed. The caller holds `busy`,
     /// the lock that allows one change of the members at a time.
@@ -63,7 +63,7 @@ impl Membership {
             Some(moved) if replaced.is_none() => moved.id,
             _ => rand::random(),
         };
-        let witness = Registration { id, address: address.clone(), token };
+        let witness = WitnessRegistration { id, address: address.clone(), token };
         probe(&witness).await.map_err(|why| refused(&why))?;
         let mut others = self.roster.others(self.own_id);
         // A witness may move or be replaced while a node is down.
@@ -96,7 +96,7 @@ impl Membership {
 
     /// Allows replacing the witness only if it has failed while the quorum depends on it. Otherwise it can be removed
     /// first.
-    async fn check_replaceable(&self, present: &Registration) -> Result<(), MemberRefusal> {
+    async fn check_replaceable(&self, present: &WitnessRegistration) -> Result<(), MemberRefusal> {
         let advice = if !self.depends_on_witness() {
             "to replace it, run litefs-py member remove-witness first"
         } else if probe(present).await.is_ok() {
@@ -121,7 +121,11 @@ impl Membership {
     }
 
     /// Asks another member to [`probe`] the witness.
-    async fn probe_from(&self, node: NodeId, witness: &Registration) -> Result<(), MemberRefusal> {
+    async fn probe_from(
+        &self,
+        node: NodeId,
+        witness: &WitnessRegistration,
+    ) -> Result<(), MemberRefusal> {
         let name = self.roster.now().name_of(node);
         Err(refused(&match WitnessCall::call(&self.mesh, node, witness, PROBE_TIMEOUT).await {
             Ok(None) => return Ok(()),
@@ -132,7 +136,8 @@ impl Membership {
 
     /// Unregisters the witness and empties its record, unless the quorum depends on it. The caller holds `busy`.
     pub(super) async fn remove_witness(&self) -> Result<Told, MemberRefusal> {
-        let Some(Registration { id, address, token }) = self.raft.state().witness().cloned() else {
+        let Some(WitnessRegistration { id, address, token }) = self.raft.state().witness().cloned()
+        else {
             return Err(MemberRefusal::Unknown("the cluster has no witness".into()));
         };
         if self.depends_on_witness() {

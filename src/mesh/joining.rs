@@ -234,8 +234,7 @@ impl ServerCertVerifier for VerifyByHash {
 }
 
 /// A joining node reports a difference between its clock and the cluster's above this, in milliseconds.
-// RENAME CLOCK_OFF -> CLOCK_SKEW_WARNING_MS
-pub const CLOCK_OFF: u64 = 10_000;
+pub const CLOCK_SKEW_WARNING_MS: u64 = 10_000;
 /// The first byte of the request and of the answer.
 const MESSAGE_VERSION: u8 = 1;
 

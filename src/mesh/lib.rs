@@ -67,10 +67,10 @@ pub use identity::ca::{
     write_private, write_public,
 };
 use identity::names::IdentityNameError;
-pub use identity::token::{JoinToken, TokenError, as_typed, ca_sha256, secret_sha256};
+pub use identity::token::{JoinToken, TokenError, ca_sha256, clean_pasted_token, secret_sha256};
 pub use joining::{
-    Admission, CLOCK_OFF, JoinAnswer, JoinError, JoinHandler, JoinRequest, Member, NoJoins,
-    ask_to_join,
+    Admission, CLOCK_SKEW_WARNING_MS, JoinAnswer, JoinError, JoinHandler, JoinRequest, Member,
+    NoJoins, ask_to_join,
 };
 pub use link::{PeerEvent, PeerEventKind};
 pub use listen::Listening;

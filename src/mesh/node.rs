@@ -42,8 +42,7 @@ pub struct MeshConfig {
     /// The name of the cluster, which must be one DNS label.
     pub cluster: String,
     /// This node.
-    // RENAME me -> local
-    pub me: Peer,
+    pub local: Peer,
     /// The members, with or without this node.
     pub peers: Vec<Peer>,
     /// This node's certificate and key.
@@ -75,7 +74,7 @@ impl Mesh {
     /// A name or the certificate is invalid, or two members have the same id or name.
     pub fn new(config: MeshConfig) -> Result<Mesh, MeshError> {
         let runtime = Handle::try_current().map_err(|_| MeshError::NoRuntime)?;
-        let MeshConfig { cluster, me, peers, identity, ca_pem } = config;
+        let MeshConfig { cluster, local: me, peers, identity, ca_pem } = config;
         let tls = Tls::new(&identity, &ca_pem, &names::node(&me.name, &cluster)?)?;
         let shared = Arc::new(Shared {
             cluster,
@@ -103,8 +102,7 @@ impl Mesh {
     }
 
     /// This node's id, name and address.
-    // RENAME me -> local
-    pub fn me(&self) -> &Peer {
+    pub fn local(&self) -> &Peer {
         &self.inner.shared.local
     }
 
@@ -172,8 +170,7 @@ impl Mesh {
     }
 
     /// Sets the addresses that the configuration has for the peers. They are tried when those from the Raft log fail.
-    // RENAME set_first_contacts -> set_fallback_addresses
-    pub fn set_first_contacts(&self, addresses: BTreeMap<NodeId, String>) {
+    pub fn set_fallback_addresses(&self, addresses: BTreeMap<NodeId, String>) {
         self.inner.shared.fallback_addresses.send_replace(addresses);
     }
 
@@ -305,12 +302,12 @@ impl Mesh {
     /// Whether a quorum of these voters can be reached, including this node.
     #[must_use]
     pub fn reaches_majority(&self, voters: &BTreeSet<NodeId>) -> bool {
-        QuorumSet::of(voters.iter().copied()).is_met(|node| self.is_up(node))
+        QuorumSet::from_voters(voters.iter().copied()).is_met(|node| self.is_up(node))
     }
 
     /// Whether the node is this one, or is connected to it.
     pub fn is_up(&self, node: NodeId) -> bool {
-        node == self.me().id || self.peer_state(node) == Some(PeerEventKind::Up)
+        node == self.local().id || self.peer_state(node) == Some(PeerEventKind::Up)
     }
 
     /// Looks up the link to a peer. Do not hold it across a wait, because only dropping it closes the connection to a

@@ -140,14 +140,13 @@ pub struct OpenRequests {
 
 impl OpenRequests {
     /// Registers a new connection, which is tracked until the result is dropped.
-    // RENAME follow -> track
-    pub fn follow(self: &Arc<Self>) -> Exchange {
+    pub fn track(self: &Arc<Self>) -> RequestTracker {
         let now = Instant::now();
         let connection = Connection { progress: Progress::Idle, opened: now, active: now };
         let connection = Arc::new(Mutex::new(connection));
         let number = self.next_number.fetch_add(1, Ordering::Relaxed);
         self.connections.lock().insert(number, Arc::clone(&connection));
-        Exchange { all: Arc::clone(self), number, connection }
+        RequestTracker { all: Arc::clone(self), number, connection }
     }
 
     /// Sets whether the instance is about to stop. Each answer in HTTP/1 then tells its client to use a new connection.
@@ -166,14 +165,13 @@ impl OpenRequests {
 }
 
 /// The handle with which the proxy reports the bytes of one connection to [`OpenRequests`].
-// RENAME Exchange -> RequestTracker
-pub struct Exchange {
+pub struct RequestTracker {
     all: Arc<OpenRequests>,
     number: u64,
     connection: Arc<Mutex<Connection>>,
 }
 
-impl Exchange {
+impl RequestTracker {
     /// Records that the instance has closed its half of the connection, so it will answer nothing more.
     pub(crate) fn note_end(&self) {
         self.all.connections.lock().remove(&self.number);
@@ -206,7 +204,7 @@ impl Exchange {
     }
 }
 
-impl Drop for Exchange {
+impl Drop for RequestTracker {
     fn drop(&mut self) {
         self.note_end();
     }
@@ -255,7 +253,7 @@ mod tests {
     #[test]
     fn only_an_answer_of_a_draining_instance_ends_its_connection() {
         let all = Arc::new(OpenRequests::default());
-        let exchange = all.follow();
+        let exchange = all.track();
         for (is_draining, status_bytes) in [(false, None), (true, Some(17))] {
             all.set_draining(is_draining);
             exchange.note_request(b"GET /");

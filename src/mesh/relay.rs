@@ -26,7 +26,7 @@ use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
 
-use super::open_requests::Exchange;
+use super::open_requests::RequestTracker;
 use super::output_gate::{Gated, OutputGate};
 
 const HEADER_BYTES: usize = 2;
@@ -201,7 +201,7 @@ impl Writer<'_> {
 async fn pass_requests(
     mut from: Reader<'_>,
     mut to: Writer<'_>,
-    tracker: Option<&Exchange>,
+    tracker: Option<&RequestTracker>,
     ended: &CancellationToken,
 ) -> io::Result<()> {
     let mut buffer = vec![0; BUFFER_BYTES];
@@ -227,7 +227,7 @@ async fn pass_requests(
 async fn pass_answers(
     mut from: Reader<'_>,
     mut to: Writer<'_>,
-    tracker: Option<&Exchange>,
+    tracker: Option<&RequestTracker>,
     ended: &CancellationToken,
 ) -> io::Result<()> {
     let mut buffer = vec![0; BUFFER_BYTES];
@@ -274,7 +274,7 @@ async fn pass_answers(
 pub async fn relay(
     mut client: Side,
     mut instance: Side,
-    tracker: Option<Exchange>,
+    tracker: Option<RequestTracker>,
     epoch_ends: impl Future<Output = ()>,
 ) {
     let ended = CancellationToken::new();

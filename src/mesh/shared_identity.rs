@@ -48,8 +48,7 @@ impl SharedIdentity {
     }
 
     /// Creates an identity that is accepted by all machines that have derived the same `key` from their secret.
-    // RENAME of_secret -> from_secret
-    pub fn of_secret(key: &[u8; 32]) -> Result<Self, CaError> {
+    pub fn from_secret(key: &[u8; 32]) -> Result<Self, CaError> {
         Self::signed_by(&Ca::from_private_key(NAME, key)?, FROM_SECRET_VALIDITY, Origin::Secret)
     }
 

@@ -21,7 +21,7 @@ use serde::{Deserialize, Serialize};
 use super::mountpoint::{COVER, MountError, is_covered};
 use litefs_py_base::clock::unix_seconds;
 use litefs_py_base::durable;
-use litefs_py_store::bare::{self, Left};
+use litefs_py_store::bare::{self, RemainingFiles};
 
 /// The name of the file in the data directory that holds the [`MountPointState`].
 const RECORD: &str = "mount-point";
@@ -44,8 +44,7 @@ pub enum Protection {
 
 impl Protection {
     /// Finds out how a mount point is protected. The node must not be mounted on it.
-    // RENAME of -> detect
-    pub fn of(path: &Path) -> Self {
+    pub fn detect(path: &Path) -> Self {
         let flags = File::open(path).ok().and_then(|directory| ioctl_getflags(directory).ok());
         if flags.is_some_and(|flags| flags.contains(IFlags::IMMUTABLE)) {
             Self::Immutable
@@ -62,8 +61,7 @@ impl Protection {
 /// The state in which the node last left the bare directory. It is stored because the directory cannot be inspected
 /// while the mount hides it.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
-// RENAME BareRecord -> MountPointState
-pub struct BareRecord {
+pub struct MountPointState {
     path: PathBuf,
     pub protection: Protection,
     /// Whether the node has once found the directory empty. If so, whatever is in it was meant for the mount.
@@ -72,7 +70,7 @@ pub struct BareRecord {
     pub hidden: Option<String>,
 }
 
-impl BareRecord {
+impl MountPointState {
     /// Reads the state of the mount point `path` from the data directory `data`. Returns `None` if none can be read, or
     /// if the node has last used another mount point.
     pub fn read(data: &Path, path: &Path) -> Option<Self> {
@@ -83,8 +81,7 @@ impl BareRecord {
 
 /// Returns the directory into which stray files of the mount point `path` are moved. It is beside the mount point, so a
 /// move is atomic and needs no space, and a program that still has one of the files open loses no write.
-// RENAME aside_of -> aside_directory_of
-pub fn aside_of(path: &Path) -> PathBuf {
+pub fn aside_directory_of(path: &Path) -> PathBuf {
     let mut name = path.file_name().unwrap_or_default().to_owned();
     name.push(".aside");
     path.with_file_name(name)
@@ -121,7 +118,7 @@ impl BareDirectory {
         if_foreign: IfForeign,
     ) -> Result<Self, MountError> {
         let inspect_error = |source| MountError::Look { path: path.to_owned(), source };
-        let last = BareRecord::read(data, path);
+        let last = MountPointState::read(data, path);
         let was_empty = last.as_ref().is_some_and(|last| last.was_empty);
         let hidden = if is_covered(path) {
             last.as_ref().and_then(|last| last.hidden.clone())
@@ -141,8 +138,9 @@ impl BareDirectory {
         if was_empty {
             allow_owner(path);
         }
-        let protection = if protects && was_empty { protect(path) } else { Protection::of(path) };
-        let record = BareRecord { path: path.to_owned(), protection, was_empty, hidden };
+        let protection =
+            if protects && was_empty { protect(path) } else { Protection::detect(path) };
+        let record = MountPointState { path: path.to_owned(), protection, was_empty, hidden };
         if last.as_ref() != Some(&record) {
             let bytes = serde_json::to_vec(&record).map_err(io::Error::from);
             if let Err(error) = bytes.and_then(|bytes| durable::write(&data.join(RECORD), &bytes)) {
@@ -212,11 +210,13 @@ fn change_mode(directory: &File, change: impl FnOnce(u32) -> u32) -> io::Result<
 fn empty_foreign(path: &Path, if_foreign: IfForeign) -> Result<Option<String>, MountError> {
     let path = path.to_owned();
     match (bare::clear(&path), if_foreign) {
-        (Ok(Left::Nothing), _) => Ok(None),
-        (Ok(Left::InUse(found)), IfForeign::Hide) => Ok(Some(format_names(&[found]))),
-        (Ok(Left::Files(names)), IfForeign::Hide) => Ok(Some(format_names(&names))),
-        (Ok(Left::InUse(found)), IfForeign::Refuse) => Err(MountError::BareInUse { path, found }),
-        (Ok(Left::Files(names)), IfForeign::Refuse) => {
+        (Ok(RemainingFiles::Nothing), _) => Ok(None),
+        (Ok(RemainingFiles::InUse(found)), IfForeign::Hide) => Ok(Some(format_names(&[found]))),
+        (Ok(RemainingFiles::Files(names)), IfForeign::Hide) => Ok(Some(format_names(&names))),
+        (Ok(RemainingFiles::InUse(found)), IfForeign::Refuse) => {
+            Err(MountError::BareInUse { path, found })
+        }
+        (Ok(RemainingFiles::Files(names)), IfForeign::Refuse) => {
             Err(MountError::NotEmpty { path, found: format_names(&names) })
         }
         (Err(source), _) => Err(MountError::Look { path, source }),
@@ -230,7 +230,7 @@ fn empty_own(path: &Path) -> io::Result<Option<String>> {
     // If this fails and matters, the move fails too.
     let _ = set_immutable(path, IFlags::empty());
     allow_owner(path);
-    if !matches!(bare::clear(path), Ok(Left::Nothing)) {
+    if !matches!(bare::clear(path), Ok(RemainingFiles::Nothing)) {
         match set_aside(path) {
             Ok(kept) => tracing::error!(
                 ?path,
@@ -240,7 +240,7 @@ fn empty_own(path: &Path) -> io::Result<Option<String>> {
                  into the mount, and restart the programs that wrote them"
             ),
             Err(error) => {
-                tracing::error!(?path, to = ?aside_of(path), %error, "cannot set aside the files beneath the mount point");
+                tracing::error!(?path, to = ?aside_directory_of(path), %error, "cannot set aside the files beneath the mount point");
             }
         }
     }
@@ -249,7 +249,7 @@ fn empty_own(path: &Path) -> io::Result<Option<String>> {
 
 /// Moves all entries of `path` into a new directory that is named after the present time, and returns that directory.
 fn set_aside(path: &Path) -> io::Result<PathBuf> {
-    let aside = aside_of(path);
+    let aside = aside_directory_of(path);
     // The mount point's own permissions may have kept the files private.
     DirBuilder::new().recursive(true).mode(0o700).create(&aside)?;
     let mut places = (unix_seconds()..u64::MAX).map(|seconds| aside.join(seconds.to_string()));
@@ -304,7 +304,7 @@ mod tests {
             fs::write(own.join("upload"), "stray").unwrap();
             prepare(&own, IfForeign::Refuse).unwrap();
             assert_eq!(names_in(&own).unwrap(), None);
-            assert_eq!(fs::read_dir(aside_of(&own)).unwrap().count(), count);
+            assert_eq!(fs::read_dir(aside_directory_of(&own)).unwrap().count(), count);
         }
         fs::create_dir_all(other.join("photos")).unwrap();
         for _ in 0..2 {
@@ -321,10 +321,10 @@ mod tests {
         let path = directory.path().join("mount");
         fs::create_dir(&path).unwrap();
         BareDirectory::prepare(&path, data, PROTECTS, IfForeign::Refuse).unwrap();
-        fs::write(aside_of(&path), "in the way").unwrap();
+        fs::write(aside_directory_of(&path), "in the way").unwrap();
         fs::write(path.join("upload"), "stray").unwrap();
         BareDirectory::prepare(&path, data, PROTECTS, IfForeign::Refuse).unwrap();
         assert!(path.join("upload").exists());
-        assert_eq!(BareRecord::read(data, &path).unwrap().hidden.unwrap(), "\"upload\"");
+        assert_eq!(MountPointState::read(data, &path).unwrap().hidden.unwrap(), "\"upload\"");
     }
 }

@@ -74,7 +74,7 @@ mod watch;
 #[cfg(test)]
 mod tests;
 
-pub use bare::{BareDirectory, BareRecord, IfForeign, Protection, aside_of};
+pub use bare::{BareDirectory, IfForeign, MountPointState, Protection, aside_directory_of};
 pub use litefs_py_fuse::run_helper as run_mount_helper;
 pub use mountpoint::{
     MountError, clear as clear_mount, clear_litefs, end_by_force, is_fuse_mounted,

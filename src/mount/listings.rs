@@ -91,7 +91,7 @@ impl StoredEntry {
             let inode = INodeNo(u64::from_le_bytes(inode));
             let section =
                 if section == Section::Head as u8 { Section::Head } else { Section::Tree };
-            Ok(FileType::of(u32::from(kind) << 12).map(|kind| {
+            Ok(FileType::from_mode(u32::from(kind) << 12).map(|kind| {
                 let entry = ListingEntry { inode, kind, name: OsString::from_vec(name) };
                 Self { position, section, entry }
             }))

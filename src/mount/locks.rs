@@ -13,7 +13,7 @@ use crate::nodes::inodes::Inode;
 use crate::nodes::names::Part;
 use crate::nodes::table::KnownDatabase;
 use litefs_py_base::ports::{ByteRange, LockFile, LockKind};
-use litefs_py_commit::file_api::life_cycle::is_of_sqlite;
+use litefs_py_commit::file_api::life_cycle::is_sqlite_lock;
 use litefs_py_commit::file_api::{Handle, LockRequest, Owner};
 use litefs_py_fuse::{Errno, Lock, Reply, Request};
 
@@ -72,7 +72,7 @@ impl SharedState {
     pub(super) fn set_lock(&self, inode: Option<Inode>, asked: &Lock, reply: Reply) {
         match self.lockable(inode, asked) {
             Ok((known, request)) => {
-                if request.is_to_read() && is_of_sqlite(request.range) {
+                if request.is_to_read() && is_sqlite_lock(request.range) {
                     // The process reads the database with SQLite, so stop suspecting it of copying the file.
                     known.copies.take(request.pid);
                 }

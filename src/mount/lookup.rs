@@ -172,7 +172,7 @@ impl SharedState {
         };
         let unproven = known.and_then(|known| Some((unproven_process(&known, thread)?, known)));
         let Some((process, known)) = unproven else { return self.answer_attributes(inode, reply) };
-        let is_single_threaded = Stat::of(process).is_some_and(|stat| stat.num_threads == 1);
+        let is_single_threaded = Stat::read(process).is_some_and(|stat| stat.num_threads == 1);
         let shared = Arc::clone(self);
         known.files.await_proof(
             process,

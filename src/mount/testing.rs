@@ -21,8 +21,12 @@ use litefs_py_raft::testing::TestLinks;
 pub fn config(node: &TestNode, path: &Path) -> MountConfig {
     let data = node.directory.path();
     let runtime = node.runtime.handle().clone();
-    let blocks =
-        Blocks::new(node.group.me(), data.join("blocks"), Arc::new(TestLinks::default()), runtime);
+    let blocks = Blocks::new(
+        node.group.own_id(),
+        data.join("blocks"),
+        Arc::new(TestLinks::default()),
+        runtime,
+    );
     let defaults = Permissions { mode: libc::S_IFREG | 0o660, uid: 0, gid: 0 };
     let databases = Arc::clone(&node.databases);
     let files = Files::load(

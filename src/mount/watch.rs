@@ -26,8 +26,7 @@ pub struct MountWatch {
 
 impl MountWatch {
     /// Creates the watch. It blocks while it resolves the mount's path.
-    // RENAME of -> new
-    pub fn of(mount: &Mount) -> Self {
+    pub fn new(mount: &Mount) -> Self {
         Self { path: resolve(&mount.path), connection: Arc::downgrade(&mount.connection) }
     }
 

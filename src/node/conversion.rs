@@ -36,9 +36,9 @@ use litefs_py_config::{Config, EngineKind};
 use litefs_py_litefs::{LitefsDatabase, make_for_litefs};
 use litefs_py_logic::cluster::{DatabaseState, State};
 use litefs_py_members::remembered;
-use litefs_py_raft::{Member, Members, NoStagedFiles, RaftError, found, look};
+use litefs_py_raft::{Member, Members, NoStagedFiles, RaftError, found_group, inspect_survivor};
 use litefs_py_store::{
-    Record, SqliteFile, SqliteFileError, StoppedDatabase, StoreError, make_slot,
+    DatabaseMetadata, SqliteFile, SqliteFileError, StoppedDatabase, StoreError, make_slot,
 };
 
 /// LiteFS's `dbs` directory until it is complete.
@@ -65,15 +65,14 @@ pub struct Converted {
     pub from: PathBuf,
     pub into: PathBuf,
     /// This is set only if the new engine is the embedded one.
-    pub part: Option<Part>,
+    pub part: Option<GroupRole>,
     pub databases: Vec<ConvertedDatabase>,
 }
 
 /// The node's role in its new Raft group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
-// RENAME Part -> GroupRole
-pub enum Part {
+pub enum GroupRole {
     /// The group starts with its databases.
     Founder,
     /// It gets the founder's databases, and keeps those of its own pages that are the same.
@@ -192,7 +191,7 @@ fn to_embedded(conversion: &Conversion<'_>) -> Result<Converted, ConvertError> {
     }
     durable::make_directory(into).map_err(io("make", into))?;
     let mut unfinished = Unfinished { path: into.join(CONVERTING), kept: false };
-    let part = if config.bootstrap { Part::Founder } else { Part::Newcomer };
+    let part = if config.bootstrap { GroupRole::Founder } else { GroupRole::Newcomer };
     let shapes = sources.iter().map(|one| InitialDatabase {
         name: &one.name,
         position: one.position,
@@ -208,13 +207,13 @@ fn to_embedded(conversion: &Conversion<'_>) -> Result<Converted, ConvertError> {
     }
     let dbs = unfinished.path.join("dbs");
     durable::sync_directory(&dbs).map_err(io("sync", &dbs))?;
-    if part == Part::Founder {
+    if part == GroupRole::Founder {
         found_group(config, &unfinished.path.join("raft"), &state)?;
     }
     unchanged(&from, &sources)?;
     // If it is interrupted from here on, the same command finishes it.
     unfinished.kept = true;
-    if part == Part::Newcomer && !into.join(NEWCOMER).exists() {
+    if part == GroupRole::Newcomer && !into.join(NEWCOMER).exists() {
         DataDirectory::prepare(into, &config.cluster, config.node.id)?;
     }
     for name in ["dbs", "raft"] {
@@ -272,7 +271,7 @@ fn to_litefs(conversion: &Conversion<'_>) -> Result<Converted, ConvertError> {
         if group.path.exists() {
             fs::remove_dir_all(&group.path).map_err(io("remove", &group.path))?;
         }
-        let (state, _) = initial_state(Part::Founder, NodeId(config.node.id), [])?;
+        let (state, _) = initial_state(GroupRole::Founder, NodeId(config.node.id), [])?;
         found_group(config, &group.path, &state)?;
     }
     let place = into.join("dbs");
@@ -294,13 +293,13 @@ fn to_litefs(conversion: &Conversion<'_>) -> Result<Converted, ConvertError> {
 fn embedded_sources(from: &Path, scratch: &Path) -> Result<Vec<Source>, ConvertError> {
     // Reading the log may repair it, so a temporary copy is read.
     let copied = copy_log(&from.join("raft"), scratch).map_err(io("copy", from));
-    let held = copied.and_then(|()| Ok(look(scratch, Arc::new(NoStagedFiles))?));
+    let held = copied.and_then(|()| Ok(inspect_survivor(scratch, Arc::new(NoStagedFiles))?));
     if scratch.exists() {
         fs::remove_dir_all(scratch).map_err(io("remove", scratch))?;
     }
     let mut files: BTreeMap<_, _> = StoppedDatabase::list(&from.join("dbs"))?
         .into_iter()
-        .map(|stopped| (stopped.record.name.clone(), stopped))
+        .map(|stopped| (stopped.metadata.name.clone(), stopped))
         .collect();
     let mut sources = Vec::new();
     for (name, at) in held?.databases {
@@ -310,7 +309,7 @@ fn embedded_sources(from: &Path, scratch: &Path) -> Result<Vec<Source>, ConvertE
         let behind =
             |file: String| ConvertError::Behind { name: name.clone(), log: at.position, file };
         let stopped = files.remove(&name).ok_or_else(|| behind("no position at all".into()))?;
-        let record = &stopped.record;
+        let record = &stopped.metadata;
         if record.incarnation != Some(at.incarnation) || record.position != at.position {
             return Err(behind(record.position.to_string()));
         }
@@ -338,10 +337,10 @@ fn copy_log(raft: &Path, to: &Path) -> io::Result<()> {
 
 /// Returns the replicated state that the new log begins with, and the store's metadata for each database.
 pub(super) fn initial_state<'a>(
-    part: Part,
+    part: GroupRole,
     me: NodeId,
     shapes: impl IntoIterator<Item = InitialDatabase<'a>>,
-) -> Result<(State, Vec<Record>), ConvertError> {
+) -> Result<(State, Vec<DatabaseMetadata>), ConvertError> {
     let term = unix_seconds();
     // Groups that two nodes found in the same second still get different numbers.
     let begin = term * 1024 + me.0 % 1024;
@@ -352,12 +351,12 @@ pub(super) fn initial_state<'a>(
         databases
             .insert(name.clone(), DatabaseState { incarnation, position, page_size, pages, index });
         let (incarnation, applied) = match part {
-            Part::Founder => (incarnation, EntryId { term, index }),
-            Part::Newcomer => (Incarnation::UNNAMED, EntryId::default()),
+            GroupRole::Founder => (incarnation, EntryId { term, index }),
+            GroupRole::Newcomer => (Incarnation::UNNAMED, EntryId::default()),
         };
         let name = name.clone();
         let incarnation = Some(incarnation);
-        records.push(Record {
+        records.push(DatabaseMetadata {
             name,
             incarnation,
             applied,
@@ -368,7 +367,7 @@ pub(super) fn initial_state<'a>(
         });
     }
     let last = EntryId { term, index: begin + records.len() as u64 };
-    let state = State::founded(last, databases).ok_or(ConvertError::Impossible)?;
+    let state = State::with_databases(last, databases).ok_or(ConvertError::Impossible)?;
     Ok((state, records))
 }
 
@@ -381,7 +380,7 @@ fn found_group(config: &Config, directory: &Path, state: &State) -> Result<(), C
         let voters = members.keys().copied().collect();
         (members, voters)
     };
-    Ok(found(directory, NodeId(config.node.id), &members, &voters, state)?)
+    Ok(found_group(directory, NodeId(config.node.id), &members, &voters, state)?)
 }
 
 pub(super) fn configured_members(config: &Config) -> Members {
@@ -403,7 +402,7 @@ impl Source {
             bytes: self.opened.bytes(),
             checksum_before: format!("{:016x}", self.position.checksum.0),
             checksum_after: format!("{:016x}", after.0),
-            cut: self.opened.is_cut(),
+            cut: self.opened.has_wal_limit(),
         }
     }
 }

@@ -188,8 +188,7 @@ impl DataDirectory {
     ///
     /// # Errors
     /// The file `identity` cannot be read.
-    // RENAME whose -> read_owner
-    pub fn whose(path: &Path) -> Result<Option<(String, u64)>, DataDirectoryError> {
+    pub fn read_owner(path: &Path) -> Result<Option<(String, u64)>, DataDirectoryError> {
         Ok(read_identity(path)?.map(|found| (found.cluster, found.node)))
     }
 
@@ -221,7 +220,7 @@ impl DataDirectory {
     pub fn holder_is_dead(path: &Path) -> bool {
         let Ok(holder) = fs::read_to_string(path.join("lock")) else { return false };
         let Ok(holder) = holder.trim().parse::<u32>() else { return false };
-        Stat::of(holder).is_some_and(|stat| stat.is_exiting())
+        Stat::read(holder).is_some_and(|stat| stat.is_exiting())
     }
 
     /// Marks the directory for a node that has just got its number. At its first start the node then knows that it
@@ -486,7 +485,7 @@ mod tests {
         assert!(matches!(DataDirectory::vacate(path), Err(DataDirectoryError::InUse(_))));
         fs::write(open.part("dbs").join("precious"), b"bytes").unwrap();
         drop(open);
-        assert_eq!(DataDirectory::whose(path).unwrap(), Some(("app".to_owned(), 1)));
+        assert_eq!(DataDirectory::read_owner(path).unwrap(), Some(("app".to_owned(), 1)));
         let kept = DataDirectory::vacate(path).unwrap().unwrap();
         assert_eq!(fs::read(kept.join("dbs/precious")).unwrap(), b"bytes");
         let open = DataDirectory::open(path, "app", 1).unwrap();

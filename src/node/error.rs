@@ -55,8 +55,7 @@ pub enum NodeError {
 
 /// The kind of cause of a [`NodeError`], which determines the exit code.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-// RENAME Blame -> ErrorCause
-pub enum Blame {
+pub enum ErrorCause {
     /// The configuration, or what it names: certificates, accounts, the mount point.
     Configuration,
     /// Another process has the data directory or the mount.
@@ -76,20 +75,19 @@ impl NodeError {
     }
 
     /// Classifies the error, for the exit code.
-    // RENAME blame -> cause_kind
-    pub fn blame(&self) -> Blame {
+    pub fn cause_kind(&self) -> ErrorCause {
         use litefs_py_mesh::MeshError;
         use litefs_py_mount::MountError;
         match self {
             NodeError::DataDirectory(DataDirectoryError::InUse(_))
             | NodeError::Duplicate(_)
             | NodeError::Mount(MountError::InUse { .. } | MountError::BareInUse { .. }) => {
-                Blame::InUse
+                ErrorCause::InUse
             }
             NodeError::Mount(MountError::NoDevice { .. } | MountError::Mount { .. })
             | NodeError::Mesh(MeshError::PortInUse { .. } | MeshError::Listen { .. })
             | NodeError::Litefs(litefs_py_litefs::LitefsError::Port { .. })
-            | NodeError::Api(_) => Blame::Unavailable,
+            | NodeError::Api(_) => ErrorCause::Unavailable,
             NodeError::Files(_)
             | NodeError::DataDirectory(
                 DataDirectoryError::Removed { .. } | DataDirectoryError::Converting(_),
@@ -104,9 +102,9 @@ impl NodeError {
                 MountError::Missing { .. }
                 | MountError::NotADirectory { .. }
                 | MountError::NotEmpty { .. },
-            ) => Blame::Configuration,
-            NodeError::DataDirectory(_) | NodeError::Io { .. } => Blame::Disk,
-            _ => Blame::Node,
+            ) => ErrorCause::Configuration,
+            NodeError::DataDirectory(_) | NodeError::Io { .. } => ErrorCause::Disk,
+            _ => ErrorCause::Node,
         }
     }
 }

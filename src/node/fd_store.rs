@@ -114,8 +114,7 @@ pub fn is_restart(signal: Signal) -> bool {
 
 /// Whether systemd is about to start another daemon after the one that has just ended, soon enough for the programs
 /// that wait. The unit's `ExecStopPost` command asks this before it clears the mount away.
-// RENAME is_followed -> next_daemon_follows
-pub fn is_followed(config: &Config) -> bool {
+pub fn next_daemon_follows(config: &Config) -> bool {
     // `systemd.exec(5)`: what the main process has exited with.
     let is_final = std::env::var("EXIT_STATUS").is_ok_and(|code| code == NOT_RESTARTED);
     // systemd tells only the main process where it can be notified.

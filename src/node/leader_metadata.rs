@@ -9,7 +9,7 @@ use std::time::Duration;
 use crate::parts::NodeContext;
 use crate::upgrade::METADATA_IN_LOG;
 use litefs_py_base::UpgradeUnfinished;
-use litefs_py_logic::cluster::{Change, Claims, Cursors};
+use litefs_py_logic::cluster::{BackupClaims, Change, Cursors};
 use litefs_py_raft::ProposeError;
 
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -38,15 +38,19 @@ impl LeaderMetadata {
         Self { context: Arc::clone(context) }
     }
 
-    pub async fn claims(&self) -> Result<Claims, LeaderMetadataError> {
+    pub async fn claims(&self) -> Result<BackupClaims, LeaderMetadataError> {
         self.context.peers.require(METADATA_IN_LOG, "the backup").await?;
-        Ok(Claims::clone(self.context.raft.state().claims()))
+        Ok(BackupClaims::clone(self.context.raft.state().claims()))
     }
 
     /// Adds claims to the log. Every later leader has them when this returns.
-    pub async fn add_claims(&self, term: u64, claims: Claims) -> Result<(), LeaderMetadataError> {
+    pub async fn add_claims(
+        &self,
+        term: u64,
+        claims: BackupClaims,
+    ) -> Result<(), LeaderMetadataError> {
         let present = Arc::clone(self.context.raft.state().claims());
-        let mut merged = Claims::clone(&present);
+        let mut merged = BackupClaims::clone(&present);
         merged.merge(&claims);
         if merged == *present {
             return Ok(());
@@ -67,7 +71,7 @@ impl LeaderMetadata {
 
     async fn store(&self, term: u64, change: Change) -> Result<(), LeaderMetadataError> {
         let now = *self.context.raft.leadership().borrow();
-        if !now.me_leading || now.term != term {
+        if !now.is_leader || now.term != term {
             return Err(LeaderMetadataError::NotLeading);
         }
         let stored =

@@ -56,14 +56,14 @@ use parking_lot::Mutex;
 use tokio::sync::watch::{Sender, channel as watch_channel};
 
 pub use applications::{DEV_APPLICATIONS_VARIABLE, LogFile};
-pub use conversion::{Conversion, ConvertError, Converted, Part, convert};
+pub use conversion::{Conversion, ConvertError, Converted, GroupRole, convert};
 pub use data_directory::{BLOCKS, DataDirectory, DataDirectoryError};
 use engines::{EngineExit, embedded, litefs};
-pub use error::{Blame, NodeError};
-pub use fd_store::{MOUNT_DESCRIPTOR, is_followed};
+pub use error::{ErrorCause, NodeError};
+pub use fd_store::{MOUNT_DESCRIPTOR, next_daemon_follows};
 pub use health::{ContainerProblems, application_problem, is_application_problem};
 use parts::{NodeContext, Parts};
-pub use recovery::{BlockCount, Recovered, Recovery, recover, who_answers};
+pub use recovery::{BlockCount, Recovered, Recovery, probe_voters, recover};
 pub use restoration::{FirstDatabase, found_with};
 use runtime_config::RuntimeConfig;
 use scrub::Scrubber;
@@ -79,16 +79,16 @@ use litefs_py_config::{Config, LogLevel};
 pub use litefs_py_events::messages::read_url;
 pub use litefs_py_litefs::run_guard as run_litefs_guard;
 use litefs_py_members::{
-    self as members, Certificates, FirstStep, History, Leaders, Membership, NodeGroup, Peers,
-    Roster,
+    self as members, Certificates, FirstStep, History, LeaderTracker, MembershipManager, NodeGroup,
+    Peers, Roster,
 };
-pub use litefs_py_members::{file_of as founding_file, known_members};
+pub use litefs_py_members::{founding_file_path as founding_file, known_members};
 use litefs_py_mesh::{Listening, Mesh, listening_address};
-pub use litefs_py_mount::{
-    BareRecord, Protection, aside_of, clear_litefs, clear_mount, end_by_force, is_fuse_mounted,
-    run_mount_helper,
-};
 use litefs_py_mount::{InheritedMount, PausedMount};
+pub use litefs_py_mount::{
+    MountPointState, Protection, aside_directory_of, clear_litefs, clear_mount, end_by_force,
+    is_fuse_mounted, run_mount_helper,
+};
 use litefs_py_raft::{RaftError, RaftNode, has_log};
 use litefs_py_supervision::Tasks;
 
@@ -212,7 +212,7 @@ async fn start(
     let litefs = litefs::build(config, &directory, &mesh, &raft)?;
 
     // These parts answer the other nodes, which can connect once the mesh listens below.
-    let leaders = Leaders::new(
+    let leaders = LeaderTracker::new(
         me,
         Arc::clone(&roster),
         config.raft.election_timeout_max,
@@ -222,7 +222,7 @@ async fn start(
         tasks.clone(),
     );
     let peers = Peers::new(mesh.clone(), roster, Arc::clone(&raft), Arc::clone(&group));
-    let membership = Membership::new(
+    let membership = MembershipManager::new(
         config.clone(),
         peers.clone(),
         Arc::clone(&raft),
@@ -280,7 +280,7 @@ fn open_roster(
     let remembered = members::remembered(config);
     let founded = remembered.is_some();
     let roster = Arc::new(Roster::open(config, directory.part(members::MEMBERS_FILE), remembered));
-    let first_step = members::first_step(members::Found {
+    let first_step = members::first_step(members::StartupState {
         has_log: has_log(&directory.part("raft")),
         is_configured: config.bootstrap,
         was_founded: founded,

@@ -7,7 +7,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use parking_lot::Mutex;
 
-use litefs_py_base::engine::{Disk, Machine};
+use litefs_py_base::engine::{DiskMetrics, MachineMetrics};
 use litefs_py_config::Config;
 use litefs_py_mesh::certificate_expires;
 
@@ -17,7 +17,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(10);
 pub struct MachineWatch {
     data_dir: PathBuf,
     certificates: [(&'static str, PathBuf); 2],
-    last: Mutex<Machine>,
+    last: Mutex<MachineMetrics>,
 }
 
 impl MachineWatch {
@@ -30,7 +30,7 @@ impl MachineWatch {
         })
     }
 
-    pub fn last(&self) -> Machine {
+    pub fn last(&self) -> MachineMetrics {
         self.last.lock().clone()
     }
 
@@ -46,8 +46,8 @@ impl MachineWatch {
         }
     }
 
-    fn read(&self) -> Machine {
-        let disk = rustix::fs::statvfs(&self.data_dir).ok().map(|disk| Disk {
+    fn read(&self) -> MachineMetrics {
+        let disk = rustix::fs::statvfs(&self.data_dir).ok().map(|disk| DiskMetrics {
             bytes: disk.f_blocks.saturating_mul(disk.f_frsize),
             free: disk.f_bavail.saturating_mul(disk.f_frsize),
         });
@@ -56,6 +56,6 @@ impl MachineWatch {
             let expires = certificate_expires(&pem).ok()?;
             Some((*what, expires.duration_since(UNIX_EPOCH).ok()?.as_secs()))
         });
-        Machine { disk, certificates: certificates.collect() }
+        MachineMetrics { disk, certificates: certificates.collect() }
     }
 }

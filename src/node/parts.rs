@@ -19,7 +19,7 @@ use litefs_py_blocks::Blocks;
 use litefs_py_commit::{AllDatabases, Arbiter};
 use litefs_py_config::Config;
 use litefs_py_litefs::Litefs;
-use litefs_py_members::{LateFiles, Leaders, Membership, NodeGroup, Peers};
+use litefs_py_members::{LateFiles, LeaderTracker, MembershipManager, NodeGroup, Peers};
 use litefs_py_mesh::Listening;
 use litefs_py_mount::PausedMount;
 use litefs_py_raft::RaftNode;
@@ -41,12 +41,12 @@ pub struct NodeContext {
     /// The list of members, and the calls to them.
     pub peers: Peers,
     /// Changes who belongs to the cluster, and carries out switchovers.
-    pub membership: Arc<Membership>,
+    pub membership: Arc<MembershipManager>,
     pub raft: Arc<RaftNode>,
     /// The Raft group as the write path sees it.
     pub group: Arc<NodeGroup>,
     /// Follows the changes of the leader, and has the history of incidents.
-    pub leaders: Arc<Leaders>,
+    pub leaders: Arc<LeaderTracker>,
     pub databases: Arc<AllDatabases>,
     /// Hands out the databases' write locks while this node leads.
     pub arbiter: Arc<Arbiter>,
@@ -75,7 +75,7 @@ impl Parts {
     pub async fn failed(&self) -> String {
         tokio::select! {
             why = first_reason(self.failure.clone()) => why,
-            () = panics::first() => "a background task has panicked; please report the message above".to_owned(),
+            () = panics::wait_for_panic() => "a background task has panicked; please report the message above".to_owned(),
         }
     }
 
@@ -91,7 +91,7 @@ impl Parts {
 
     /// Hands leadership over, if this node leads: the other nodes then need not wait for an election.
     pub async fn hand_over(&self) {
-        if !self.context.raft.leadership().borrow().me_leading {
+        if !self.context.raft.leadership().borrow().is_leader {
             return;
         }
         // When all nodes stop at once, there is soon no majority left. A node that works alone with a witness's vote
@@ -136,7 +136,7 @@ impl Parts {
         let Self { context, directory, .. } = self;
         let databases = Arc::clone(&context.databases);
         let kept =
-            run_blocking(move || databases.closing().keep_what_is_applied(apply_timeout)).await;
+            run_blocking(move || databases.closing().make_applied_durable(apply_timeout)).await;
         if let Err(error) = kept.and_then(|kept| Ok(kept?)) {
             tracing::warn!(%error, "cannot make the databases durable; the next start replays more of the log");
         }

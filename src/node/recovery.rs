@@ -20,12 +20,12 @@ use litefs_py_base::{Checksum, DatabaseName, NodeId, durable};
 use litefs_py_blocks::{Block, BlockStore};
 use litefs_py_config::Config;
 use litefs_py_files::TreeCopy;
-use litefs_py_logic::cluster::Registration;
+use litefs_py_logic::cluster::WitnessRegistration;
 use litefs_py_members::{
-    self as members, Certificates, Known, MEMBERS_FILE, Named, Roster, make_mesh,
+    self as members, Certificates, MEMBERS_FILE, MemberList, Roster, RosterEntry, make_mesh,
 };
 use litefs_py_mesh::PeerEventKind;
-use litefs_py_raft::{Member, StagedDirectory, Survivor, go_on_alone, look};
+use litefs_py_raft::{Member, StagedDirectory, Survivor, force_new_cluster, inspect_survivor};
 use litefs_py_store::StoppedDatabase;
 use litefs_py_witness::{Client, WitnessError};
 
@@ -51,13 +51,13 @@ pub struct Recovered {
     pub done: bool,
     /// The witness, which a recovery removes too.
     #[serde(skip)]
-    pub witness: Option<Registration>,
+    pub witness: Option<WitnessRegistration>,
 }
 
 impl Recovered {
     /// Makes the witness forget this cluster, so that a lost node that returns cannot borrow its vote and work alone.
     pub async fn release_witness(&self) -> Result<(), WitnessError> {
-        let Some(Registration { id, address, token }) = &self.witness else { return Ok(()) };
+        let Some(WitnessRegistration { id, address, token }) = &self.witness else { return Ok(()) };
         Client::new(address, token).release(*id).await
     }
 }
@@ -88,15 +88,15 @@ pub fn recover(
     let survivor = if recovery == Recovery::CarryOut {
         let own = config.members.iter().find(|member| member.id == config.node.id);
         let address = own.map_or_default(|member| member.address.clone());
-        go_on_alone(&raft, staged, me, Member { name: config.node.name.clone(), address })?
+        force_new_cluster(&raft, staged, me, Member { name: config.node.name.clone(), address })?
     } else {
-        look(&raft, staged)?
+        inspect_survivor(&raft, staged)?
     };
     let databases = survivor.databases.iter().map(|(name, state)| {
         (name.to_string(), state.position.to_string(), state.pages, state.page_size)
     });
     let lost = survivor.members.iter().filter(|(id, _)| **id != me);
-    let tree = survivor.databases.get(&DatabaseName::of_tree());
+    let tree = survivor.databases.get(&DatabaseName::tree());
     let recovered = Recovered {
         at: now.duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs()),
         last: survivor.last.map(|id| id.index),
@@ -116,19 +116,19 @@ pub fn recover(
 }
 
 /// The list of members from now on. The others are listed as removed, so that they are refused from the start.
-fn known_alone(config: &Config, survivor: &Survivor) -> Known {
+fn known_alone(config: &Config, survivor: &Survivor) -> MemberList {
     let me = NodeId(config.node.id);
     let mut members = BTreeMap::new();
     let mut removed = BTreeMap::new();
     for (id, Member { name, address }) in survivor.members.clone() {
         if id == me {
-            members.insert(id, Named { name, address });
+            members.insert(id, RosterEntry { name, address });
         } else {
             removed.insert(id, name);
         }
     }
     let index = survivor.last.map_or(0, |last| last.index.saturating_add(1));
-    Known { members, voters: [me].into(), index: Some(index), removed }
+    MemberList { members, voters: [me].into(), index: Some(index), removed }
 }
 
 /// Tries to connect to the other voters. Returns the names of those that answer, and whether they are a majority
@@ -136,8 +136,7 @@ fn known_alone(config: &Config, survivor: &Survivor) -> Known {
 ///
 /// # Errors
 /// This node's certificates cannot be used.
-// RENAME who_answers -> probe_voters
-pub async fn who_answers(
+pub async fn probe_voters(
     config: &Config,
     directory: &DataDirectory,
 ) -> Result<(Vec<String>, bool), NodeError> {
@@ -159,7 +158,11 @@ pub async fn who_answers(
 
 /// Stores what a recovery changes outside Raft's own files: the backup's claims, the log of recoveries, and the
 /// members.
-fn record(directory: &DataDirectory, recovered: &Recovered, known: &Known) -> std::io::Result<()> {
+fn record(
+    directory: &DataDirectory,
+    recovered: &Recovered,
+    known: &MemberList,
+) -> std::io::Result<()> {
     LegacyMetadata::abandon_claims(directory.path())?;
     let mut line = serde_json::to_vec(recovered)?;
     line.push(b'\n');
@@ -205,7 +208,7 @@ pub fn count_blocks(directory: &DataDirectory, in_log: Checksum) -> BlockCount {
 /// The blocks that the tree on this disk uses, and the checksum of that tree.
 fn used_blocks(directory: &DataDirectory) -> io::Result<(Vec<(i64, Block)>, Checksum)> {
     let all = StoppedDatabase::list(&directory.part("dbs")).map_err(io::Error::other)?;
-    let tree = all.iter().find(|one| one.record.name == DatabaseName::of_tree());
+    let tree = all.iter().find(|one| one.metadata.name == DatabaseName::tree());
     let tree = tree.ok_or_else(|| io::Error::other("the list of the files is only in its log"))?;
     let file = tree.open_with_wal().map_err(io::Error::other)?;
     let checksum = file.checksum().map_err(io::Error::other)?;

@@ -5,13 +5,13 @@ use std::fs;
 use std::path::PathBuf;
 
 use super::conversion::{
-    ConvertError, InitialDatabase, Part, configured_members, initial_state, io,
+    ConvertError, GroupRole, InitialDatabase, configured_members, initial_state, io,
 };
 use super::data_directory::DataDirectory;
 use litefs_py_base::{DatabaseName, NodeId, Position, approvals};
 use litefs_py_config::Config;
-use litefs_py_logic::cluster::{Claims, Imported};
-use litefs_py_raft::found;
+use litefs_py_logic::cluster::{BackupClaims, Imported};
+use litefs_py_raft::found_group;
 use litefs_py_store::move_into_slot;
 
 /// A restored database with which the new cluster begins.
@@ -29,7 +29,7 @@ pub struct FirstDatabase {
 pub fn found_with(
     config: &Config,
     databases: &[FirstDatabase],
-    claims: Claims,
+    claims: BackupClaims,
 ) -> Result<(), ConvertError> {
     let me = NodeId(config.node.id);
     for part in ["dbs", "raft"] {
@@ -47,7 +47,7 @@ pub fn found_with(
         page_size: one.page_size,
         pages: one.pages,
     });
-    let (mut state, records) = initial_state(Part::Founder, me, shapes)?;
+    let (mut state, records) = initial_state(GroupRole::Founder, me, shapes)?;
     // The backup has no approvals, which allow applications to run as root. A machine of the old cluster keeps its own.
     let approvals =
         approvals::read(directory.path()).map_err(io("read the approvals in", directory.path()))?;
@@ -56,5 +56,5 @@ pub fn found_with(
         let slot = directory.part("dbs").join(slot.to_string());
         move_into_slot(&database.file, &slot, record).map_err(io("fill", &slot))?;
     }
-    Ok(found(&directory.part("raft"), me, &configured_members(config), &[me].into(), &state)?)
+    Ok(found_group(&directory.part("raft"), me, &configured_members(config), &[me].into(), &state)?)
 }

@@ -24,7 +24,7 @@ use super::upgrade::LegacyMetadataCall;
 use litefs_py_base::NodeId;
 use litefs_py_commit::{Service, WRITE_METHOD};
 use litefs_py_litefs::{LITEFS_METHOD, Litefs};
-use litefs_py_members::Membership;
+use litefs_py_members::MembershipManager;
 use litefs_py_mesh::{
     Call, HandlerError, Handlers, JoinAnswer, JoinHandler, JoinRequest, NoStreams, RpcHandler,
     unknown_method,
@@ -57,7 +57,7 @@ struct Calls {
     litefs: Option<Arc<Litefs>>,
     raft: RaftHandlers,
     writes: Service,
-    membership: Arc<Membership>,
+    membership: Arc<MembershipManager>,
     services: Services,
 }
 
@@ -78,7 +78,7 @@ impl RpcHandler for Calls {
                 let why = format!("{}: the engine is embedded", unknown_method(method));
                 Box::pin(std::future::ready(Err(HandlerError::failed(why))))
             }
-            _ if Membership::METHODS.contains(&method) => {
+            _ if MembershipManager::METHODS.contains(&method) => {
                 Box::pin(async move { self.membership.answer(from, method, &request).await })
             }
             _ if METHODS.contains(&method) => {
@@ -156,7 +156,7 @@ async fn answer(
 }
 
 /// Answers nodes that want to join.
-struct Joins(Arc<Membership>);
+struct Joins(Arc<MembershipManager>);
 
 impl JoinHandler for Joins {
     fn join(&self, request: JoinRequest) -> BoxFuture<'_, JoinAnswer> {
@@ -187,7 +187,8 @@ mod tests {
     /// The test of Raft's own calls pins them to numbers below 64.
     #[test]
     fn no_two_handlers_share_a_number() {
-        let mut all = [&METHODS[..], &Membership::METHODS, &[WRITE_METHOD, LITEFS_METHOD]].concat();
+        let mut all =
+            [&METHODS[..], &MembershipManager::METHODS, &[WRITE_METHOD, LITEFS_METHOD]].concat();
         all.sort_unstable();
         assert!(all[0] >= 64 && all.is_sorted_by(|one, next| one < next), "{all:?}");
     }

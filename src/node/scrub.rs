@@ -112,15 +112,17 @@ impl Scrubber {
                 return tracing::error!(database = %name, %error, "reading the database failed");
             }
         };
-        self.unrepaired.lock().retain(|(of, pgno)| *of != name || scrubbed.rotten.contains(pgno));
-        if scrubbed.rotten.is_empty() {
+        self.unrepaired
+            .lock()
+            .retain(|(of, pgno)| *of != name || scrubbed.corrupt_pages.contains(pgno));
+        if scrubbed.corrupt_pages.is_empty() {
             return tracing::debug!(database = %name, pages = scrubbed.pages, "the scrub found no damaged page");
         }
         tracing::error!(
-            database = %name, pages = ?scrubbed.rotten, position = %scrubbed.position,
+            database = %name, pages = ?scrubbed.corrupt_pages, position = %scrubbed.position,
             "pages are not what was written: the disk changed them; asking the other nodes"
         );
-        for pgno in scrubbed.rotten {
+        for pgno in scrubbed.corrupt_pages {
             self.repair_and_log(&name, incarnation, pgno).await;
         }
     }

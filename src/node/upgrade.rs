@@ -33,7 +33,7 @@ use crate::data_directory::DataDirectory;
 use crate::parts::NodeContext;
 use litefs_py_base::approvals::{self, Approvals};
 use litefs_py_base::{ClusterVersion, NodeId, durable};
-use litefs_py_logic::cluster::{Change, Claims, Imported, Setting};
+use litefs_py_logic::cluster::{BackupClaims, Change, Imported, Setting};
 use litefs_py_members::tell_mesh;
 use litefs_py_mesh::{Call, calls};
 use litefs_py_raft::{Leadership, ProposeError};
@@ -119,7 +119,7 @@ impl Upgrade {
         let mut connections = self.context.peers.events();
         while !self.is_finished() {
             let now = *leadership.borrow_and_update();
-            if now.me_leading && now.first_entry_applied {
+            if now.is_leader && now.first_entry_applied {
                 let failure = self.raise(now).await.err();
                 *self.failure.lock() = failure.map(|why| why.to_string());
             }
@@ -167,7 +167,8 @@ impl Upgrade {
         let mut all = LegacyMetadata::default();
         if has_files {
             // A quorum is not enough here, because a single node may have been one.
-            let members = self.context.peers.others().into_iter().chain([self.context.peers.me()]);
+            let members =
+                self.context.peers.others().into_iter().chain([self.context.peers.own_id()]);
             for files in try_join_all(members.map(|node| self.files_of(node))).await? {
                 all.merge(files);
             }
@@ -177,7 +178,7 @@ impl Upgrade {
     }
 
     async fn files_of(&self, node: NodeId) -> Result<LegacyMetadata, RaiseError> {
-        let files = if node == self.context.peers.me() {
+        let files = if node == self.context.peers.own_id() {
             self.own_metadata().await.map_err(|error| error.to_string())
         } else {
             let answer =
@@ -206,7 +207,7 @@ struct StoredCursor {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LegacyMetadata {
     approvals: Approvals,
-    claims: Claims,
+    claims: BackupClaims,
     cursors: BTreeMap<String, StoredCursor>,
     settings: AppliedSettings,
 }
@@ -238,7 +239,7 @@ impl LegacyMetadata {
         if !path.try_exists()? {
             return Ok(());
         }
-        let mut claims: Claims = read_json(&path)?;
+        let mut claims: BackupClaims = read_json(&path)?;
         claims.abandon_all();
         durable::write(&path, &serde_json::to_vec(&claims)?)
     }
@@ -286,7 +287,7 @@ fn read_json<T: Default + DeserializeOwned>(path: &Path) -> io::Result<T> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use litefs_py_logic::cluster::Claim;
+    use litefs_py_logic::cluster::BackupClaim;
     use serde_json::json;
 
     /// Reads the files of a node that has last heard of this term and id.
@@ -296,7 +297,7 @@ mod tests {
             std::fs::write(directory.path().join(name), value.to_string()).unwrap();
         };
         write("approvals.json", json!({"web": {"revision": term, "definition": null}}));
-        write(CLAIMS_FILE, json!(Claims::of(Claim { term, random: id })));
+        write(CLAIMS_FILE, json!(BackupClaims::from_claim(BackupClaim { term, random: id })));
         write(CURSORS_FILE, json!({"url": {"term": term, "id": id}}));
         let settings = json!({"backup.keep": {"value": id, "version": [term, id]}});
         LegacyMetadata::read(directory.path(), serde_json::from_value(settings).unwrap()).unwrap()
@@ -312,7 +313,9 @@ mod tests {
             let all = Imported::from(all);
             assert_eq!((all.approvals["web"].revision, all.cursors["url"]), (3, 20));
             assert_eq!(all.settings["backup.keep"].json, "20");
-            assert!(order.iter().all(|&(term, random)| all.claims.knows(Claim { term, random })));
+            assert!(
+                order.iter().all(|&(term, random)| all.claims.knows(BackupClaim { term, random }))
+            );
         }
     }
 }

@@ -17,11 +17,11 @@ use super::error::{NodeError, run_blocking};
 use litefs_py_base::{Boot, NodeId, SystemClock};
 use litefs_py_blocks::Blocks;
 use litefs_py_commit::peers::SharedGroup;
-use litefs_py_commit::{AllDatabases, Fetching, Service, Settings, Shared};
+use litefs_py_commit::{AllDatabases, Service, Settings, Shared, StagedFetches};
 use litefs_py_mesh::output_gate::find_counters;
 use litefs_py_raft::links::Links;
 use litefs_py_raft::{StagedDirectory, StagedFiles};
-use litefs_py_store::{self as store, Recovered, Store, StoreError};
+use litefs_py_store::{self as store, RecoveredDatabases, Store, StoreError};
 
 /// The subdirectory for staged files, which hold the transactions that are too large for an entry of the log.
 const STAGED: &str = "staged";
@@ -41,7 +41,7 @@ pub fn open_store(
     socket: &Path,
     has_inherited_mount: bool,
     end_mount: impl FnOnce(&StoreError),
-) -> Result<(Store, Recovered), StoreError> {
+) -> Result<(Store, RecoveredDatabases), StoreError> {
     let now = SystemTime::now();
     if has_inherited_mount {
         match Store::start(data_dir, now, store::Start::Resume) {
@@ -85,7 +85,7 @@ impl Wiring<'_> {
         name_of: impl Fn(NodeId) -> Option<String> + Send + Sync + 'static,
     ) -> (Arc<AllDatabases>, Arc<Blocks>) {
         let Self { data_dir, socket, boot, settings, group, links } = self;
-        let me = group.me();
+        let me = group.own_id();
         let shared = Shared::new(
             group,
             Handle::current(),
@@ -106,7 +106,7 @@ pub fn write_service(databases: &Arc<AllDatabases>) -> Service {
         group: Arc::clone(&databases.shared().group),
         arbiter: databases.with_arbiter(Arc::new(SystemClock::default())),
         databases: Arc::clone(databases),
-        fetching: Fetching::default(),
+        fetching: StagedFetches::default(),
     }
 }
 
@@ -122,7 +122,7 @@ pub async fn pause_for_restart(
     databases: &Arc<AllDatabases>,
     leave_mount: impl FnOnce() + Send + 'static,
 ) -> Result<(), NodeError> {
-    if !databases.closing().make_way(WRITERS_TIMEOUT).await {
+    if !databases.closing().prepare_restart(WRITERS_TIMEOUT).await {
         tracing::warn!(
             "an application keeps a transaction with a rollback journal open; it will fail"
         );

@@ -12,7 +12,7 @@ use super::RaftError;
 use super::log::LogConfig;
 use super::types::Members;
 use litefs_py_base::NodeId;
-use litefs_py_logic::cluster::Registration;
+use litefs_py_logic::cluster::WitnessRegistration;
 use litefs_py_witness::{Client, Witness};
 
 /// openraft's election timers are longer than the configured ones by this time, because [`super::group::elections`]
@@ -21,7 +21,7 @@ use litefs_py_witness::{Client, Witness};
 const ELECTION_PATIENCE: Duration = Duration::from_secs(2);
 
 /// Makes the client of a witness. Tests replace the real one.
-pub type Dial = Arc<dyn Fn(&Registration) -> Arc<dyn Witness> + Send + Sync>;
+pub type Dial = Arc<dyn Fn(&WitnessRegistration) -> Arc<dyn Witness> + Send + Sync>;
 
 /// Fails if the node's disk is too full for it to work alone. It may block.
 pub type CheckRoom = Arc<dyn Fn() -> io::Result<()> + Send + Sync>;

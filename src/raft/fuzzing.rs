@@ -162,7 +162,7 @@ pub fn states() -> Vec<Vec<u8>> {
     let applied = Some(EntryId { term: 2, index: 300 });
     let meta = WireMeta { applied, membership_entry: None, membership: membership() };
     let mut state = State::default();
-    state.pass(EntryId { term: 2, index: 300 });
+    state.skip(EntryId { term: 2, index: 300 });
     let whole = state_file::encode(&meta, &state);
     let content = whole.get(16..).unwrap_or_default().to_vec();
     vec![whole, content, encode_body(&meta)]

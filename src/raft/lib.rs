@@ -66,7 +66,7 @@ pub use log::staged::{NoStagedFiles, StagedDirectory, StagedFiles, StagedName, s
 pub use membership::Membership;
 pub use network::server::RaftHandlers;
 pub use node::RaftNode;
-pub use offline::{Survivor, found, go_on_alone, has_log, look};
+pub use offline::{Survivor, force_new_cluster, found_group, has_log, inspect_survivor};
 pub use replica::{Applied, Content, IncomingDatabase, Offered, Pages, Replica};
 use state_file::StateFileError;
 pub use transfer_progress::{DatabaseTransfer, Stage};

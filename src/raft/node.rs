@@ -415,15 +415,14 @@ impl RaftNode {
     ) -> BoxFuture<'_, Result<(), ProposeError>> {
         Box::pin(async move {
             self.check_proposal(leader, &command)?;
-            self.hurry(command.id().node);
+            self.expedite(command.id().node);
             self.submit_in_term(term, Proposal::Command(command)).await
         })
     }
 
     /// Notes that a program on `node` is waiting for the log. If this node leads, it sends at once what it has held
     /// back from that node for a batch.
-    // RENAME hurry -> expedite
-    pub fn hurry(&self, node: NodeId) {
+    pub fn expedite(&self, node: NodeId) {
         self.inner.services.pacer.expedite(node.0, Instant::now());
     }
 
@@ -474,7 +473,7 @@ impl RaftNode {
         Box::pin(async move {
             let deadline = Instant::now() + within;
             let ask = async {
-                if self.inner.leadership.borrow().me_leading {
+                if self.inner.leadership.borrow().is_leader {
                     let Services { read_index, proxy, .. } = &*self.inner.services;
                     return read_index.read(&self.inner.raft, proxy).await;
                 }
@@ -517,7 +516,7 @@ impl RaftNode {
     /// node continues to lead, or campaigns again.
     pub fn transfer_leadership(&self, to: NodeId) -> BoxFuture<'_, Result<(), RaftError>> {
         Box::pin(async move {
-            if !self.inner.leadership.borrow().me_leading {
+            if !self.inner.leadership.borrow().is_leader {
                 return Err(RaftError::NotLeader);
             }
             if to == self.inner.id {
@@ -755,7 +754,7 @@ fn build_network(id: NodeId, services: &Services, pins: &Arc<Pins>) -> Network {
 async fn begin_replay(replica: &Arc<dyn Replica>, now: &AppliedState) -> Result<(), RaftError> {
     let replica = Arc::clone(replica);
     let state = Arc::clone(&now.state);
-    blocking(move || replica.begins(&state)).await.map_err(stopped)
+    blocking(move || replica.on_replay_start(&state)).await.map_err(stopped)
 }
 
 /// The length of the entry of a command, in bytes.

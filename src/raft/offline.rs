@@ -24,7 +24,9 @@ use crate::types::{
 };
 use crate::wire::{WireMeta, WireVote};
 use litefs_py_base::{DatabaseName, EntryId, NodeId, durable};
-use litefs_py_logic::cluster::{Change, Claims, DatabaseState, Node, Part, Registration, State};
+use litefs_py_logic::cluster::{
+    BackupClaims, Change, DatabaseState, IntendedRole, Node, State, WitnessRegistration,
+};
 
 /// Creates the directory, which must not exist yet, for a group with these members and this state. Members that are not
 /// among the `voters` are learners.
@@ -35,8 +37,7 @@ use litefs_py_logic::cluster::{Change, Claims, DatabaseState, Node, Part, Regist
 ///
 /// # Errors
 /// The disk failed, or there are no members.
-// RENAME found -> found_group
-pub fn found(
+pub fn found_group(
     directory: &Path,
     own_id: NodeId,
     members: &Members,
@@ -80,9 +81,9 @@ pub struct Survivor {
     pub committed: Option<EntryId>,
     pub members: Members,
     /// The registered witness, which is the third voter of a two-node cluster.
-    pub witness: Option<Registration>,
+    pub witness: Option<WitnessRegistration>,
     /// The marks by which the cluster recognises a backup as its own.
-    pub claims: Claims,
+    pub claims: BackupClaims,
     /// The databases as of the last entry.
     pub databases: BTreeMap<DatabaseName, DatabaseState>,
 }
@@ -91,8 +92,10 @@ pub struct Survivor {
 ///
 /// # Errors
 /// The directory cannot be read, or is damaged.
-// RENAME look -> inspect_survivor
-pub fn look(directory: &Path, staged: Arc<dyn StagedFiles>) -> Result<Survivor, RaftError> {
+pub fn inspect_survivor(
+    directory: &Path,
+    staged: Arc<dyn StagedFiles>,
+) -> Result<Survivor, RaftError> {
     let (log, survivor) = open(directory, staged)?;
     log.close();
     Ok(survivor)
@@ -108,8 +111,7 @@ pub fn look(directory: &Path, staged: Arc<dyn StagedFiles>) -> Result<Survivor, 
 ///
 /// # Errors
 /// Like [`inspect_survivor`], or the disk failed.
-// RENAME go_on_alone -> force_new_cluster
-pub fn go_on_alone(
+pub fn force_new_cluster(
     directory: &Path,
     staged: Arc<dyn StagedFiles>,
     id: NodeId,
@@ -120,14 +122,15 @@ pub fn go_on_alone(
     let term = term.saturating_add(1);
     let first = survivor.last.map_or(0, |id| id.index.saturating_add(1));
     // The survivor may have been a learner, or about to leave.
-    let record = Node { name: own.name.clone(), address: own.address.clone(), part: Part::Voter };
+    let record =
+        Node { name: own.name.clone(), address: own.address.clone(), part: IntendedRole::Voter };
     let stays = Payload::Normal(Proposal::Change(Change::Register { node: id, record }));
     let alone = Membership::new(vec![[id.0].into()], BTreeMap::from([(id.0, own)]))
         .map_err(|error| RaftError::Membership(error.to_string()))?;
     let gone = survivor.members.iter().filter(|(other, _)| **other != id).map(|(other, member)| {
         let name = member.name.clone();
         let address = member.address.clone();
-        let record = Node { name, address, part: Part::Removed };
+        let record = Node { name, address, part: IntendedRole::Removed };
         Payload::Normal(Proposal::Change(Change::Register { node: *other, record }))
     });
     let no_witness = Payload::Normal(Proposal::Change(Change::Witness(None)));
@@ -185,9 +188,9 @@ fn open(directory: &Path, staged: Arc<dyn StagedFiles>) -> Result<(Log, Survivor
         for entry in entries {
             let id = entry_id(&entry.log_id);
             match entry.payload {
-                Payload::Blank => state.pass(id),
+                Payload::Blank => state.skip(id),
                 Payload::Membership(members) => {
-                    state.pass(id);
+                    state.skip(id);
                     membership = members;
                 }
                 Payload::Normal(Proposal::Command(command)) => {
@@ -204,7 +207,7 @@ fn open(directory: &Path, staged: Arc<dyn StagedFiles>) -> Result<(Log, Survivor
     let witness = state.witness().cloned();
     let databases = state.databases().map(|(name, database)| (name.clone(), *database)).collect();
     let last = last.max(now.applied.as_ref().map(entry_id));
-    let claims = Claims::clone(state.claims());
+    let claims = BackupClaims::clone(state.claims());
     let survivor =
         Survivor { last, committed: log.committed(), members, witness, claims, databases };
     Ok((log, survivor))
@@ -213,7 +216,7 @@ fn open(directory: &Path, staged: Arc<dyn StagedFiles>) -> Result<(Log, Survivor
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Member, look};
+    use crate::{Member, inspect_survivor};
     use litefs_py_base::{Checksum, DatabaseName, EntryId, Incarnation, Position, Txid};
     use litefs_py_logic::cluster::DatabaseState;
 
@@ -229,14 +232,14 @@ mod tests {
         let databases = BTreeMap::from([(DatabaseName::new("a.db").unwrap(), database)]);
         let later = DatabaseState { index: 1_000_003, ..database };
         let impossible = BTreeMap::from([(DatabaseName::new("a.db").unwrap(), later)]);
-        assert!(State::founded(entry, impossible).is_none(), "of a later entry");
-        let state = State::founded(entry, databases.clone()).unwrap();
+        assert!(State::with_databases(entry, impossible).is_none(), "of a later entry");
+        let state = State::with_databases(entry, databases.clone()).unwrap();
         let member = |name: &str| Member { name: name.into(), address: format!("{name}:1") };
         let members = Members::from([(NodeId(1), member("n1")), (NodeId(2), member("n2"))]);
         let voters = members.keys().copied().collect();
-        found(&raft, NodeId(1), &members, &voters, &state).unwrap();
+        found_group(&raft, NodeId(1), &members, &voters, &state).unwrap();
         assert!(has_log(&raft) && !has_log(directory.path()));
-        let held = look(&raft, Arc::new(NoStagedFiles)).unwrap();
+        let held = inspect_survivor(&raft, Arc::new(NoStagedFiles)).unwrap();
         assert_eq!((held.last, held.members), (Some(entry), members));
         assert_eq!(held.databases, databases);
     }

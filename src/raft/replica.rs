@@ -74,8 +74,7 @@ pub trait Replica: Send + Sync + 'static {
     ///
     /// # Errors
     /// The disk failed; the node does not start.
-    // RENAME begins -> on_replay_start
-    fn begins(&self, state: &State) -> io::Result<()>;
+    fn on_replay_start(&self, state: &State) -> io::Result<()>;
 
     /// Receives each entry that was applied to the state, in the order of the log. This must not block, because
     /// applications wait here to learn whether their transactions were accepted. Any other source of that could turn

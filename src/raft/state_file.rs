@@ -136,7 +136,7 @@ mod tests {
         let (file, nothing) = StateFile::open(directory.path()).unwrap();
         assert!(nothing.is_none());
         let mut state = State::default();
-        state.pass(EntryId { term: 1, index: 5 });
+        state.skip(EntryId { term: 1, index: 5 });
         file.write(&meta(5), &state).unwrap();
         file.write(&meta(4), &State::default()).unwrap();
         let (_, found) = StateFile::open(directory.path()).unwrap();

@@ -82,7 +82,7 @@ pub struct SharedMachine {
 impl SharedMachine {
     pub fn new(replica: Arc<dyn Replica>, file: StateFile, log: Log, now: AppliedState) -> Self {
         let applied = watch::Sender::new(now.applied.as_ref().map(entry_id));
-        let digests = Mutex::new(Digests::of(&now.state));
+        let digests = Mutex::new(Digests::from_state(&now.state));
         let changes = watch::Sender::default();
         Self {
             now: Mutex::new(now),
@@ -165,11 +165,11 @@ impl Machine {
             let applied = match entry.payload {
                 // `pass` only advances the last applied entry.
                 Payload::Blank => {
-                    state.pass(id);
+                    state.skip(id);
                     (None, None)
                 }
                 Payload::Membership(new) => {
-                    state.pass(id);
+                    state.skip(id);
                     now.membership = StoredMembership::new(Some(entry.log_id), new);
                     membership = Some(Membership::from_stored(&now.membership));
                     (None, None)
@@ -189,7 +189,7 @@ impl Machine {
                 }
             };
             now.applied = Some(entry.log_id);
-            digests.pass(id);
+            digests.note_applied(id);
             applied
         };
         let applied = Applied { entry: id, command, effect, membership, applications, learners };
@@ -249,7 +249,7 @@ impl RaftStateMachine<Types> for Machine {
             Ok(())
         })
         .await?;
-        *self.0.digests.lock() = Digests::of(&now.state);
+        *self.0.digests.lock() = Digests::from_state(&now.state);
         *self.0.now.lock() = now;
         self.0.applied.send_replace(Some(applied));
         self.0.changes.send_replace(());

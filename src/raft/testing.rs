@@ -141,7 +141,7 @@ impl TestReplica {
 }
 
 impl Replica for TestReplica {
-    fn begins(&self, _: &State) -> io::Result<()> {
+    fn on_replay_start(&self, _: &State) -> io::Result<()> {
         Ok(())
     }
 

@@ -37,8 +37,7 @@ pub struct DatabaseTransfer {
     /// Bytes of pages that the receiver had from the beginning.
     pub before: u64,
     /// The size of the database in bytes.
-    // RENAME of -> total
-    pub of: u64,
+    pub total: u64,
     /// The time since the transfer began.
     pub since: Duration,
 }
@@ -164,7 +163,7 @@ impl TransferProgress {
             // Pages that changed are sent again, so that more bytes may be sent than there are.
             done: self.done.load(Ordering::Relaxed).min(total),
             before: self.before.load(Ordering::Relaxed).min(total),
-            of: total,
+            total,
             since: self.since.elapsed(),
         }
     }

@@ -15,7 +15,7 @@ use super::source::{Source, block_from};
 use super::workspace::{Workspace, is_staging_name};
 use litefs_py_backup::{BackupError, JointPlan, Moment, Plan, Wanted};
 use litefs_py_base::date::utc;
-use litefs_py_base::patterns::fits;
+use litefs_py_base::patterns::glob_matches;
 use litefs_py_base::{DatabaseName, SQLITE_MAGIC};
 use litefs_py_files::{Entry, FileError, Permissions, TreeCopy};
 use litefs_py_store::beside;
@@ -72,7 +72,7 @@ fn download_tree(
     workspace: &Workspace,
     joint: &JointPlan,
 ) -> Result<Option<TreeCopy>> {
-    let Some(plan) = joint.plans.get(&DatabaseName::of_tree()) else { return Ok(None) };
+    let Some(plan) = joint.plans.get(&DatabaseName::tree()) else { return Ok(None) };
     let file = workspace.path().join("tree");
     let target = source.target.clone();
     source.download(plan, &file, &source.progress("downloading the tree", plan.bytes()))?;
@@ -286,7 +286,7 @@ impl Contents {
     /// Whether `backup.exclude` left a database of this path out at that time.
     pub fn was_excluded(&self, path: &Path) -> bool {
         let path = path.to_string_lossy();
-        self.joint.exclude.iter().any(|pattern| fits(pattern, &path))
+        self.joint.exclude.iter().any(|pattern| glob_matches(pattern, &path))
     }
 
     /// Whether the root is a directory.
@@ -328,7 +328,7 @@ pub fn is_needed_for(root: &Path, name: &DatabaseName) -> bool {
 
 /// The name that a database at this path would have, or `None` if no database can have that path.
 pub fn database_name(path: &Path) -> Option<DatabaseName> {
-    DatabaseName::of_path(path.to_str()?).ok()
+    DatabaseName::from_path(path.to_str()?).ok()
 }
 
 pub fn is_sqlite_file(tree: &TreeCopy, entry: &Entry) -> Result<bool, FileError> {
@@ -397,7 +397,7 @@ pub fn find(
         (_, _, Some(error @ (BackupError::Deleted { .. } | BackupError::TooEarly { .. }))) => {
             Err(error.into())
         }
-        _ => Err(source.lacks(root, at_ms)),
+        _ => Err(source.not_found(root, at_ms)),
     }
 }
 

@@ -87,7 +87,7 @@ impl Job<'_> {
                 has_data(&file, extent.offset..extent.end())
                     && extent
                         .read_from(&file)
-                        .is_ok_and(|bytes| extent.proves(&bytes) == Some(true))
+                        .is_ok_and(|bytes| extent.matches_block_hash(&bytes) == Some(true))
             })
         });
         if !is_there {

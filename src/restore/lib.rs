@@ -30,7 +30,7 @@ pub use downloads::{Outcome, UndoPoint};
 pub use error::{Damage, NodeError, RestoreError};
 pub use in_place::{InPlace, Mount, Options, Undo};
 pub use new_cluster::NewCluster;
-pub use source::{Observer, Source, block_from};
+pub use source::{RestoreObserver, Source, block_from};
 pub use workspace::{Workspace, name_for, private_directory};
 
 /// How many files are restored at a time. Each thread holds a block of up to 4 MiB in memory, and a copy of it.

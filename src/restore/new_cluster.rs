@@ -11,7 +11,7 @@ use super::contents::warn_of_time;
 use super::error::{Damage, Result, cannot};
 use super::source::{Source, unless_damaged};
 use super::workspace::name_for;
-use litefs_py_backup::{Claims, JointPlan, check_room, read_block};
+use litefs_py_backup::{BackupClaims, JointPlan, check_room, read_block};
 use litefs_py_base::DatabaseName;
 use litefs_py_base::clock::signed_unix_ms;
 use litefs_py_base::parallel::in_parallel;
@@ -26,7 +26,7 @@ pub struct NewCluster {
     pub joint: JointPlan,
     /// Identifies the original cluster as the backup's writer, so that the new one may continue the backup once that is
     /// gone.
-    pub claims: Claims,
+    pub claims: BackupClaims,
     /// The databases that are left out, and the files that lack a block.
     pub damage: Damage,
     /// The total size of the blocks.
@@ -38,13 +38,13 @@ impl NewCluster {
     pub fn plan(source: &Source, at_ms: Option<i64>, directory: PathBuf) -> Result<Self> {
         let (joint, damage) = source.joint_plan(at_ms, &|_| true)?;
         if joint.plans.is_empty() && damage.is_empty() {
-            return Err(source.lacks(Path::new(""), at_ms));
+            return Err(source.not_found(Path::new(""), at_ms));
         }
         warn_of_time(source, &joint);
         // This machine's clock may be behind those of the original.
         let newest = JointPlan::one_by_one(&source.target, &source.catalog, None, &|_| true);
         let restored_ms = signed_unix_ms().max(newest.map_or(0, |newest| newest.time_ms));
-        let claims = Claims::of_original(source.catalog.summary.claim, restored_ms);
+        let claims = BackupClaims::from_restore(source.catalog.summary.claim, restored_ms);
         let new = Self { directory, joint, claims, damage, block_bytes: 0 };
         let there = |name| new.file(name).metadata().map_or(0, |file| file.len());
         let needed =
@@ -63,7 +63,7 @@ impl NewCluster {
     pub fn download(&mut self, source: &Source, blocks: &BlockStore) -> Result<()> {
         std::fs::create_dir_all(&self.directory).map_err(cannot("make", &self.directory))?;
         self.download_databases(source)?;
-        if self.joint.plans.contains_key(&DatabaseName::of_tree()) {
+        if self.joint.plans.contains_key(&DatabaseName::tree()) {
             self.download_blocks(source, blocks)?;
         }
         source.check_damage(&self.damage)
@@ -89,7 +89,7 @@ impl NewCluster {
 
     /// Downloads the blocks that the tree uses, and records the files that have a damaged one.
     fn download_blocks(&mut self, source: &Source, store: &BlockStore) -> Result<()> {
-        let tree = self.file(&DatabaseName::of_tree());
+        let tree = self.file(&DatabaseName::tree());
         let blocks = TreeCopy::used_blocks(&tree).map_err(cannot("read", &tree))?;
         self.block_bytes = blocks.iter().map(|(_, block)| block.bytes).sum();
         let missing = blocks.iter().filter(|(_, block)| !store.has(block));

@@ -27,7 +27,7 @@ pub struct Source {
     pub catalog: Catalog,
     /// The node's `backup.exclude`, if there is a node.
     pub exclude: Vec<String>,
-    pub observer: &'static dyn Observer,
+    pub observer: &'static dyn RestoreObserver,
     /// Whether a restore leaves out what is damaged, instead of failing.
     pub skips_damaged: bool,
     /// Since when the target has lacked changes of the cluster, if a node has said so.
@@ -36,13 +36,12 @@ pub struct Source {
 
 impl Source {
     /// Opens the target, and reads its catalog.
-    pub fn open(settings: &BackupTarget, observer: &'static dyn Observer) -> Result<Self> {
-        Self::of(Target::open(settings)?, observer)
+    pub fn open(settings: &BackupTarget, observer: &'static dyn RestoreObserver) -> Result<Self> {
+        Self::new(Target::open(settings)?, observer)
     }
 
     /// Reads the catalog of a target that is open.
-    // RENAME of -> new
-    pub fn of(target: Target, observer: &'static dyn Observer) -> Result<Self> {
+    pub fn new(target: Target, observer: &'static dyn RestoreObserver) -> Result<Self> {
         let catalog = Catalog::read(&target)?;
         Ok(Self {
             target,
@@ -59,7 +58,7 @@ impl Source {
     #[must_use]
     pub fn for_restore(self, skips_damaged: bool) -> Self {
         let observer = self.observer;
-        let target = self.target.patient(Arc::new(move |why| observer.waits(why)));
+        let target = self.target.patient(Arc::new(move |why| observer.retrying(why)));
         Self { target, skips_damaged, ..self }
     }
 
@@ -90,8 +89,7 @@ impl Source {
     }
 
     /// The error for a path that did not exist at that time.
-    // RENAME lacks -> not_found
-    pub fn lacks(&self, path: &Path, at_ms: Option<i64>) -> RestoreError {
+    pub fn not_found(&self, path: &Path, at_ms: Option<i64>) -> RestoreError {
         let what =
             if path.as_os_str().is_empty() { "anything".into() } else { path.to_string_lossy() };
         let when = match at_ms {
@@ -100,7 +98,7 @@ impl Source {
             }
             None => "now; if it was deleted, name a time before that".to_owned(),
         };
-        RestoreError::Absent { what: what.into_owned(), place: self.target.place(""), when }
+        RestoreError::Absent { what: what.into_owned(), place: self.target.url_of(""), when }
     }
 
     /// Plans the needed databases as of one restore point. If damage is skipped, it tries each database by itself, and
@@ -177,13 +175,11 @@ pub fn block_from(target: &Target, block: &Block) -> Result<Content, BlockError>
 }
 
 /// Shows the user what a restore is doing.
-// RENAME Observer -> RestoreObserver
-pub trait Observer: Sync {
+pub trait RestoreObserver: Sync {
     fn warn(&self, line: &str);
 
     /// Reports that requests to the backup have failed repeatedly, and that the restore keeps trying.
-    // RENAME waits -> retrying
-    fn waits(&self, why: &str);
+    fn retrying(&self, why: &str);
 
     fn progress(&self, step: &str, done_bytes: u64, all_bytes: u64);
 
@@ -192,14 +188,14 @@ pub trait Observer: Sync {
 
 /// Counts the bytes of one step, on any number of threads.
 pub struct Progress {
-    observer: &'static dyn Observer,
+    observer: &'static dyn RestoreObserver,
     step: &'static str,
     done_bytes: Mutex<u64>,
     all_bytes: u64,
 }
 
 impl Progress {
-    pub fn new(observer: &'static dyn Observer, step: &'static str, all_bytes: u64) -> Self {
+    pub fn new(observer: &'static dyn RestoreObserver, step: &'static str, all_bytes: u64) -> Self {
         Self { observer, step, done_bytes: Mutex::new(0), all_bytes }
     }
 

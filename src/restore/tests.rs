@@ -5,7 +5,9 @@ use std::path::{Path, PathBuf};
 
 use tempfile::TempDir;
 
-use crate::{Contents, Item, Observer, Owner, RestoreError, Source, Workspace, copy_out, find};
+use crate::{
+    Contents, Item, Owner, RestoreError, RestoreObserver, Source, Workspace, copy_out, find,
+};
 use litefs_py_backup::{BackupError, Shortfall, Wanted};
 use litefs_py_base::{DatabaseName, Txid};
 use litefs_py_config::BackupTarget;
@@ -16,9 +18,9 @@ const KEEPS_EXISTING: bool = false;
 
 struct Silent;
 
-impl Observer for Silent {
+impl RestoreObserver for Silent {
     fn warn(&self, _: &str) {}
-    fn waits(&self, _: &str) {}
+    fn retrying(&self, _: &str) {}
     fn progress(&self, _: &str, _: u64, _: u64) {}
     fn step_ended(&self) {}
 }

@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use crate::error::{SeedError, failed};
 use crate::project::Project;
 use crate::seed::Seed;
-use litefs_py_applications::definition::Claims;
+use litefs_py_applications::definition::HostResources;
 use litefs_py_base::durable;
 use litefs_py_guard::compose::config::Config;
 use litefs_py_guard::compose::reader::{Reading, read};
@@ -32,7 +32,7 @@ impl TryFrom<OptionTexts> for StoredOptions {
     type Error = GuardError;
 
     fn try_from(texts: OptionTexts) -> Result<Self, GuardError> {
-        Ok(Self { parsed: Options::of_texts(&texts)?, texts })
+        Ok(Self { parsed: Options::from_texts(&texts)?, texts })
     }
 }
 
@@ -61,7 +61,7 @@ pub struct Application {
     /// The resources that it occupies on each machine, such as ports, so that two applications cannot take the same
     /// ones. This field and the next are filled only while the seed is being made.
     #[serde(skip)]
-    pub(crate) claims: Claims,
+    pub(crate) claims: HostResources,
     /// What it needs and a blank machine does not provide, for a warning to the user.
     #[serde(skip)]
     pub(crate) lacking: Vec<String>,
@@ -79,7 +79,7 @@ impl Application {
         mount: &Path,
         room_bytes: &mut u64,
     ) -> Result<(), SeedError> {
-        self.claims = Claims::of_options(&self.options);
+        self.claims = HostResources::from_options(&self.options);
         self.lacking =
             self.options.unit.iter().map(|unit| format!("the unit {}", unit.0)).collect();
         self.lacking.extend(self.command.first().map(|program| format!("the program {program}")));
@@ -153,7 +153,7 @@ struct CheckedProject {
 fn check_project(options: &Options, mount: &Path) -> Result<CheckedProject, SeedError> {
     let first = options.compose.first().cloned().unwrap_or_default();
     let refuse = |why: String| SeedError::Input(format!("{}: {why}", first.display()));
-    let invocation = Invocation::of(options.compose.clone(), options.env_file.clone());
+    let invocation = Invocation::from_files(options.compose.clone(), options.env_file.clone());
     let Reading { model, files, relative_paths } =
         read(&invocation).map_err(|error| SeedError::Input(error.to_string()))?;
     let root = model.directory();

@@ -111,7 +111,7 @@ impl Seed {
         Ok(Self {
             cluster: cluster.to_owned(),
             expires_seconds: u64::MAX,
-            identity: SharedIdentity::of_secret(&key).map_err(input)?,
+            identity: SharedIdentity::from_secret(&key).map_err(input)?,
             machines,
             gateway: None,
             dns: Vec::new(),

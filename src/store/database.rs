@@ -35,7 +35,7 @@ use super::journal_choice::JournalChoice;
 use super::live_wal::LiveWal;
 use super::location::Location;
 use super::lock_cache::LockCacheFiles;
-use super::metadata::Record;
+use super::metadata::DatabaseMetadata;
 use super::pending_frames::PendingFrames;
 use super::ports::Ports;
 use super::read::point::CommittedPages;
@@ -109,7 +109,7 @@ impl Database {
         id: u64,
         directory: &Path,
         generation: u64,
-        metadata: Record,
+        metadata: DatabaseMetadata,
     ) -> Result<Self, StoreError> {
         Self::open_at(id, directory, generation, metadata, None)
     }
@@ -119,7 +119,7 @@ impl Database {
         id: u64,
         directory: &Path,
         generation: u64,
-        metadata: Record,
+        metadata: DatabaseMetadata,
         applied: Option<AppliedState>,
     ) -> Result<Self, StoreError> {
         let recorded = HistoryPoint {
@@ -326,9 +326,8 @@ impl Database {
     }
 
     /// The content of the metadata file, which says up to which transaction the database is durable.
-    // RENAME record -> metadata
-    pub fn record(&self) -> Record {
-        self.history.record()
+    pub fn metadata(&self) -> DatabaseMetadata {
+        self.history.metadata()
     }
 
     /// The open files. Opens them if they are closed.
@@ -472,16 +471,14 @@ impl Database {
 
     /// Gives up the files of a database that was deleted or moved away. They are closed as soon as their last user is
     /// done, and are not opened again.
-    // RENAME let_go_of_files -> release_files
-    pub fn let_go_of_files(&self) {
+    pub fn release_files(&self) {
         self.handles.release();
         self.journal.close();
     }
 
     /// Returns the error for a database whose snapshot was skipped as unnecessary, and which is behind that position
     /// now.
-    // RENAME gone_back -> skipped_snapshot_error
-    pub fn gone_back(&self) -> StoreError {
+    pub fn skipped_snapshot_error(&self) -> StoreError {
         self.location
             .invalid("it is behind the position that it had when a snapshot of it was skipped")
     }

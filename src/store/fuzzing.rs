@@ -3,7 +3,7 @@
 
 #![allow(clippy::missing_panics_doc)] // a panic is what is looked for
 
-use super::metadata::Record;
+use super::metadata::DatabaseMetadata;
 use litefs_py_base::{Checksum, DatabaseName, EntryId, Incarnation, Position, Txid};
 
 /// Parses the bytes as a metadata file, and as the body of one with a valid checksum.
@@ -17,21 +17,21 @@ pub fn record(bytes: &[u8]) {
 }
 
 fn check(bytes: &[u8]) {
-    if let Ok(metadata) = Record::decode(bytes) {
-        let again = metadata.encode().map(|bytes| Record::decode(&bytes));
+    if let Ok(metadata) = DatabaseMetadata::decode(bytes) {
+        let again = metadata.encode().map(|bytes| DatabaseMetadata::decode(&bytes));
         assert_eq!(again, Ok(Ok(metadata)));
     }
 }
 
-fn seed() -> Option<Record> {
-    Some(Record {
+fn seed() -> Option<DatabaseMetadata> {
+    Some(DatabaseMetadata {
         incarnation: Some(Incarnation(7)),
         applied: EntryId { term: 3, index: 99 },
         position: Position { txid: Txid(5), checksum: Checksum(Checksum::FLAG | 0x2a) },
         page_size: 4096,
         pages: 12,
         pinned: Some(99),
-        ..Record::empty(DatabaseName::new("app.db").ok()?)
+        ..DatabaseMetadata::empty(DatabaseName::new("app.db").ok()?)
     })
 }
 

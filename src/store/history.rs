@@ -36,7 +36,7 @@ use super::files::restart_file::RestartValue;
 use super::files::shm::ShmView;
 use super::live_wal::LiveWal;
 use super::location::Location;
-use super::metadata::Record;
+use super::metadata::DatabaseMetadata;
 use super::restart::{AppliedState, save_applied};
 use super::state::{HistoryPoint, HistoryState, TailStage, WalTail};
 use super::waiting::DiskMutex;
@@ -146,8 +146,7 @@ impl History {
     }
 
     /// The content of the metadata file, which says up to which transaction the database is durable.
-    // RENAME record -> metadata
-    pub fn record(&self) -> Record {
+    pub fn metadata(&self) -> DatabaseMetadata {
         self.state.lock().metadata.clone()
     }
 
@@ -421,7 +420,7 @@ impl History {
         tip: WalTip,
     ) -> Result<(), StoreError> {
         let mut state = self.state.lock();
-        let next = IndexHeader::of_tip(&tip, live.change.wrapping_add(1));
+        let next = IndexHeader::from_tip(&tip, live.change.wrapping_add(1));
         wal_index::write_header(view, &next).map_err(|e| self.location.index_error(e))?;
         self.advance(&mut state, preview, entry, snapshot_of, Some(tip));
         Ok(())
@@ -463,7 +462,7 @@ impl History {
     }
 
     /// Remembers the metadata that was just written to disk, and returns the previous one.
-    pub(crate) fn adopt_metadata(&self, metadata: Record) -> Record {
+    pub(crate) fn adopt_metadata(&self, metadata: DatabaseMetadata) -> DatabaseMetadata {
         mem::replace(&mut self.state.lock().metadata, metadata)
     }
 
@@ -500,7 +499,7 @@ impl History {
                 wal_index::append(&view, frame, &[page])
                     .map_err(|e| self.location.index_error(e))?;
             }
-            let next = IndexHeader::of_tip(&tip, live.change.wrapping_add(1));
+            let next = IndexHeader::from_tip(&tip, live.change.wrapping_add(1));
             wal_index::write_header(&view, &next).map_err(|e| self.location.index_error(e))?;
         }
         let mut state = self.state.lock();
@@ -674,7 +673,7 @@ mod tests {
         assert!(matches!(second, Err(StoreError::Unpublished { .. })));
 
         let view = history.wal().view().unwrap();
-        wal_index::write_header(&view, &IndexHeader::of_tip(&tip, 1)).unwrap();
+        wal_index::write_header(&view, &IndexHeader::from_tip(&tip, 1)).unwrap();
         assert_eq!(history.position(), next.position);
     }
 

@@ -74,8 +74,7 @@ impl JournalChoice {
 
     /// Sets whether an application reads the file without the WAL, which is empty. That happens when it has ended the
     /// WAL or switched the database to WAL mode, and has not released the database since.
-    // RENAME rest_wal -> suspend_wal
-    pub fn rest_wal(&self, is_suspended: bool) {
+    pub fn suspend_wal(&self, is_suspended: bool) {
         self.wal_suspended.store(is_suspended, Ordering::Release);
     }
 
@@ -88,8 +87,7 @@ impl JournalChoice {
     ///
     /// # Errors
     /// The file system reports an error.
-    // RENAME keep -> save
-    pub fn keep(&self) -> Result<(), StoreError> {
+    pub fn save(&self) -> Result<(), StoreError> {
         save_wal_left(&self.location.directory(), self.is_wal_left())
     }
 
@@ -124,8 +122,7 @@ impl JournalChoice {
     ///
     /// # Errors
     /// The file cannot be read.
-    // RENAME show_header -> patch_header
-    pub fn show_header(&self, offset: u64, bytes: &mut [u8]) -> Result<(), StoreError> {
+    pub fn patch_header(&self, offset: u64, bytes: &mut [u8]) -> Result<(), StoreError> {
         if !self.is_wal_left() || offset >= header::SIZE as u64 {
             return Ok(());
         }
@@ -188,7 +185,7 @@ mod tests {
         assert_eq!(choice.journal_mode().unwrap(), JournalMode::Rollback);
         choice.show_wal(true);
         assert_eq!(choice.journal_mode().unwrap(), JournalMode::Wal);
-        choice.rest_wal(true);
+        choice.suspend_wal(true);
         assert_eq!(choice.journal_mode().unwrap(), JournalMode::Rollback);
     }
 
@@ -199,7 +196,7 @@ mod tests {
         let next_start = || JournalChoice::new(choice.handles.clone(), choice.history.clone());
         choice.leave_wal(true);
         assert!(!next_start().is_wal_left());
-        choice.keep().unwrap();
+        choice.save().unwrap();
         assert!(next_start().is_wal_left());
     }
 
@@ -209,7 +206,7 @@ mod tests {
         fixture.database.journal_choice().leave_wal(true);
         let shown_counter = |fixture: &Fixture| {
             let mut bytes = fixture.file();
-            fixture.database.journal_choice().show_header(0, &mut bytes).unwrap();
+            fixture.database.journal_choice().patch_header(0, &mut bytes).unwrap();
             assert_eq!(bytes[18..20], [1, 1]);
             u32::from_be_bytes(bytes[24..28].try_into().unwrap())
         };

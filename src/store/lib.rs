@@ -95,35 +95,35 @@ pub use checksums::{ChangeError, Preview};
 pub use commit_time::CommitTime;
 pub use database::Database;
 pub use directory::{
-    Aside, AsideDatabase, AsideGroup, ForeignDatabase, PagesAside, Recovered, Start,
+    Aside, AsideDatabase, AsideGroup, ForeignDatabase, PagesAside, RecoveredDatabases, Start,
     StoppedDatabase, Store, make_slot, move_into_slot,
 };
 pub use error::StoreError;
 pub use external::bare;
 pub use external::error::SqliteFileError;
-pub use external::page_writer::{LaterPages, PageWriter};
+pub use external::page_writer::{LaterPagesChecksum, PageWriter};
 pub use external::replace::{opens_as_database, replace};
 pub use external::sqlite_check::{
     beside, find_corruption, immutable_uri, play_back, quick_check, read_schema,
 };
-pub use external::sqlite_file::{Encoded, SqliteFile, Stamp};
+pub use external::sqlite_file::{EncodedDatabase, FileStamp, SqliteFile};
 pub use file_handles::FileHandles;
 pub use files::bytes::{PeriodicSync, read_or_zeros};
 pub use files::open_files::OpenFiles;
 pub use files::page_file::PageFile;
-pub use files::restart_file::Inherited;
+pub use files::restart_file::InheritedRestartState;
 pub use history::History;
 pub use journal_choice::JournalChoice;
 pub use live_wal::{LiveWal, WalWriterState};
 pub use lock_cache::{LockCache, LockCacheFiles, SharedTxids};
-pub use metadata::Record;
+pub use metadata::DatabaseMetadata;
 pub use own::{OwnConnection, OwnPages, OwnTransaction};
 pub use pending_frames::PendingFrames;
 pub use ports::Ports;
 pub use read::point::CommittedPages;
 pub use read::reader::Readers;
 pub use read::scrub::Scrubber;
-pub use read::{Image, Reading, Scrubbed, Snapshot};
+pub use read::{Image, IncrementalRead, ScrubFindings, Snapshot};
 pub use restart::RestartState;
 pub use rollback_journal::RollbackJournal;
 pub use state::{TailStage, WalTail};

@@ -48,8 +48,7 @@ pub struct WalWriterState {
     /// Whether that connection will wait for the verdict on its commit after it has released the lock.
     pub awaits_verdict: bool,
     /// Whether other writers are queuing for the lock.
-    // RENAME is_awaited -> has_waiters
-    pub is_awaited: bool,
+    pub has_waiters: bool,
 }
 
 /// Access to the WAL and the wal-index of one database. Applications change both without telling the daemon, so this
@@ -113,7 +112,7 @@ impl<'a> LiveWal<'a> {
         let view = self.header_view().ok()?;
         Some(WalWriterState {
             awaits_verdict: view.load(0, GROUP_WORD) & WRITER_AWAITS_VERDICT != 0,
-            is_awaited: view.load(0, QUEUE_WORD) & HAS_WAITERS != 0,
+            has_waiters: view.load(0, QUEUE_WORD) & HAS_WAITERS != 0,
         })
     }
 

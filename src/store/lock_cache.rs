@@ -49,8 +49,7 @@ pub struct LockCache {
 
 impl LockCache {
     /// The word with the state of the lock on this read mark, or `None` if there is no such mark.
-    // RENAME word -> read_lock
-    pub fn word(&self, mark: usize) -> Option<&AtomicU32> {
+    pub fn read_lock(&self, mark: usize) -> Option<&AtomicU32> {
         if mark < READERS { self.view.word(0, mark) } else { None }
     }
 
@@ -150,10 +149,10 @@ mod tests {
         let location = Location::new(DatabaseName::new("app.db").unwrap(), directory.path());
         let files = LockCacheFiles::new(&location);
         let (cache, _file) = files.create(3, 9).unwrap();
-        cache.word(1).unwrap().store(42, Ordering::SeqCst);
+        cache.read_lock(1).unwrap().store(42, Ordering::SeqCst);
         let found = files.inherited().unwrap().pop().unwrap();
         assert_eq!((found.handle, found.owner), (3, 9));
-        assert_eq!(found.word(1).unwrap().load(Ordering::SeqCst), 42);
+        assert_eq!(found.read_lock(1).unwrap().load(Ordering::SeqCst), 42);
         files.remove(&cache).unwrap();
         assert!(files.inherited().unwrap().is_empty());
     }

@@ -26,8 +26,7 @@ const HEAD: usize = 16;
 /// The durable state of one database. The database file, together with the pinned file if there is one, has every
 /// transaction up to `applied`. It may have parts of later ones, which the Raft log will replay.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-// RENAME Record -> DatabaseMetadata
-pub struct Record {
+pub struct DatabaseMetadata {
     pub name: DatabaseName,
     /// Tells this database from earlier ones with the same name. It is `None` until the first commit.
     pub incarnation: Option<Incarnation>,
@@ -61,7 +60,7 @@ pub(super) enum DecodeError {
     Size { pages: u32, page_size: u32 },
 }
 
-impl Record {
+impl DatabaseMetadata {
     /// The metadata of an empty database.
     pub fn empty(name: DatabaseName) -> Self {
         Self {
@@ -139,15 +138,15 @@ mod tests {
     use super::*;
     use litefs_py_base::{Checksum, Txid};
 
-    fn record() -> Record {
-        Record {
+    fn record() -> DatabaseMetadata {
+        DatabaseMetadata {
             incarnation: Some(Incarnation(7)),
             applied: EntryId { term: 3, index: 99 },
             position: Position { txid: Txid(5), checksum: Checksum(Checksum::FLAG | 0x2a) },
             page_size: 4096,
             pages: 12,
             pinned: Some(99),
-            ..Record::empty(DatabaseName::new("app.db").unwrap())
+            ..DatabaseMetadata::empty(DatabaseName::new("app.db").unwrap())
         }
     }
 
@@ -155,9 +154,9 @@ mod tests {
     fn a_record_reads_back() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("record");
-        assert_eq!(Record::read(&path).unwrap(), None);
+        assert_eq!(DatabaseMetadata::read(&path).unwrap(), None);
         record().write(&path).unwrap();
-        assert_eq!(Record::read(&path).unwrap(), Some(record()));
+        assert_eq!(DatabaseMetadata::read(&path).unwrap(), Some(record()));
     }
 
     #[test]
@@ -166,8 +165,8 @@ mod tests {
         for at in 0..bytes.len() {
             let mut damaged = bytes.clone();
             damaged[at] ^= 0x10;
-            assert!(Record::decode(&damaged).is_err(), "byte {at}");
-            assert!(Record::decode(&bytes[..at]).is_err(), "cut at {at}");
+            assert!(DatabaseMetadata::decode(&damaged).is_err(), "byte {at}");
+            assert!(DatabaseMetadata::decode(&bytes[..at]).is_err(), "cut at {at}");
         }
     }
 
@@ -181,6 +180,6 @@ mod tests {
         ]
         .concat();
         assert_eq!(record().encode().unwrap(), kept);
-        assert_eq!(Record::decode(&kept).unwrap(), record());
+        assert_eq!(DatabaseMetadata::decode(&kept).unwrap(), record());
     }
 }

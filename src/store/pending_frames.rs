@@ -59,8 +59,7 @@ impl<'a> PendingFrames<'a> {
 
     /// Makes a tail that is overdue, because no quorum answers, survive a power loss. It syncs the files and creates a
     /// marker, by which the next start knows to copy the database to `aside` before it discards the WAL.
-    // RENAME keep -> sync_overdue
-    pub fn keep(&self) -> Result<(), StoreError> {
+    pub fn sync_overdue(&self) -> Result<(), StoreError> {
         let files = self.handles.files()?;
         let path = self.overdue_path();
         let sync = || {
@@ -73,8 +72,7 @@ impl<'a> PendingFrames<'a> {
     }
 
     /// Removes the marker of [`Self::sync_overdue`], once the tail has ended.
-    // RENAME forget_kept -> clear_overdue
-    pub fn forget_kept(&self) {
+    pub fn clear_overdue(&self) {
         // If the file stays, a start sets a copy aside that nobody needs.
         let _ = fs::remove_file(self.overdue_path());
     }
@@ -164,7 +162,7 @@ impl<'a> PendingFrames<'a> {
             wal_index::append(&view, first_frame, &page_numbers)?;
             wal_index::write_header(
                 &view,
-                &IndexHeader::of_tip(&tip, live.change.wrapping_add(1)),
+                &IndexHeader::from_tip(&tip, live.change.wrapping_add(1)),
             )?;
             // A checkpoint stops at the lowest mark that a reader holds (`walCheckpoint`, wal.c). It must not stop
             // inside the tail, or the database file would have uncommitted pages. A lower mark harms no reader.

@@ -24,10 +24,10 @@ use serde::{Deserialize, Serialize};
 use super::error::{StoreError, io_at};
 use super::file_handles::FileHandles;
 use super::files::bytes::remove_if_there;
-use super::files::restart_file::{Inherited, RestartValue};
+use super::files::restart_file::{InheritedRestartState, RestartValue};
 use super::history::History;
 use super::live_wal::LiveWal;
-use super::metadata::Record;
+use super::metadata::DatabaseMetadata;
 use super::state::{HistoryPoint, HistoryState};
 use litefs_py_base::Incarnation;
 use litefs_py_logic::sqlite::{IndexHeader, WalTip};
@@ -37,7 +37,7 @@ pub struct RestartState {
     handles: Arc<FileHandles>,
     history: Arc<History>,
     /// The state that the previous daemon left for this one.
-    inherited: Mutex<Option<Inherited>>,
+    inherited: Mutex<Option<InheritedRestartState>>,
 }
 
 impl RestartState {
@@ -46,7 +46,7 @@ impl RestartState {
     }
 
     /// Keeps what the previous daemon left, until it is taken.
-    pub(crate) fn inherit(&self, inherited: Inherited) {
+    pub(crate) fn inherit(&self, inherited: InheritedRestartState) {
         *self.inherited.lock() = Some(inherited);
     }
 
@@ -62,7 +62,7 @@ impl RestartState {
     }
 
     /// What the next daemon would inherit now. Returns `None` if the files are closed.
-    pub fn saved(&self) -> Option<Inherited> {
+    pub fn saved(&self) -> Option<InheritedRestartState> {
         Some(self.handles.files_if_open().ok()?.restart.inherited())
     }
 
@@ -72,7 +72,7 @@ impl RestartState {
     }
 
     /// Takes the state that the previous daemon left. Returns `None` if the files were closed.
-    pub fn take_inherited(&self) -> Option<Inherited> {
+    pub fn take_inherited(&self) -> Option<InheritedRestartState> {
         self.inherited.lock().take()
     }
 
@@ -126,7 +126,7 @@ impl AppliedState {
 
     /// Whether this includes every transaction that the metadata file names. It may not, because that file is written
     /// before a snapshot is copied into the database file.
-    pub fn covers(&self, metadata: &Record) -> bool {
+    pub fn covers(&self, metadata: &DatabaseMetadata) -> bool {
         self.head.entry.index >= metadata.applied.index
     }
 
@@ -181,7 +181,11 @@ mod tests {
     fn what_was_inherited_is_taken_once() {
         let fixture = Fixture::new(JournalMode::Wal);
         let restart = fixture.database.restart_state();
-        restart.inherit(Inherited { users: vec![7], changes_of_users: Vec::new(), proposal: None });
+        restart.inherit(InheritedRestartState {
+            users: vec![7],
+            changes_of_users: Vec::new(),
+            proposal: None,
+        });
         assert_eq!(restart.take_inherited().unwrap().users, [7]);
         assert!(restart.take_inherited().is_none());
     }

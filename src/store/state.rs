@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use super::changed_pages::PageWatches;
 use super::checksum_file::ChecksumFile;
 use super::checksums::{ChecksumTable, Preview};
-use super::metadata::Record;
+use super::metadata::DatabaseMetadata;
 use litefs_py_base::{EntryId, Incarnation, Position, TransactionId};
 use litefs_py_logic::group::WithdrawnGroup;
 use litefs_py_logic::sqlite::WalTip;
@@ -82,7 +82,7 @@ pub struct HistoryState {
     /// The last group commit that was undone. The WAL may have been restarted since.
     pub withdrawn_group: Option<WithdrawnGroup>,
     /// The content of the metadata file.
-    pub metadata: Record,
+    pub metadata: DatabaseMetadata,
     /// Whether the Raft log is being replayed, during which nobody else uses the files.
     pub recovering: bool,
     pub watches: PageWatches,

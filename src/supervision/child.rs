@@ -41,8 +41,7 @@ pub struct StartError {
 
 impl StartError {
     /// Returns a function that turns an I/O error into the error of the program with this name.
-    // RENAME of -> for_program
-    pub fn of(name: &str) -> impl Fn(io::Error) -> Self {
+    pub fn for_program(name: &str) -> impl Fn(io::Error) -> Self {
         move |source| Self { name: name.to_owned(), source }
     }
 }
@@ -237,7 +236,7 @@ pub async fn kill_orphans() {
         Some((file.dev(), file.ino()))
     };
     let is_orphan = |pid: &u32| {
-        Stat::of(pid).is_some_and(|it| it.parent() == std::process::id() && !it.is_zombie())
+        Stat::read(pid).is_some_and(|it| it.parent() == std::process::id() && !it.is_zombie())
             && !CHILDREN.lock().contains(pid)
             && program(&pid.to_string()) != program("self")
     };

@@ -62,6 +62,6 @@ mod tests {
     #[tokio::test]
     async fn a_panic_is_noticed() {
         Tasks::default().spawn(async { panic!("on purpose") });
-        tokio::time::timeout(Duration::from_secs(30), panics::first()).await.unwrap();
+        tokio::time::timeout(Duration::from_secs(30), panics::wait_for_panic()).await.unwrap();
     }
 }

@@ -23,7 +23,7 @@ use std::cmp::Reverse;
 use std::io;
 use std::time::Duration;
 
-use crate::{Answer, Caller, Credibility, Question, Recognition, Record};
+use crate::{Answer, Caller, Credibility, Question, Recognition, WitnessRecord};
 use litefs_py_base::clock::signed_unix_ms;
 use litefs_py_base::{EntryId, NodeId};
 
@@ -34,7 +34,7 @@ pub(crate) const WRITE_INTERVAL: Duration = Duration::from_secs(8);
 /// The witness's state in memory, which answers the requests of the nodes.
 pub struct Lender {
     /// The present record. Only its floor may be ahead of the disk.
-    record: Record,
+    record: WitnessRecord,
     callers: Callers,
     /// Whether the witness had a vote when it started, so that nodes may know more than it does.
     has_resumed: bool,
@@ -46,7 +46,7 @@ pub struct Lender {
 
 impl Lender {
     /// Starts with the record that was read from the disk.
-    pub fn new(record: Record) -> Self {
+    pub fn new(record: WitnessRecord) -> Self {
         Self {
             has_resumed: record.voter.is_some(),
             record,
@@ -56,7 +56,7 @@ impl Lender {
         }
     }
 
-    pub fn record(&self) -> &Record {
+    pub fn record(&self) -> &WitnessRecord {
         &self.record
     }
 
@@ -65,13 +65,13 @@ impl Lender {
         &mut self,
         question: Question,
         uptime: Duration,
-        write: impl FnOnce(&Record) -> io::Result<()>,
+        write: impl FnOnce(&WitnessRecord) -> io::Result<()>,
     ) -> Answer {
         let Question { swap, caller, must_write } = question;
         let recognition = caller.as_ref().map(|caller| self.learn_from_caller(caller, uptime));
         let is_rightful = recognition.is_some_and(Recognition::is_rightful);
         // Anyone may clear the holder. Only the real node, with a log that reaches the floor, may set one.
-        let is_allowed = |next: &Record| {
+        let is_allowed = |next: &WitnessRecord| {
             let last = caller.as_ref().and_then(|caller| caller.last);
             let is_behind = next.voter == self.record.voter && last < self.record.floor;
             next.holder.is_none() || (is_rightful && !is_behind)
@@ -148,12 +148,12 @@ struct Process {
 
 impl Process {
     /// Whether the process could borrow the vote if it had no twin.
-    fn is_current(&self, record: &Record) -> bool {
+    fn is_current(&self, record: &WitnessRecord) -> bool {
         self.credit != Credibility::Clone && self.voter.is_some() && self.voter == record.voter
     }
 
     /// Orders the processes of one node. The greatest counts as the real node.
-    fn rank(&self, record: &Record) -> impl Ord + use<> {
+    fn rank(&self, record: &WitnessRecord) -> impl Ord + use<> {
         (self.is_current(record), self.credit, Reverse(self.first_request), self.id)
     }
 
@@ -184,7 +184,12 @@ pub struct Callers(Vec<Process>);
 
 impl Callers {
     /// Notes a request, and judges its sender by comparing it with the other processes.
-    pub fn recognise(&mut self, caller: &Caller, record: &Record, now: Duration) -> Recognition {
+    pub fn recognise(
+        &mut self,
+        caller: &Caller,
+        record: &WitnessRecord,
+        now: Duration,
+    ) -> Recognition {
         self.0.retain(|process| process.expiry > now);
         let known = self.0.iter().position(|process| process.id == caller.process);
         let known = known.map(|index| self.0.swap_remove(index));
@@ -206,13 +211,13 @@ impl Callers {
     }
 
     /// The last entry that any process which could borrow this record's vote has reported as committed.
-    pub fn committed(&self, record: &Record) -> Option<EntryId> {
+    pub fn committed(&self, record: &WitnessRecord) -> Option<EntryId> {
         let current = self.0.iter().filter(|process| process.is_current(record));
         current.filter_map(|process| process.committed).max()
     }
 
     /// Judges a process, which is not in the list at this moment, against those that are.
-    fn compare(&self, process: &Process, record: &Record) -> Recognition {
+    fn compare(&self, process: &Process, record: &WitnessRecord) -> Recognition {
         let mut current = self.0.iter().filter(|other| other.is_current(record));
         let mut twins = self.0.iter().filter(|other| other.is_twin_of(process));
         let mut rivals = current

@@ -25,7 +25,7 @@ pub use client::WitnessError;
 pub use client::{Client, Witness};
 pub use lender::Lender;
 pub use messages::{Answer, Caller, Credibility, Question, Recognition};
-pub use record::{LoanRefusal, Owner, Record};
+pub use record::{LoanRefusal, Owner, WitnessRecord};
 pub use server::serve;
 pub use store::{Store, StoreError, TOKEN_FILE};
 pub use token::{Token, TokenError};

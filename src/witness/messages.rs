@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::{LoanRefusal, Record, WitnessError};
+use crate::{LoanRefusal, WitnessError, WitnessRecord};
 use litefs_py_base::{EntryId, NodeId};
 
 /// A question together with the secret from the witness's token, which authenticates the node.
@@ -26,7 +26,7 @@ pub struct Request {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Question {
     /// A new record, which replaces the present one if it has the next generation.
-    pub swap: Option<Record>,
+    pub swap: Option<WitnessRecord>,
     /// The node that asks. It is `None` for a one-off request, such as a check before the witness is added.
     pub caller: Option<Caller>,
     /// The witness writes its record even if that has not changed, which tests its disk.
@@ -50,7 +50,7 @@ pub struct Caller {
     /// The last entry that the node knows to be committed.
     pub committed: Option<EntryId>,
     /// The record in the last answer that the node got from this witness. It corrects a witness that was restored.
-    pub seen: Option<Record>,
+    pub seen: Option<WitnessRecord>,
     /// The receipt in that answer, or 0 before the first one. Nodes of 0.5.0 send none.
     pub receipt: Option<u64>,
 }
@@ -123,7 +123,7 @@ pub enum Reply {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Answer {
     /// The record after the request.
-    pub record: Record,
+    pub record: WitnessRecord,
     /// Whether the request had a swap, which has succeeded and is on the witness's disk.
     pub is_swapped: bool,
     /// The witness's clock, in milliseconds since 1970.

@@ -17,8 +17,7 @@ use litefs_py_base::{EntryId, NodeId};
 
 /// The state that a witness stores. The default is that of a witness which no cluster uses.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-// RENAME Record -> WitnessRecord
-pub struct Record {
+pub struct WitnessRecord {
     /// The version of the record, which rises by one with each swap.
     pub generation: u64,
     /// The cluster that uses the witness, if any.
@@ -66,7 +65,7 @@ pub enum LoanRefusal {
     Clone,
 }
 
-impl Record {
+impl WitnessRecord {
     /// Replaces this record by `next` if that was derived from this generation, and returns whether it did. The floor may
     /// have risen since `next` was derived, and is never lowered.
     pub fn swap(&mut self, mut next: Self) -> bool {

@@ -17,7 +17,7 @@ use rand::rngs::SysRng;
 use rustix::fs::{Access, access, statvfs};
 use serde::{Deserialize, Serialize};
 
-use crate::{Answer, Lender, Question, Record, Token};
+use crate::{Answer, Lender, Question, Token, WitnessRecord};
 use litefs_py_base::durable;
 use litefs_py_mesh::{Identity, PinnedServer, ca_sha256, self_signed};
 
@@ -50,7 +50,7 @@ struct State {
     key_pem: String,
     /// The secret that each request of a node must contain.
     secret: [u8; 16],
-    record: Record,
+    record: WitnessRecord,
 }
 
 impl State {
@@ -58,7 +58,7 @@ impl State {
         let Identity { chain_pem, key_pem } = self_signed()?;
         let mut secret = [0; 16];
         SysRng.try_fill_bytes(&mut secret).map_err(io::Error::other)?;
-        let record = Record::default();
+        let record = WitnessRecord::default();
         Ok(Self { version: VERSION, certificate_pem: chain_pem, key_pem, secret, record })
     }
 
@@ -130,7 +130,7 @@ impl Store {
         &self.token
     }
 
-    pub fn record(&self) -> &Record {
+    pub fn record(&self) -> &WitnessRecord {
         self.lender.record()
     }
 

@@ -6,7 +6,7 @@ use std::fmt;
 use std::str::FromStr;
 
 use litefs_py_base::{hex, unhex};
-use litefs_py_mesh::as_typed;
+use litefs_py_mesh::clean_pasted_token;
 
 const PREFIX: &str = "lfsw1.";
 
@@ -38,7 +38,7 @@ impl FromStr for Token {
     type Err = TokenError;
 
     fn from_str(text: &str) -> Result<Self, TokenError> {
-        let text = as_typed(text);
+        let text = clean_pasted_token(text);
         let parts = text.strip_prefix(PREFIX).ok_or(TokenError::Prefix)?.split_once('.');
         let read = |(hash, secret)| {
             Some(Self { certificate_sha256: unhex(hash)?, secret: unhex(secret)? })

@@ -17,7 +17,7 @@ struct Store;
 /// The last one begins another directory.
 fn samples() -> Vec<(Block, Content)> {
     let sample = |(id, bytes): (i64, usize)| {
-        let content = Content::of_bytes(vec![id.to_le_bytes()[0] | 1; bytes]);
+        let content = Content::from_bytes(vec![id.to_le_bytes()[0] | 1; bytes]);
         (Block { id, sha256: content.sha256, bytes: bytes as u64 }, content)
     };
     [(1, 70_000), (2, 5000), (GROUP_IDS, 70_000)].map(sample).into()

@@ -164,7 +164,7 @@ impl Subject for Install {
         };
         connect(database);
         for number in
-            (0..logged).filter(|number| id(*number).index > database.record().applied.index)
+            (0..logged).filter(|number| id(*number).index > database.metadata().applied.index)
         {
             database.apply_in_place(&self.ours[number].ltx[..], id(number)).unwrap();
         }

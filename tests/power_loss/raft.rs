@@ -93,7 +93,7 @@ impl Group {
         let mesh = Mesh::new(MeshConfig {
             cluster: "power".into(),
             identity: self.identity.clone(),
-            me: me.clone(),
+            local: me.clone(),
             peers: vec![me],
             ca_pem: self.ca_pem.clone(),
         })

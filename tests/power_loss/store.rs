@@ -115,7 +115,7 @@ impl Life<'_> {
             Entry::Commit(name, number) => {
                 let ltx = &self.of.histories[name][number].ltx[..];
                 let database = self.made(name);
-                if database.record().applied.index >= index {
+                if database.metadata().applied.index >= index {
                     return;
                 }
                 if self.serving && database.journal_mode().unwrap() == JournalMode::Wal {
@@ -247,7 +247,7 @@ impl Life<'_> {
     fn check_purged(&self, purged: u64, going: bool) {
         for (name, at, _) in self.expected(purged) {
             if let Some(database) = self.database(name) {
-                let applied = database.record().applied.index;
+                let applied = database.metadata().applied.index;
                 assert!(applied >= at, "{name} is as of {applied}, the log begins at {at}");
                 continue;
             }

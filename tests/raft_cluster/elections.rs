@@ -168,7 +168,7 @@ async fn an_emptied_voter_does_not_vote_until_it_has_caught_up() {
     let until = Instant::now() + Duration::from_secs(2);
     while Instant::now() < until {
         for (id, running) in &world.running {
-            assert!(!running.node.leadership().borrow().me_leading, "{id:?} leads");
+            assert!(!running.node.leadership().borrow().is_leader, "{id:?} leads");
         }
         tokio::time::sleep(Duration::from_millis(20)).await;
     }

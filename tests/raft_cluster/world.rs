@@ -153,7 +153,7 @@ impl World {
         let mesh = Mesh::new(MeshConfig {
             cluster: "test".into(),
             identity: self.ca.issue(&me.name).unwrap(),
-            me,
+            local: me,
             peers: self.peers.clone(),
             ca_pem: self.ca.certificate_pem().into(),
         })
@@ -241,7 +241,7 @@ impl World {
     pub async fn leader(&self) -> NodeId {
         until("a leader", || async {
             let all = self.running.iter().map(|(id, one)| (*id, *one.node.leadership().borrow()));
-            let (id, newest) = all.max_by_key(|(_, now)| (now.term, now.me_leading))?;
+            let (id, newest) = all.max_by_key(|(_, now)| (now.term, now.is_leader))?;
             newest.first_entry_applied.then_some(id)
         })
         .await
@@ -250,7 +250,7 @@ impl World {
     /// The next transaction of a database, as the leader knows it.
     pub fn commit(&mut self, leader: NodeId, name: &str, payload: Payload) -> Command {
         self.sequence += 1;
-        let database = DatabaseName::of_path(name).unwrap();
+        let database = DatabaseName::from_path(name).unwrap();
         let state = self.node(leader).state();
         let present = state.database(&database);
         let base = present.map_or(Position::EMPTY, |present| present.position);

@@ -18,8 +18,8 @@ use futures::executor::block_on;
 use litefs_py_base::ports::{ByteRange, LockKind};
 use litefs_py_commit::file_api::Access;
 use litefs_py_files::{
-    Entry, FileError, Files, Holder, Instance, Lease, LockRequest, Locker, NewEntry, Opener,
-    Permissions, ROOT, Renaming, RequestId, Timing, Writing,
+    Entry, FileError, FileInstance, Files, Holder, Lease, LockRequest, Locker, NewEntry, Opener,
+    Permissions, ROOT, RenameMode, RequestId, Timing, WriteMode,
 };
 
 use crate::app::{self, COUNTS, add};
@@ -103,7 +103,7 @@ fn round(sim: &Sim, files: &Files, node: usize) -> Result<()> {
     write(files, &create(sim, files, &draft)?, &content(number), None)?;
     let from = (ROOT, draft.as_bytes());
     let to = (ROOT, name.as_bytes());
-    block_on(files.names.rename(from, to, Renaming::Replace, (UNSEEN, UNSEEN)))?;
+    block_on(files.names.rename(from, to, RenameMode::Replace, (UNSEEN, UNSEEN)))?;
 
     // The block that this replaces expires, and the nodes remove it while others arrive.
     if number.is_multiple_of(2) {
@@ -131,12 +131,12 @@ fn number_in(bytes: &[u8], slot: usize) -> u64 {
     bytes.as_chunks().0.get(slot).map_or(0, |bytes| u64::from_be_bytes(*bytes))
 }
 
-fn put(files: &Files, instance: Instance, slot: usize, number: u64) -> Result<()> {
+fn put(files: &Files, instance: FileInstance, slot: usize, number: u64) -> Result<()> {
     block_on(files.content.write(
         instance,
         slot as u64 * 8,
         &number.to_be_bytes(),
-        Writing::AtOffset,
+        WriteMode::AtOffset,
         UNSEEN,
     ))
 }
@@ -244,7 +244,7 @@ fn with_open<T>(
     files: &Files,
     entry: &Entry,
     writes: bool,
-    work: impl FnOnce(Instance) -> Result<T>,
+    work: impl FnOnce(FileInstance) -> Result<T>,
 ) -> Result<T> {
     let instance = files.open_files.instance_of(entry, |_| false)?;
     let handle = app::number();
@@ -255,7 +255,7 @@ fn with_open<T>(
 
 fn write(files: &Files, entry: &Entry, bytes: &[u8], append: Option<u64>) -> Result<()> {
     with_open(files, entry, true, |instance| {
-        let how = append.map_or(Writing::AtOffset, Writing::Append);
+        let how = append.map_or(WriteMode::AtOffset, WriteMode::Append);
         block_on(files.content.write(instance, entry.size, bytes, how, UNSEEN))?;
         block_on(files.content.sync(instance, UNSEEN))
     })

@@ -11,7 +11,8 @@ use futures::executor::block_on;
 use litefs_py_commit::PendingChanges;
 use litefs_py_commit::file_api::Access;
 use litefs_py_files::{
-    Entry, Expected, FileError, FileId, Files, NewEntry, Opener, Renaming, RequestId, Writing,
+    Entry, ExpectedKind, FileError, FileId, Files, NewEntry, Opener, RenameMode, RequestId,
+    WriteMode,
 };
 use litefs_py_mesh::output_gate::OutputGate;
 use rusqlite::Connection;
@@ -150,7 +151,7 @@ impl History {
             self.insert_row()?;
         }
         if found.has_new {
-            block_on(files.names.remove(self.directory, b"new", Expected::File)).ok()?;
+            block_on(files.names.remove(self.directory, b"new", ExpectedKind::File)).ok()?;
         }
         Some(())
     }
@@ -163,7 +164,7 @@ impl History {
         let name = step.to_string();
         let from = (self.directory, &b"new"[..]);
         let to = (self.directory, name.as_bytes());
-        block_on(files.names.rename(from, to, Renaming::Replace, (0, 0))).ok()?;
+        block_on(files.names.rename(from, to, RenameMode::Replace, (0, 0))).ok()?;
         self.finish_step(files).ok()?;
         self.insert_row()?;
         match app::chance().below(8) {
@@ -203,7 +204,7 @@ impl History {
             block_on(files.names.remove(
                 self.directory,
                 (step - 2).to_string().as_bytes(),
-                Expected::File,
+                ExpectedKind::File,
             ))?;
         }
         Ok(())
@@ -211,8 +212,9 @@ impl History {
 
     /// Creates the file as the mount does, unless it exists.
     fn write(&self, files: &Files, name: &str, offset: u64, bytes: &[u8]) -> Result<()> {
-        let write =
-            |instance| block_on(files.content.write(instance, offset, bytes, Writing::AtOffset, 0));
+        let write = |instance| {
+            block_on(files.content.write(instance, offset, bytes, WriteMode::AtOffset, 0))
+        };
         if let Some(entry) = files.entry_at(format!("{NAME}/{name}").as_bytes())? {
             return with_open(files, &entry, true, write);
         }
@@ -240,7 +242,7 @@ fn with_open<T>(
     files: &Files,
     entry: &Entry,
     writes: bool,
-    work: impl FnOnce(litefs_py_files::Instance) -> Result<T>,
+    work: impl FnOnce(litefs_py_files::FileInstance) -> Result<T>,
 ) -> Result<T> {
     let instance = files.open_files.instance_of(entry, |_| false)?;
     let handle = app::number();
@@ -250,7 +252,7 @@ fn with_open<T>(
 
 fn close<T>(
     files: &Files,
-    instance: litefs_py_files::Instance,
+    instance: litefs_py_files::FileInstance,
     handle: u64,
     done: Result<T>,
 ) -> Result<T> {

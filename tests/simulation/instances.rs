@@ -14,7 +14,7 @@ use litefs_py_base::{DatabaseName, NodeId};
 use litefs_py_commit::file_api::Access;
 use litefs_py_files::{
     self as files, Entry, FileError, FileId, NewEntry, Opener, Permissions, ROOT, RequestId,
-    Writing,
+    WriteMode,
 };
 use litefs_py_logic::cluster::Change;
 use litefs_py_logic::cluster::applications::{Application, ApplicationChange, Step};
@@ -95,7 +95,7 @@ struct Instance {
     epoch: u64,
     directory: FileId,
     connection: Connection,
-    file: files::Instance,
+    file: files::FileInstance,
     /// The next counts of the database and of the file. Each is `None` while the outcome of a write is not known.
     next: [Option<u64>; 2],
 }
@@ -239,7 +239,7 @@ impl Guard {
     }
 
     fn connect(&self, path: &str) -> Option<Connection> {
-        let name = DatabaseName::of_path(path).unwrap();
+        let name = DatabaseName::from_path(path).unwrap();
         let number = app::number();
         let file = format!("p{number}");
         vfs::admit(&file, &Process::new(&self.up.kernel, &name, number).ok()?);
@@ -275,7 +275,7 @@ impl Instance {
         }
         if let Some(count) = *in_file {
             let record = [count.to_be_bytes(), self.epoch.to_be_bytes()].concat();
-            let how = Writing::Append(app::number());
+            let how = WriteMode::Append(app::number());
             *in_file =
                 match block_on(up.files.content.write(self.file, count * 16, &record, how, 0)) {
                     Ok(()) => {

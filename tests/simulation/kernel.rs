@@ -65,7 +65,7 @@ impl KernelCache for PageCache {
         pages.kept.retain(|page, _| *page < offset / PAGE || *page >= end);
     }
 
-    fn grown(&self, offset: u64, bytes: &[u8]) {
+    fn announce_growth(&self, offset: u64, bytes: &[u8]) {
         let mut pages = self.lock();
         pages.drops += 1;
         pages.size = pages.size.max(offset + bytes.len() as u64);

@@ -164,7 +164,7 @@ impl SimGroup {
         tokio::spawn(async move {
             loop {
                 let now = *leadership.borrow_and_update();
-                if now.me_leading {
+                if now.is_leader {
                     sim.ledger.lock().unwrap().leads(group.links.me.node, now.term);
                 }
                 group.leadership.send_replace(leadership_of(now));
@@ -177,7 +177,7 @@ impl SimGroup {
 }
 
 impl Group for SimGroup {
-    fn me(&self) -> NodeId {
+    fn own_id(&self) -> NodeId {
         self.me
     }
 
@@ -195,7 +195,7 @@ impl Group for SimGroup {
 
     fn in_touch(&self) -> bool {
         self.raft.get().is_some_and(|raft| {
-            let leads = raft.leadership().borrow().me_leading;
+            let leads = raft.leadership().borrow().is_leader;
             !leads || raft.quorum_age().is_some_and(|age| age < Duration::from_secs(3))
         })
     }
@@ -267,9 +267,9 @@ struct Observed {
 }
 
 impl Replica for Observed {
-    fn begins(&self, state: &State) -> io::Result<()> {
+    fn on_replay_start(&self, state: &State) -> io::Result<()> {
         self.sim.ledger.lock().unwrap().begins(self.me, state.applied().index);
-        self.databases.begins(state)
+        self.databases.on_replay_start(state)
     }
 
     fn applied(&self, applied: Applied) {
@@ -499,7 +499,7 @@ async fn serve(sim: &Arc<Sim>, life: Life) -> Result<(), Box<dyn Error>> {
         }
     }
     // A clean stop hands leadership over first.
-    if raft.leadership().borrow().me_leading {
+    if raft.leadership().borrow().is_leader {
         let status = raft.status();
         let voters = status.peers.into_iter().filter(|(id, _)| status.voters.contains(id));
         if let Some((to, _)) = voters.max_by_key(|(_, progress)| progress.matched) {

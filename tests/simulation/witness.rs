@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use litefs_py_base::engine::BoxedFuture;
-use litefs_py_logic::cluster::{Change, Registration};
+use litefs_py_logic::cluster::{Change, WitnessRegistration};
 use litefs_py_raft::FormerVoters;
 use litefs_py_raft::links::Links;
 use litefs_py_witness::{Answer, Question, Witness, WitnessError};
@@ -52,7 +52,8 @@ pub fn begin(up: &Up) {
                     let _finished =
                         raft.set_voters(membership.next_voters, FormerVoters::Learners).await;
                 } else if membership.witness.is_none() && raft.state().witness().is_none() {
-                    let witness = Registration { id: 1, address: "w".into(), token: String::new() };
+                    let witness =
+                        WitnessRegistration { id: 1, address: "w".into(), token: String::new() };
                     let _added = raft.change_registry(Change::Witness(Some(witness))).await;
                 }
                 let _adjusted = raft.adjust_witness("simulation").await;

@@ -373,7 +373,7 @@ fn a_restart_leaves_a_waiting_writer_to_the_next_daemon() {
         assert_eq!(holder.run("begin immediate"), "");
         let reserved = request(7, LockFile::Database, byte(locks::RESERVED), LockKind::Exclusive);
         let waiting = send(&cluster.database(2, "app.db"), reserved);
-        let make_way = cluster.nodes[1].databases.closing().make_way(Duration::ZERO);
+        let make_way = cluster.nodes[1].databases.closing().prepare_restart(Duration::ZERO);
         assert!(cluster.nodes[1].runtime.block_on(make_way));
 
         assert_eq!(holder.run("rollback"), "");
@@ -573,14 +573,14 @@ fn a_stop_keeps_what_is_applied() {
         eventually("half of it is applied", || database.begin_to_serve().unwrap());
         // The node may apply entries as fast as they come, so the last one comes after the stop.
         newcomer.group.apply_up_to(all - 1);
-        newcomer.databases.closing().keep_what_is_applied(Duration::ZERO).unwrap();
+        newcomer.databases.closing().make_applied_durable(Duration::ZERO).unwrap();
         newcomer.group.apply_up_to(all);
-        let kept = database.store().record().applied.index;
+        let kept = database.store().metadata().applied.index;
         assert!((half..all).contains(&kept), "{kept} of {all}");
         newcomer.databases.begin_to_serve().unwrap();
         let more = newcomer.databases.visibility().until_all_show(all);
         let more = async { tokio::time::timeout(Duration::from_millis(300), more).await };
         assert!(newcomer.runtime.block_on(more).is_err(), "more is applied");
-        assert_eq!(database.store().record().applied.index, kept);
+        assert_eq!(database.store().metadata().applied.index, kept);
     });
 }

@@ -216,8 +216,7 @@ fn a_row_does_not_precede_its_file_while_the_node_changes_another_file() {
         Installation::begin(cluster, &state).finish();
         assert!(!change.is_finished(), "only the log has its verdict");
         assert_eq!(rows(cluster, 2), "0,1,2");
-        let tree =
-            |node: usize| cluster.nodes[node].databases.position_of(&DatabaseName::of_tree());
+        let tree = |node: usize| cluster.nodes[node].databases.position_of(&DatabaseName::tree());
         assert_eq!(tree(1), tree(0));
         cluster.resume_log_after(2, state);
         change.join().unwrap().unwrap();

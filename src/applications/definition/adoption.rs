@@ -17,7 +17,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use super::database_copy::is_large_database;
-use super::host_resources::Claims;
+use super::host_resources::HostResources;
 use super::kept_container::{KeptContainer, with_scratch};
 use super::mirror::{Progress, copy_all};
 use super::observation::Observation;
@@ -26,7 +26,7 @@ use super::transfer::{Transfer, check_unwritten};
 use super::{Capture, Code, Definition, Installation, Store, UndoPlan};
 use litefs_py_base::accounts::Accounts;
 use litefs_py_base::report::size;
-use litefs_py_guard::compose::{Container, shows};
+use litefs_py_guard::compose::{Container, is_mount_of_place};
 use litefs_py_guard::error::{GuardError, failed};
 use litefs_py_guard::health::first_in_use;
 use litefs_py_guard::holding;
@@ -40,7 +40,7 @@ use litefs_py_guard::payload::Payload;
 use litefs_py_guard::places::{Place, undecided};
 use litefs_py_guard::settings::{Settings, Workload};
 use litefs_py_guard::sharing;
-use litefs_py_guard::tree::{Extent, join, remove_all, walk};
+use litefs_py_guard::tree::{TreeSize, join, remove_all, walk};
 use litefs_py_guard::usual_paths::UsualPaths;
 
 /// From this size on, a directory may be a media library that the user would rather keep on a network share.
@@ -66,7 +66,7 @@ pub enum InitialContent {
     /// This machine has no files for the place.
     Empty,
     /// The place gets a copy of the original, which has this many files and bytes.
-    Copy(Extent),
+    Copy(TreeSize),
 }
 
 /// The options of the command that are not stored in the definition.
@@ -112,7 +112,7 @@ fn notes_on(place: &Place, entries: &[(PathBuf, Metadata)]) -> Vec<String> {
             "{label} belongs to a database server, whose commits become several times slower and write far more to the disks"
         ));
     }
-    if Extent::of(entries).bytes > LIBRARY_BYTES {
+    if TreeSize::from_entries(entries).bytes > LIBRARY_BYTES {
         notes.push(format!("every machine will store all of {label}; if it is on a share, or can be left behind, give --local"));
     }
     let hostname = rustix::system::uname().nodename().to_string_lossy().into_owned();
@@ -219,8 +219,10 @@ impl Adoption {
             let content = match place.original.as_ref().filter(|path| !is_there && path.exists()) {
                 Some(original) => {
                     let entries = walk(original).map_err(failed("read", original))?;
-                    let own: HashSet<_> =
-                        entries.iter().map(|(_, metadata)| FileId::of(metadata)).collect();
+                    let own: HashSet<_> = entries
+                        .iter()
+                        .map(|(_, metadata)| FileId::from_metadata(metadata))
+                        .collect();
                     let unjournaled =
                         unjournaled_databases(&self.observation.pids, |file| own.contains(&file));
                     for (relative, metadata) in &entries {
@@ -233,7 +235,7 @@ impl Adoption {
                                 path.display()
                             )));
                         }
-                        if unjournaled.contains(&FileId::of(metadata)) {
+                        if unjournaled.contains(&FileId::from_metadata(metadata)) {
                             return Err(GuardError::Input(format!(
                                 "{} is written with journal_mode OFF or MEMORY, which the mount refuses; set another mode, or give --local {} if the application can rebuild all that is there",
                                 path.display(),
@@ -246,7 +248,7 @@ impl Adoption {
                     }
                     files.extend(own);
                     self.observation.notes.extend(notes_on(place, &entries));
-                    InitialContent::Copy(Extent::of(&entries))
+                    InitialContent::Copy(TreeSize::from_entries(&entries))
                 }
                 None if is_there => InitialContent::OnTheMount,
                 None => match self.container_with(place) {
@@ -269,7 +271,10 @@ impl Adoption {
         };
         for neighbour in project.neighbours().await? {
             let is_written = |place: &&Place| {
-                neighbour.mounts.iter().any(|mount| mount.is_writable && shows(mount, place))
+                neighbour
+                    .mounts
+                    .iter()
+                    .any(|mount| mount.is_writable && is_mount_of_place(mount, place))
             };
             if let Some(Place { label, .. }) = self.copies().into_iter().find(is_written) {
                 let name = neighbour.name();
@@ -283,7 +288,7 @@ impl Adoption {
 
     /// Finds the container whose writable layer has the files of a place. Returns it with the files' path in it and their
     /// size, or `None` unless the user has chosen to replicate that path.
-    fn container_with(&self, place: &Place) -> Option<(&Container, PathBuf, Extent)> {
+    fn container_with(&self, place: &Place) -> Option<(&Container, PathBuf, TreeSize)> {
         let (_, layout) = self.payload.plan.as_deref()?;
         let chosen = layout
             .moved
@@ -389,9 +394,9 @@ impl Adoption {
     }
 
     /// The number and the size of all files that go to the mount, including the images.
-    pub fn extent(&self) -> Extent {
+    pub fn extent(&self) -> TreeSize {
         let images = self.capture.iter().flat_map(Capture::images).filter_map(|(_, bytes)| bytes);
-        let mut all = Extent { files: 0, bytes: images.sum() };
+        let mut all = TreeSize { files: 0, bytes: images.sum() };
         for (_, content) in &self.places {
             if let InitialContent::Copy(extent) = content {
                 all.files += extent.files;
@@ -481,7 +486,7 @@ impl Adoption {
 
     /// Lists for the user where the original files and containers are kept once the guard has started here.
     pub fn asides(&self) -> Vec<String> {
-        let paths = UsualPaths::of(Installation::new(&self.settings.name).directory()).ok();
+        let paths = UsualPaths::load(Installation::new(&self.settings.name).directory()).ok();
         let describe = |(place, content): &(Place, InitialContent)| {
             let InitialContent::Copy(extent) = content else { return None };
             let original = place.original.as_ref()?;
@@ -554,7 +559,7 @@ impl Adoption {
 
     /// The ports, names and paths that the application occupies on each machine. `definition` has to be
     /// [filled in](Self::fill_in) already.
-    pub fn host_resources(&self, definition: &Definition) -> Claims {
+    pub fn host_resources(&self, definition: &Definition) -> HostResources {
         let project =
             self.payload.plan.as_deref().map(|(model, _)| (&model.config, model.directory()));
         definition.host_resources_with(project)

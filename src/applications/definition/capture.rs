@@ -24,13 +24,15 @@ use litefs_py_base::durable;
 use litefs_py_base::report::size;
 use litefs_py_guard::compose::config::{Config, Text};
 use litefs_py_guard::compose::images::{self, Image, Images};
-use litefs_py_guard::compose::{Docker, Invocation, Layout, Model, Started, override_link, reader};
+use litefs_py_guard::compose::{
+    Docker, Invocation, Layout, Model, ProjectContainers, override_link, reader,
+};
 use litefs_py_guard::error::{GuardError, failed};
 use litefs_py_guard::observation::Port;
 use litefs_py_guard::paths::guard_directory;
 use litefs_py_guard::places::Choices;
 use litefs_py_guard::tool;
-use litefs_py_guard::tree::Extent;
+use litefs_py_guard::tree::TreeSize;
 use litefs_py_guard::usual_paths::ASIDE_SUFFIX;
 use litefs_py_mesh::http::percent_encode_path;
 
@@ -166,7 +168,7 @@ fn store_output(store: &Store, mut command: Command) -> Result<String, GuardErro
         child.stdout.take().map_or(Box::new(io::empty()), |output| Box::new(output));
     let stored = store.put(&mut output);
     drop(output);
-    let ended = tool::judge(&command, child.wait_with_output());
+    let ended = tool::check_output(&command, child.wait_with_output());
     let id = stored?;
     ended.map_err(failed)?;
     Ok(id)
@@ -180,7 +182,7 @@ impl Capture {
         docker: &Docker,
         (model, layout): &(Model, Layout),
         choices: &Choices,
-        started: Option<&Started>,
+        started: Option<&ProjectContainers>,
         last: Option<&ProjectCopy>,
         copies_images: bool,
     ) -> Result<Self, GuardError> {
@@ -224,7 +226,9 @@ impl Capture {
         let sizes: Vec<_> = self
             .frozen
             .iter()
-            .map(|relative| (Extent::at(&directory.join(relative)).bytes, directory.join(relative)))
+            .map(|relative| {
+                (TreeSize::at(&directory.join(relative)).bytes, directory.join(relative))
+            })
             .collect();
         if let Some((_, largest)) = sizes.iter().max()
             && sizes.iter().map(|(bytes, _)| bytes).sum::<u64>() > FILES_BYTES_MAX
@@ -300,7 +304,7 @@ impl Capture {
     async fn choose_images(
         &mut self,
         docker: &Docker,
-        started: Option<&Started>,
+        started: Option<&ProjectContainers>,
         last: Option<&ProjectCopy>,
         copies_images: bool,
     ) -> Result<(), GuardError> {
@@ -409,7 +413,8 @@ impl Capture {
         let cannot_write = failed("write to", &directory);
         fs::create_dir_all(&directory).map_err(&cannot_write)?;
         durable::write_with_mode(&directory, name, 0o600, &text).map_err(cannot_write)?;
-        let read = Model::read(&Invocation::of(vec![directory.join(name)], Vec::new())).await;
+        let read =
+            Model::read(&Invocation::from_files(vec![directory.join(name)], Vec::new())).await;
         // The directory stays if a guard has its files there.
         let _ = fs::remove_file(directory.join(name)).and_then(|()| fs::remove_dir(&directory));
         read.map(drop).map_err(|error| {
@@ -432,7 +437,7 @@ impl Capture {
         for (name, service) in &mut config.services {
             for entry in &mut service.volumes {
                 if let Some(source) = entry.bind_source() {
-                    entry.source = Some(Text::of_path(&self.relocate(&source, directory)));
+                    entry.source = Some(Text::from_path(&self.relocate(&source, directory)));
                 }
             }
             let image = self.model.config.image(name);
@@ -445,7 +450,7 @@ impl Capture {
             .chain(config.configs.values_mut())
             .filter_map(|one| one.file.as_mut())
         {
-            *file = Text::of_path(&self.relocate(&file.path(), directory));
+            *file = Text::from_path(&self.relocate(&file.path(), directory));
         }
         config.make_portable();
         config

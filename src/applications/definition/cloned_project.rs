@@ -115,7 +115,7 @@ impl ProjectCloner<'_> {
         }
         let resources = config.secrets.values_mut().chain(config.configs.values_mut());
         for file in resources.filter_map(|one| one.file.as_mut()) {
-            *file = Text::of_path(&self.relocate(&file.path()));
+            *file = Text::from_path(&self.relocate(&file.path()));
         }
         Ok(notes)
     }
@@ -198,7 +198,7 @@ impl ProjectCloner<'_> {
         for entry in &mut service.volumes {
             let is_shared = match entry.bind_source() {
                 Some(source) => {
-                    entry.source = Some(Text::of_path(&self.relocate(&source)));
+                    entry.source = Some(Text::from_path(&self.relocate(&source)));
                     !source.starts_with(self.original_directory)
                         && !self.replicated.iter().any(|it| source.starts_with(it))
                 }

@@ -26,10 +26,9 @@ use litefs_py_guard::options::{Endpoint, Options};
 
 /// What the user can choose about a clone.
 #[derive(Debug, Clone, Default, clap::Args)]
-// RENAME CloneWishes -> CloneOptions
-pub struct CloneWishes {
+pub struct CloneOptions {
     /// Accept clients of the clone here, such as 127.0.0.1:3000. Repeat it for several ports.
-    #[arg(long, value_name = "ADDRESS", value_parser = Endpoint::of_text)]
+    #[arg(long, value_name = "ADDRESS", value_parser = Endpoint::from_text)]
     listen: Vec<Endpoint>,
     /// The port inside the clone that --listen leads to, such as 8080, or web:8080 for a project. By default, it is the
     /// original's.
@@ -115,7 +114,7 @@ fn served_ports(original: &Definition, config: Option<&Config>) -> Vec<InnerPort
     all.into_iter().collect()
 }
 
-impl CloneWishes {
+impl CloneOptions {
     pub fn command(&self) -> &[String] {
         &self.command
     }
@@ -174,7 +173,7 @@ impl Cloning {
     pub async fn plan(
         original: &Definition,
         pair: &ClonePair<'_>,
-        clone_options: &CloneWishes,
+        clone_options: &CloneOptions,
         node: &str,
         free_ports: impl Iterator<Item = u16>,
     ) -> Result<Self, GuardError> {
@@ -212,7 +211,7 @@ impl Cloning {
             data: Some(pair.data.clone()),
             listen: clone_options.listen.clone(),
             proxy_protocol: original.options.proxy_protocol && !to.is_empty(),
-            to: to.into_iter().map(Endpoint::of_port).collect(),
+            to: to.into_iter().map(Endpoint::from_port).collect(),
             ..without_ties(&original.options)
         };
         if !clone_options.command.is_empty() {
@@ -270,7 +269,7 @@ impl Cloning {
         &mut self,
         mut config: Config,
         pair: &ClonePair<'_>,
-        clone_options: &CloneWishes,
+        clone_options: &CloneOptions,
     ) -> Result<(), GuardError> {
         let Definition { options, places, project: Some(project), observed, .. } =
             &mut self.definition

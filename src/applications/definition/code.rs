@@ -19,8 +19,8 @@ use litefs_py_guard::belongs_to_the_machine;
 use litefs_py_guard::compose::{Layout, Model, PROJECT_DIRECTORY};
 use litefs_py_guard::gaps::is_database;
 use litefs_py_guard::observation::{is_interpreter, path_in};
-use litefs_py_guard::payload::{Kind, Payload};
-use litefs_py_guard::places::is_of_a_run;
+use litefs_py_guard::payload::{Payload, PayloadKind};
+use litefs_py_guard::places::is_runtime_file;
 use litefs_py_guard::settings::Settings;
 use litefs_py_guard::tree::{join, walk};
 
@@ -120,20 +120,20 @@ impl Code {
                     .filter_map(|it| it.original.as_ref())
                     .any(|it| path.starts_with(it))
                 || (choices.is_local(path)
-                    && (is_of_a_run(path) || choices.local.iter().any(|it| it == path)))
+                    && (is_runtime_file(path) || choices.local.iter().any(|it| it == path)))
         };
         let paths = match (&payload.kind, payload.plan.as_deref()) {
-            (Kind::Command(words), _) => {
+            (PayloadKind::Command(words), _) => {
                 named_in(&words.join(" ".as_ref()).to_string_lossy(), &is_data)
             }
-            (Kind::Units(units), _) => {
+            (PayloadKind::Units(units), _) => {
                 let shown =
                     units.all().filter_map(|unit| unit.show("ExecStart,WorkingDirectory").ok());
                 let words = shown
                     .map(|it| format!("{} {}", it.get("ExecStart"), it.get("WorkingDirectory")));
                 words.flat_map(|words| named_in(&words, &is_data)).collect()
             }
-            (Kind::Compose(_), Some((model, layout))) => {
+            (PayloadKind::Compose(_), Some((model, layout))) => {
                 let is_outside =
                     |path: &&PathBuf| path.is_absolute() && !path.starts_with(model.directory());
                 let outside = layout
@@ -143,7 +143,7 @@ impl Code {
                     .filter(|it| may_have_code(it) && !choices.is_local(it));
                 outside.cloned().chain(folders_of_jobs(model, layout)).collect()
             }
-            (Kind::Compose(_), None) => BTreeSet::new(),
+            (PayloadKind::Compose(_), None) => BTreeSet::new(),
         };
         Self::at(paths, &settings.data())
     }

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::code::Code;
-use super::host_resources::Claims;
+use super::host_resources::HostResources;
 use litefs_py_guard::address::AddressSpec;
 use litefs_py_guard::compose::Invocation;
 use litefs_py_guard::compose::config::Config;
@@ -147,7 +147,7 @@ impl Definition {
     }
 
     /// The ports, names and paths that the application occupies on each machine.
-    pub fn host_resources(&self) -> Claims {
+    pub fn host_resources(&self) -> HostResources {
         let Some(project) = &self.project else { return self.host_resources_with(None) };
         match project.config() {
             Ok(config) => self.host_resources_with(Some((&config, project.directory()))),
@@ -157,12 +157,12 @@ impl Definition {
 
     /// Like [`Self::host_resources`], for a definition whose project may not be stored yet. `project` is its Compose
     /// configuration, with the directory of the user's files.
-    pub(super) fn host_resources_with(&self, project: Option<(&Config, &Path)>) -> Claims {
+    pub(super) fn host_resources_with(&self, project: Option<(&Config, &Path)>) -> HostResources {
         // A clone has its own network, and its own view of the paths.
         if self.origin.is_some() {
-            return Claims::from_parts(&self.options, None, &[], project);
+            return HostResources::from_parts(&self.options, None, &[], project);
         }
-        Claims::from_parts(&self.options, self.observed.as_ref(), &self.places, project)
+        HostResources::from_parts(&self.options, self.observed.as_ref(), &self.places, project)
     }
 }
 

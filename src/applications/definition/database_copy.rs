@@ -19,7 +19,9 @@ use std::thread::available_parallelism;
 use litefs_py_base::parallel::in_parallel;
 use litefs_py_guard::gaps::is_database;
 use litefs_py_guard::tree::BLOCK_BYTES;
-use litefs_py_store::{DatabaseHeader, LaterPages, PageWriter, SqliteFile, SqliteFileError};
+use litefs_py_store::{
+    DatabaseHeader, LaterPagesChecksum, PageWriter, SqliteFile, SqliteFileError,
+};
 
 /// Only databases above this size are converted in advance. A smaller one is converted in an instant.
 const BYTES_MIN: u64 = 1 << 20;
@@ -41,7 +43,7 @@ pub(super) struct DatabaseCopy {
     /// The hash of each block of the original as it was last copied. The copy's first page may differ from that.
     block_hashes: Vec<u64>,
     /// The original's first page and the checksum of its other pages, if the last pass has found the copy exact.
-    exact: Option<(Vec<u8>, LaterPages)>,
+    exact: Option<(Vec<u8>, LaterPagesChecksum)>,
 }
 
 /// The hashes and the checksum from one reading of the whole original.
@@ -51,7 +53,7 @@ struct Scan {
     header: DatabaseHeader,
     block_hashes: Vec<u64>,
     /// The checksum of all pages after the first.
-    checksum: LaterPages,
+    checksum: LaterPagesChecksum,
 }
 
 /// Reads `bytes` bytes at `offset`, or fewer if the database ends first.
@@ -75,11 +77,15 @@ impl Scan {
             let bytes = read(&file, *offset, SEGMENT_BYTES)?;
             advance(bytes.len() as u64);
             let hashes: Vec<_> = bytes.chunks(BLOCK_BYTES).map(|it| hasher.hash_one(it)).collect();
-            io::Result::Ok((hashes, LaterPages::of(header.page_size, *offset, &bytes)))
+            io::Result::Ok((
+                hashes,
+                LaterPagesChecksum::from_pages(header.page_size, *offset, &bytes),
+            ))
         };
         let threads = available_parallelism().map_or(1, NonZero::get);
         let segments = in_parallel(threads, &offsets, read_segment).ok()?;
-        let checksum = segments.iter().fold(LaterPages::NONE, |all, (_, sum)| all.and(*sum));
+        let checksum =
+            segments.iter().fold(LaterPagesChecksum::NONE, |all, (_, sum)| all.combine(*sum));
         let block_hashes = segments.into_iter().flat_map(|(hashes, _)| hashes).collect();
         Some(Self { file, first_page, header, block_hashes, checksum })
     }
@@ -109,7 +115,7 @@ impl DatabaseCopy {
     /// Makes the mount convert the ordinary file `to`, a copy of `from` whose blocks have these hashes. It must have no
     /// journal or WAL beside it. Its header may change even if this fails.
     pub fn convert(from: &Path, to: &Path, block_hashes: &[u64]) -> Result<Self, SqliteFileError> {
-        PageWriter::even_out(to)?;
+        PageWriter::fix_page_count(to)?;
         PageWriter::begin(to)?.checksum()?;
         let block_hashes = block_hashes.to_vec();
         Ok(Self { from: from.to_owned(), to: to.to_owned(), block_hashes, exact: None })
@@ -135,7 +141,7 @@ impl DatabaseCopy {
             return Ok(());
         }
         let writer = PageWriter::begin(&self.to)?;
-        if !writer.fits(&scan.header) {
+        if !writer.accepts_pages_of(&scan.header) {
             let why = "the page size or the journal mode of the original has changed".to_owned();
             return Err(SqliteFileError::Update { path: self.to.clone(), why });
         }

@@ -197,7 +197,7 @@ impl Handback {
             };
             let source =
                 source.strip_prefix(&installed).map_or(source.clone(), |it| directory.join(it));
-            let entry = Volume { source: Some(Text::of_path(&source)), ..entry.clone() };
+            let entry = Volume { source: Some(Text::from_path(&source)), ..entry.clone() };
             volumes.services.entry(name.clone()).or_default().volumes.push(entry);
         }
         for (name, hostname) in self.settings.mode.observation().iter().flat_map(|it| &it.hostnames)
@@ -235,11 +235,13 @@ impl Handback {
             keep_differences(&mut volumes, &serde_json::from_str(&printed).unwrap_or_default());
         } else {
             // The user's files need others that the definition does not have.
-            let text = format!("{:#}", project.model)
-                .replace(Text::of_path(installed).escaped(), Text::of_path(directory).escaped());
+            let text = format!("{:#}", project.model).replace(
+                Text::from_path(installed).escaped(),
+                Text::from_path(directory).escaped(),
+            );
             let resolved = directory.join("compose.resolved.yaml");
             write(&resolved, text)?;
-            invocation = Invocation::of(vec![resolved], Vec::new());
+            invocation = Invocation::from_files(vec![resolved], Vec::new());
             automatic = None;
         }
         let own = automatic.clone().unwrap_or_else(|| directory.join("compose.replicated.yaml"));

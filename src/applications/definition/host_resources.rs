@@ -26,8 +26,7 @@ enum HostResource {
 
 /// All that one application occupies on a machine, and the Docker networks that it joins.
 #[derive(Debug, Clone, Default)]
-// RENAME Claims -> HostResources
-pub struct Claims {
+pub struct HostResources {
     all: Vec<HostResource>,
     /// The networks of a project, and those among them that it expects somebody else to provide.
     networks: BTreeSet<String>,
@@ -61,10 +60,9 @@ impl HostResource {
     }
 }
 
-impl Claims {
+impl HostResources {
     /// The ports of `--listen` and `--to`.
-    // RENAME of_options -> from_options
-    pub fn of_options(options: &Options) -> Self {
+    pub fn from_options(options: &Options) -> Self {
         let ports = options.listen.iter().chain(&options.to).map(|endpoint| Port {
             number: endpoint.port,
             protocol: Protocol::Tcp,
@@ -99,7 +97,7 @@ impl Claims {
         places: &[PathBuf],
         project: Option<(&Config, &Path)>,
     ) -> Self {
-        let mut claims = Self::of_options(options);
+        let mut claims = Self::from_options(options);
         if let Some((config, _)) = project {
             claims.add_project(config);
         }

@@ -152,7 +152,7 @@ mod tests {
         assert_eq!(written.len(), 1_000_001);
         version(&"two".repeat(1000));
         assert_eq!(base.metadata().unwrap().ino(), written.ino());
-        assert!(litefs_py_guard::tree::Extent::at(base.parent().unwrap()).bytes < 1_050_000);
+        assert!(litefs_py_guard::tree::TreeSize::at(base.parent().unwrap()).bytes < 1_050_000);
         fs::write(&base, "damaged").unwrap();
         version("three");
     }

@@ -145,13 +145,13 @@ impl Installation {
     /// running here. Otherwise a backup tool on this machine would save outdated files.
     pub fn cover(&self) -> Result<(), GuardError> {
         let cannot_cover = failed("cover the paths of", self.name.as_ref());
-        let paths = UsualPaths::of(&self.directory).map_err(&cannot_cover)?;
+        let paths = UsualPaths::load(&self.directory).map_err(&cannot_cover)?;
         paths.cover().map_err(cannot_cover)
     }
 
     /// Uncovers the paths of a service, because its package's scripts expect them.
     pub fn lift_covers(&self) {
-        let Ok(paths) = UsualPaths::of(&self.directory) else { return };
+        let Ok(paths) = UsualPaths::load(&self.directory) else { return };
         let Ok(definition) = self.definition() else { return };
         if units_of(&definition).is_some() {
             paths.lift_covers();

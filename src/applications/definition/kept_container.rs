@@ -42,7 +42,7 @@ fn pipe(from: &mut Command, to: &mut Command) -> io::Result<()> {
     let taken = tool::output(to.stdin(source.stdout.take().map_or_else(Stdio::null, Stdio::from)));
     // `to` still holds the reading end of the pipe, so the first program could block on it for ever.
     to.stdin(Stdio::null());
-    let given = tool::judge(from, source.wait_with_output());
+    let given = tool::check_output(from, source.wait_with_output());
     taken.and(given).map(drop)
 }
 

@@ -37,7 +37,7 @@ use litefs_py_guard::gaps::is_database;
 use litefs_py_guard::observation::{FileId, written_files};
 use litefs_py_guard::paths::is_mounted;
 use litefs_py_guard::tree::{
-    BLOCK_BYTES, Extent, MOUNT_THREADS, join, remove_all, unless_removed, walk,
+    BLOCK_BYTES, MOUNT_THREADS, TreeSize, join, remove_all, unless_removed, walk,
 };
 use litefs_py_store::beside;
 
@@ -103,7 +103,14 @@ fn has_regular_files(entries: &BTreeMap<PathBuf, Entry>, database: &Path) -> boo
 
 fn is_unchanged(now: &Metadata, before: &Metadata) -> bool {
     let stamp = |it: &Metadata| {
-        (FileId::of(it), it.len(), it.ctime(), it.ctime_nsec(), it.mtime(), it.mtime_nsec())
+        (
+            FileId::from_metadata(it),
+            it.len(),
+            it.ctime(),
+            it.ctime_nsec(),
+            it.mtime(),
+            it.mtime_nsec(),
+        )
     };
     stamp(now) == stamp(before)
 }
@@ -249,11 +256,11 @@ impl Mirror {
 
     /// Brings the copy up to date. The result is exact only if nothing writes meanwhile. Returns the number and the
     /// size of the files that had to be read.
-    pub fn pass(&mut self, progress: Progress<'_>) -> Result<Extent, GuardError> {
+    pub fn pass(&mut self, progress: Progress<'_>) -> Result<TreeSize, GuardError> {
         self.try_pass(progress).map_err(failed("copy", &self.from))
     }
 
-    fn try_pass(&mut self, progress: Progress<'_>) -> io::Result<Extent> {
+    fn try_pass(&mut self, progress: Progress<'_>) -> io::Result<TreeSize> {
         // List the original, and decide which entries are settled. Of several hard links, the first name gets the
         // content.
         let began = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
@@ -265,7 +272,7 @@ impl Mirror {
         for (relative, metadata) in
             walk(&self.from)?.into_iter().filter(|(_, metadata)| !metadata.file_type().is_socket())
         {
-            let id = FileId::of(&metadata);
+            let id = FileId::from_metadata(&metadata);
             let first = (metadata.is_file() && metadata.nlink() > 1)
                 .then(|| first_names.entry(id).or_insert_with(|| relative.clone()).clone());
             let is_settled = metadata.ctime().unsigned_abs()
@@ -291,7 +298,7 @@ impl Mirror {
             others.into_iter().partition(|(_, entry)| entry.link_to.is_some());
         // Copy directories, then files, then hard links. The directories get their modes and times last.
         self.create_directories(&directories)?;
-        let read = Extent {
+        let read = TreeSize {
             files: files.len() as u64,
             bytes: files.iter().map(|(_, entry)| entry.metadata.len()).sum(),
         };
@@ -370,7 +377,8 @@ impl Mirror {
     fn remove_outdated(&mut self, present: &BTreeMap<PathBuf, Entry>) -> io::Result<()> {
         let is_kept = |relative: &PathBuf, last: &Entry| {
             present.get(relative).is_some_and(|now| {
-                let is_same_file = FileId::of(&now.metadata) == FileId::of(&last.metadata)
+                let is_same_file = FileId::from_metadata(&now.metadata)
+                    == FileId::from_metadata(&last.metadata)
                     && now.link_to == last.link_to;
                 let is_alone = now.metadata.nlink() == 1 && last.metadata.nlink() == 1;
                 let may_change = last.metadata.is_file() && (is_same_file || is_alone);
@@ -604,7 +612,7 @@ mod tests {
         while mirror.pass(&|_, _, _| {}).unwrap().files == 2 {
             std::thread::sleep(Duration::from_millis(100));
         }
-        assert_eq!(mirror.pass(&|_, _, _| {}).unwrap(), Extent { files: 1, bytes: 4 });
+        assert_eq!(mirror.pass(&|_, _, _| {}).unwrap(), TreeSize { files: 1, bytes: 4 });
     }
 
     /// No mount keeps the `-pos` file with the copy's checksum here, so the test writes it.

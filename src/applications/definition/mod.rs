@@ -38,15 +38,15 @@ mod transfer;
 
 pub use adoption::{Adoption, AdoptionOptions, InitialContent};
 pub use capture::{Capture, Pull, provide_images};
-pub use cloning::{ClonePair, CloneWishes, Cloning};
+pub use cloning::{CloneOptions, ClonePair, Cloning};
 pub use code::Code;
 pub use content::{Definition, ProjectCopy};
 pub use handback::Handback;
-pub use host_resources::Claims;
+pub use host_resources::HostResources;
 pub use installation::{Installation, SERVICE};
 pub(crate) use mirror::Mirror;
 pub use mirror::{Progress, copy_all};
-pub use original::{StoredWayBack, Successor, UndoPlan};
+pub use original::{StoredUndoPlan, Successor, UndoPlan};
 pub use store::Store;
 pub use transfer::Transfer;
 pub(crate) use transfer::catch_up;

@@ -26,7 +26,8 @@ use litefs_py_base::procfs::Stat;
 use litefs_py_guard::accounts::User;
 use litefs_py_guard::compose::layer::{ChangedFile, Layer, directories_of};
 use litefs_py_guard::compose::{
-    Container, Docker, Layout, Model, Project, Started, choose_written_files, observe_needs, shows,
+    Container, Docker, Layout, Model, Project, ProjectContainers, choose_written_files,
+    is_mount_of_place, observe_needs,
 };
 use litefs_py_guard::confinement::{Writable, directory_to_choose, mailboxes_of};
 use litefs_py_guard::error::GuardError;
@@ -43,7 +44,7 @@ use litefs_py_guard::settings::{Settings, Workload};
 use litefs_py_guard::survey::{Survey, outermost};
 use litefs_py_guard::systemd::software::{packages_of, settings_files};
 use litefs_py_guard::systemd::{DropIn, Evidence, Units};
-use litefs_py_guard::tree::Extent;
+use litefs_py_guard::tree::TreeSize;
 
 /// All that has been learnt about an application on this machine.
 #[derive(Default)]
@@ -53,7 +54,7 @@ pub(super) struct Observation {
     /// The processes that the application has on this machine now.
     pub pids: Vec<u32>,
     /// The existing containers of a Compose project.
-    pub started: Started,
+    pub started: ProjectContainers,
     /// The paths that the application writes and that stay local, beyond those that the user has named.
     pub local: BTreeSet<PathBuf>,
     pub containers: ContainerLayers,
@@ -87,7 +88,7 @@ fn evidence<'a>(units: &Units, processes: &'a [Process]) -> Evidence<'a> {
 fn named_numbers(pids: &[u32], settings: &Settings, observed: &Observed) -> BTreeSet<u16> {
     let of_process = |pid| ["cmdline", "environ"].map(|name| format!("/proc/{pid}/{name}").into());
     // Only top-level processes count. One may choose a random port for its child and pass it on, as `JupyterHub` does.
-    let is_top = |pid: &&u32| Stat::of(pid).is_some_and(|it| !pids.contains(&it.parent()));
+    let is_top = |pid: &&u32| Stat::read(pid).is_some_and(|it| !pids.contains(&it.parent()));
     let files = pids
         .iter()
         .filter(is_top)
@@ -155,7 +156,7 @@ impl Observation {
             let derived =
                 payload.own_paths().filter(|path| !self.given.iter().any(|it| it == path));
             let found = Survey::new(settings, payload, &self.processes, &users, &caches)
-                .of_machine(derived.map(Path::to_owned).collect(), &hints);
+                .search_machine(derived.map(Path::to_owned).collect(), &hints);
             open.extend(found.with_data);
             let is_unused_cache =
                 |it: &PathBuf| !it.exists() || it.is_symlink() || choices.is_replicated(it);
@@ -216,7 +217,7 @@ impl Observation {
         // Behind a symbolic link, each release has paths of its own, so the paths of the running process are not
         // recorded.
         let has_links = paths.iter().any(|path| path.canonicalize().is_ok_and(|it| it != *path));
-        match payload.units().map(|units| Process::of(units.main_state().ok()?.pid)) {
+        match payload.units().map(|units| Process::from_pid(units.main_state().ok()?.pid)) {
             Some(Some(main)) if !has_links => {
                 if is_interpreter(&main.program) {
                     paths.extend(main.script.filter(is_unowned));
@@ -283,7 +284,7 @@ impl Observation {
                     units.with_members().map_err(|error| units.main.failure(error.to_string()))?;
                 observation.pids = units.processes();
                 observation.processes =
-                    observation.pids.iter().filter_map(|pid| Process::of(*pid)).collect();
+                    observation.pids.iter().filter_map(|pid| Process::from_pid(*pid)).collect();
                 // On a machine where the service does not run, the files that its packages have made would look like
                 // data.
                 if *is_derived && (is_new || !observation.pids.is_empty()) {
@@ -296,12 +297,12 @@ impl Observation {
                 let docker = Docker::find().await?;
                 docker.has_systemd_driver().await?;
                 if is_new {
-                    *invocation = Started::invocation(&docker, invocation).await?;
+                    *invocation = ProjectContainers::invocation(&docker, invocation).await?;
                 }
                 let model = Model::read(invocation).await?;
                 model.config.check_keys()?;
                 choose_written_files(&model, &mut settings.choices);
-                observation.started = Started::find(&docker, &model.config.name).await?;
+                observation.started = ProjectContainers::find(&docker, &model.config.name).await?;
                 observation.pids = observation.started.processes().concat();
                 // An update skips stopped containers, which only have what an earlier run on this machine has left.
                 if is_new || !(observation.pids.is_empty() || settings.choices.replicate.is_empty())
@@ -400,7 +401,7 @@ impl Observation {
             .main
             .show("MainPID")
             .ok()
-            .and_then(|shown| Process::of(shown.get("MainPID").parse().ok()?));
+            .and_then(|shown| Process::from_pid(shown.get("MainPID").parse().ok()?));
         let main = main.map(|process| process.program).filter(|it| !is_interpreter(it));
         observed.packages.extend(packages_of(
             &files.filter(|file| file.is_absolute()).chain(main.clone()).collect::<Vec<_>>(),
@@ -497,7 +498,7 @@ impl Observation {
             {
                 let is_above =
                     place.original.as_ref().is_some_and(|path| path.starts_with(&mount.source));
-                if shows(mount, place) {
+                if is_mount_of_place(mount, place) {
                     self.notes.push(format!(
                         "the container {name} uses {}, and is restarted to see the live data",
                         place.label
@@ -549,10 +550,10 @@ pub(super) struct LayerReport {
 impl ContainerLayers {
     /// Reads the writable layers. While the project runs, it skips one-shot containers that have succeeded, because no
     /// other container could read their files.
-    pub fn read(started: &Started) -> Result<Self, GuardError> {
+    pub fn read(started: &ProjectContainers) -> Result<Self, GuardError> {
         let is_running = started.running().next().is_some();
         let read = |container: &Container| {
-            let layer = Layer::of(container);
+            let layer = Layer::for_container(container);
             let files =
                 layer.files().map_err(GuardError::system("read the layer of a container"))?;
             Ok(ContainerFiles { container: container.clone(), layer, files })
@@ -591,13 +592,16 @@ impl ContainerLayers {
     }
 
     /// The container that has a chosen directory, with how much it has added there.
-    pub fn holder_of(&self, chosen: &ContainerPath) -> Option<(&Container, Extent)> {
+    pub fn holder_of(&self, chosen: &ContainerPath) -> Option<(&Container, TreeSize)> {
         let ContainerFiles { container, files, .. } =
             self.0.iter().find(|holder| holder.container.serves(&chosen.service))?;
         let below = || files.iter().filter(|file| file.path.starts_with(&chosen.path));
         Some((
             container,
-            Extent { files: below().count() as u64, bytes: below().map(ChangedFile::bytes).sum() },
+            TreeSize {
+                files: below().count() as u64,
+                bytes: below().map(ChangedFile::bytes).sum(),
+            },
         ))
     }
 

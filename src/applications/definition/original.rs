@@ -25,7 +25,7 @@ use litefs_py_base::accounts::Accounts;
 use litefs_py_base::durable;
 use litefs_py_guard::compose::images::Image;
 use litefs_py_guard::compose::layer::{Layer, START_TIME};
-use litefs_py_guard::compose::{Docker, Invocation, Started};
+use litefs_py_guard::compose::{Docker, Invocation, ProjectContainers};
 use litefs_py_guard::confinement::directory_to_choose;
 use litefs_py_guard::error::{GuardError, failed};
 use litefs_py_guard::incomplete_copy::begun_on;
@@ -55,7 +55,7 @@ pub(super) enum Original {
     Project {
         docker: Docker,
         invocation: Invocation,
-        started: Started,
+        started: ProjectContainers,
         /// A Compose file that makes the same containers again.
         override_file: Vec<u8>,
         /// Copies of the containers that had files in their writable layers. [`Original::stop`] sets this.
@@ -140,8 +140,11 @@ fn put_files_back(installation: &Installation, services: &BTreeSet<String>) -> i
 }
 
 /// Stops a project, and keeps each container that has files of its own.
-fn stop_and_keep(invocation: &Invocation, started: &Started) -> io::Result<Vec<KeptContainer>> {
-    let layers: Vec<_> = started.0.iter().map(Layer::of).collect();
+fn stop_and_keep(
+    invocation: &Invocation,
+    started: &ProjectContainers,
+) -> io::Result<Vec<KeptContainer>> {
+    let layers: Vec<_> = started.0.iter().map(Layer::for_container).collect();
     tool::output(invocation.command().arg("stop"))?;
     let mut kept = Vec::new();
     for (container, layer) in started.0.iter().zip(layers) {
@@ -159,7 +162,11 @@ fn stop_and_keep(invocation: &Invocation, started: &Started) -> io::Result<Vec<K
 
 /// Describes the first file of an original container that its successor among `now` has not recreated within
 /// [`START_TIME`]. Files below the `decided` paths are ignored. This blocks.
-fn first_lost_file(kept: &KeptContainer, now: &Started, decided: &[PathBuf]) -> Option<String> {
+fn first_lost_file(
+    kept: &KeptContainer,
+    now: &ProjectContainers,
+    decided: &[PathBuf],
+) -> Option<String> {
     let successor = now.running().find(|it| it.name() == kept.original)?;
     let root = PathBuf::from(format!("/proc/{}/root", successor.state.pid));
     let deadline = Instant::now() + START_TIME;
@@ -187,14 +194,17 @@ fn first_lost_file(kept: &KeptContainer, now: &Started, decided: &[PathBuf]) -> 
 }
 
 fn main_uid(units: &Units) -> Option<u32> {
-    let uid = Process::of(units.main_state().ok()?.pid)?.uid;
+    let uid = Process::from_pid(units.main_state().ok()?.pid)?.uid;
     // systemd may give a dynamic user another number.
     Accounts::users().numbered(uid).map(|_| uid)
 }
 
 impl Original {
     /// Records the present state of the application. `started` are the containers of a Compose project.
-    pub async fn record(payload: &Payload, started: &Started) -> Result<Self, GuardError> {
+    pub async fn record(
+        payload: &Payload,
+        started: &ProjectContainers,
+    ) -> Result<Self, GuardError> {
         if let Some(units) = payload.units() {
             let active =
                 units.all().filter(|unit| unit.is_active()).map(|unit| unit.0.clone()).collect();
@@ -300,7 +310,7 @@ impl Original {
             }
             Self::Project { docker, started, .. } => match started.running().next() {
                 Some(one) => {
-                    let now = Started::find(docker, one.label("project")).await?;
+                    let now = ProjectContainers::find(docker, one.label("project")).await?;
                     let mut kept = self
                         .kept()
                         .iter()
@@ -333,8 +343,7 @@ pub struct UndoPlan {
 }
 
 /// An [`UndoPlan`] in a file, with an exclusive lock on the file, so that only one process acts on it.
-// RENAME StoredWayBack -> StoredUndoPlan
-pub struct StoredWayBack {
+pub struct StoredUndoPlan {
     pub undo_plan: UndoPlan,
     path: PathBuf,
     _lock: File,
@@ -346,7 +355,7 @@ fn path_of(installation: &Installation) -> PathBuf {
 
 impl UndoPlan {
     /// Writes the plan to the local disk, and locks the file.
-    pub fn store(self, installation: &Installation) -> Result<StoredWayBack, GuardError> {
+    pub fn store(self, installation: &Installation) -> Result<StoredUndoPlan, GuardError> {
         let path = path_of(installation);
         let store = || {
             let directory = path.parent().unwrap_or(Path::new("/"));
@@ -357,7 +366,7 @@ impl UndoPlan {
             lock.lock().map(|()| lock)
         };
         let lock = store().map_err(failed("write", &path))?;
-        Ok(StoredWayBack { undo_plan: self, path, _lock: lock })
+        Ok(StoredUndoPlan { undo_plan: self, path, _lock: lock })
     }
 
     /// Starts the application as it ran before. Returns whether it did run.
@@ -384,7 +393,7 @@ impl UndoPlan {
     }
 }
 
-impl StoredWayBack {
+impl StoredUndoPlan {
     /// The names of the applications that have a stored plan on this machine.
     pub fn applications(installations: &Path) -> Vec<String> {
         let directory =

@@ -137,7 +137,12 @@ impl Transfer {
     pub(super) fn complete(&mut self, progress: Progress<'_>) -> Result<(), GuardError> {
         self.mirrors.iter_mut().try_for_each(|place| place.mirror.last_pass(progress))?;
         check_unwritten(
-            &self.mirrors.iter().flat_map(|place| place.mirror.entries()).map(FileId::of).collect(),
+            &self
+                .mirrors
+                .iter()
+                .flat_map(|place| place.mirror.entries())
+                .map(FileId::from_metadata)
+                .collect(),
             &[],
         )?;
         for PlaceCopy { mirror, target } in &mut self.mirrors {

@@ -57,10 +57,10 @@ pub fn read_block(target: &Target, block: &Block) -> Result<Content, BackupError
     let path = path_of(&block_name(target, block));
     let mut bytes = target.read_all(&path, block.bytes.next_multiple_of(PIECE_BYTES))?;
     bytes.truncate(block.bytes as usize);
-    let content = Content::of_bytes(bytes);
+    let content = Content::from_bytes(bytes);
     if content.sha256 != block.sha256 {
         return Err(BackupError::Damaged {
-            place: target.place(&path),
+            place: target.url_of(&path),
             why: "its hash is wrong".into(),
         });
     }
@@ -80,18 +80,18 @@ pub fn check_stored_block(target: &Target, name: &str) -> Result<(), BackupError
     let content = match target.read_all(&path, JSON_BYTES_MAX) {
         // It has expired since it was listed.
         Err(error) if error.is_damage() && !target.has(&path)? => return Ok(()),
-        bytes => Content::of_bytes(bytes?),
+        bytes => Content::from_bytes(bytes?),
     };
     let block = Block { id, sha256: content.sha256, bytes: content.bytes() };
     if target.is_encrypted() || block.file_name() == name {
         return Ok(());
     }
-    Err(BackupError::Damaged { place: target.place(&path), why: "its hash is wrong".into() })
+    Err(BackupError::Damaged { place: target.url_of(&path), why: "its hash is wrong".into() })
 }
 
 /// The error for a block that the target should have, and lacks.
 pub fn missing_block(target: &Target, block: &Block) -> BackupError {
-    let place = target.place(&path_of(&block_name(target, block)));
+    let place = target.url_of(&path_of(&block_name(target, block)));
     BackupError::Damaged { place, why: "it is gone".into() }
 }
 
@@ -110,13 +110,13 @@ pub struct BlockManifest {
 
 impl BlockManifest {
     pub fn path(line: &LineInfo) -> String {
-        format!("{}/blocks", line.directory(&DatabaseName::of_tree()))
+        format!("{}/blocks", line.directory(&DatabaseName::tree()))
     }
 
     pub fn put(&self, target: &Target, path: &str, time_ms: i64) -> Result<(), BackupError> {
         let numbers = [&self.last_number].into_iter().chain(&self.ids);
         let bytes: Vec<u8> = numbers.flat_map(|n| n.to_be_bytes()).collect();
-        let hash = Content::of_bytes(bytes.clone()).sha256;
+        let hash = Content::from_bytes(bytes.clone()).sha256;
         let sealed = target.seal(path, &[&hash[..], &bytes].concat())?;
         target.storage.put(path, &mut Cursor::new(sealed), time_ms)
     }
@@ -127,7 +127,7 @@ impl BlockManifest {
         let bytes = hash.split_off(hash.len().min(32));
         let mut numbers = bytes.as_chunks().0.iter().copied().map(i64::from_be_bytes);
         match numbers.next() {
-            Some(last_number) if Content::of_bytes(bytes.clone()).sha256 == hash[..] => {
+            Some(last_number) if Content::from_bytes(bytes.clone()).sha256 == hash[..] => {
                 Ok(Self { last_number, ids: numbers.collect() })
             }
             _ => Err(target.damaged(path, "its hash is wrong")),

@@ -20,7 +20,7 @@ use crate::error::BackupError;
 use crate::storage::Target;
 use litefs_py_base::date::utc;
 use litefs_py_base::{DatabaseName, Position};
-use litefs_py_logic::cluster::Claim;
+use litefs_py_logic::cluster::BackupClaim;
 
 /// The version of everything in a target. Format 3 has kept states, whose blocks a writer of format 2 would remove. Until
 /// the cluster keeps states, its catalog has nothing that format 2 lacks, and says so.
@@ -38,7 +38,7 @@ const DIRECTORIES_SEARCHED: usize = 20;
 pub struct Summary {
     pub cluster: String,
     /// The token of the leader that has written the revision.
-    pub claim: Claim,
+    pub claim: BackupClaim,
     /// A random number that changes whenever a cluster takes the backup from another one by force.
     pub lineage: u64,
     /// The entry of the Raft log that the writer had applied.
@@ -120,7 +120,7 @@ impl Catalog {
     pub fn read(target: &Target) -> Result<Self, BackupError> {
         let Some(&last) = revisions(target)?.last() else {
             check_for_litestream(target)?;
-            return Err(BackupError::NoCatalog { place: target.place("") });
+            return Err(BackupError::NoCatalog { place: target.url_of("") });
         };
         target.check_key(&path(last))?;
         let newest = read_revision(target, last)?;
@@ -264,7 +264,7 @@ fn path(number: u64) -> String {
 }
 
 fn displaced(target: &Target) -> BackupError {
-    BackupError::Displaced { place: target.place("") }
+    BackupError::Displaced { place: target.url_of("") }
 }
 
 /// The numbers of the revisions in the target, in ascending order.
@@ -282,7 +282,7 @@ fn read_revision(target: &Target, number: u64) -> Result<Revision, BackupError> 
     }
     let Format { format } = json_file::decode(target, &name, &json)?;
     if format > FORMAT {
-        return Err(BackupError::Newer { place: target.place("") });
+        return Err(BackupError::Newer { place: target.url_of("") });
     }
     json_file::parse(target, &name, &json)
 }
@@ -299,8 +299,9 @@ fn check_for_litestream(target: &Target) -> Result<(), BackupError> {
         "ltx" | "0009" => Some("0.5"),
         _ => None,
     });
-    version
-        .map_or(Ok(()), |version| Err(BackupError::Litestream { place: target.place(""), version }))
+    version.map_or(Ok(()), |version| {
+        Err(BackupError::Litestream { place: target.url_of(""), version })
+    })
 }
 
 /// The last object that a leader writes. It names the lines that the next leader may continue, so that a change of the
@@ -310,7 +311,7 @@ fn check_for_litestream(target: &Target) -> Result<(), BackupError> {
 /// time. Only the leader whose claim directly follows this one may rely on it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Handover {
-    pub claim: Claim,
+    pub claim: BackupClaim,
     /// The position at which each line ends, by the line's directory.
     pub lines: BTreeMap<String, Position>,
     /// No file in these lines has a later time.
@@ -326,7 +327,7 @@ fn handover_path() -> String {
 
 impl Handover {
     /// Returns `None` if the object is missing or damaged, or is that of another claim.
-    pub fn read(target: &Target, claim: Claim) -> Result<Option<Self>, BackupError> {
+    pub fn read(target: &Target, claim: BackupClaim) -> Result<Option<Self>, BackupError> {
         let path = handover_path();
         let json = target.read_all(&path, JSON_BYTES_MAX);
         match json.and_then(|json| json_file::decode::<Self>(target, &path, &json)) {

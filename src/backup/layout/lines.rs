@@ -175,7 +175,7 @@ pub fn files_of(
 /// Downloads only the header of an LTX file.
 pub fn header_of(target: &Target, path: &str) -> Result<Header, BackupError> {
     let decoder = LitestreamDecoder::new(target.read(path, 0..Header::SIZE as u64)?);
-    Ok(*decoder.map_err(|error| BackupError::decoding(target.place(path), &error))?.header())
+    Ok(*decoder.map_err(|error| BackupError::decoding(target.url_of(path), &error))?.header())
 }
 
 /// The transaction id and the checksum that the database had after a file. The checksum is stored in the header's node

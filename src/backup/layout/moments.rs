@@ -30,7 +30,7 @@ use super::old_formats;
 use crate::error::BackupError;
 use crate::storage::Target;
 use litefs_py_base::{DatabaseName, Position, hex};
-use litefs_py_logic::cluster::Claim;
+use litefs_py_logic::cluster::BackupClaim;
 
 pub const HOUR_MS: i64 = 3_600_000;
 
@@ -380,7 +380,7 @@ pub const HEAD_PERIOD_MS: i64 = 10 * 60_000;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Head {
     /// Identifies the leader that has written it.
-    pub claim: Claim,
+    pub claim: BackupClaim,
     /// The path of the moment.
     pub moment: String,
     /// The cluster had no later state until this time.

@@ -139,7 +139,7 @@ impl Download<'_> {
         let expected = plan.position.checksum.0;
         if found != expected {
             return Err(BackupError::Damaged {
-                place: target.place(plan.files.last().map_or("", String::as_str)),
+                place: target.url_of(plan.files.last().map_or("", String::as_str)),
                 why: format!(
                     "it results in the checksum {found:016x}, and the cluster had {expected:016x}"
                 ),

@@ -19,7 +19,7 @@ pub struct PageReader {
 
 impl PageReader {
     pub fn open(target: &Target, path: &str) -> Result<Self, BackupError> {
-        let place = target.place(path);
+        let place = target.url_of(path);
         let reader = BufReader::with_capacity(BUFFER_BYTES, target.read(path, ALL)?);
         let decoder = LitestreamDecoder::new(reader)
             .map_err(|error| BackupError::decoding(place.clone(), &error))?;
@@ -36,7 +36,7 @@ impl PageReader {
     ) -> Result<Self, BackupError> {
         let reader = BufReader::with_capacity(BUFFER_BYTES, target.read(path, offset..ALL.end)?);
         let decoder = Some(LitestreamDecoder::resume(reader, header, offset, pgno));
-        Ok(Self { place: target.place(path), header, decoder })
+        Ok(Self { place: target.url_of(path), header, decoder })
     }
 
     /// Where the next page begins.

@@ -164,7 +164,7 @@ impl Plan {
         // A file need not say to which database it belongs, so one that was moved here shows only by its checksum.
         if position.txid == line.position.txid && position != line.position {
             let why = format!("it results in {position}, and the catalog has {}", line.position);
-            return Err(BackupError::Damaged { place: target.place(&directory), why });
+            return Err(BackupError::Damaged { place: target.url_of(&directory), why });
         }
         Ok(Self {
             files,
@@ -224,7 +224,7 @@ pub fn chain(
     let is_exact = matches!(wanted, Wanted::Position(txid, _) if txid == reached);
     if reached < end && !goes_on && !is_exact {
         cov_mark::hit!(restore_finds_a_gap);
-        return Err(BackupError::Gap { place: target.place(directory), after: reached.0 });
+        return Err(BackupError::Gap { place: target.url_of(directory), after: reached.0 });
     }
     Ok(chain)
 }

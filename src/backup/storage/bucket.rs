@@ -94,7 +94,7 @@ impl Bucket {
     }
 
     fn failed(&self, what: &'static str, name: &str, why: &dyn Display) -> BackupError {
-        BackupError::Storage { what, place: self.place(name), why: why.to_string() }
+        BackupError::Storage { what, place: self.url_of(name), why: why.to_string() }
     }
 
     /// Signs and sends a request for a file, or for the bucket if `name` is empty, and retries transient failures.
@@ -345,7 +345,7 @@ impl Bucket {
 }
 
 impl Storage for Bucket {
-    fn place(&self, name: &str) -> String {
+    fn url_of(&self, name: &str) -> String {
         let (address, options) =
             self.settings.url.split_once('?').unwrap_or((&self.settings.url, ""));
         let place = format!("{}/{name}", address.trim_end_matches('/'));

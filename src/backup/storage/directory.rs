@@ -61,7 +61,7 @@ impl Directory {
 }
 
 impl Storage for Directory {
-    fn place(&self, name: &str) -> String {
+    fn url_of(&self, name: &str) -> String {
         format!("file://{}", self.path(name).display())
     }
 

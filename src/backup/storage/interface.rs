@@ -39,8 +39,7 @@ impl LevelNames {
 /// may still take effect.
 pub trait Storage: Send + Sync {
     /// The URL of a name, as people and Litestream write it.
-    // RENAME place -> url_of
-    fn place(&self, name: &str) -> String;
+    fn url_of(&self, name: &str) -> String;
 
     /// The same storage, with requests that are retried through an outage. Returns `None` if this kind retries nothing.
     fn patient(&self, _patience: OutageCallback) -> Option<Arc<dyn Storage>> {

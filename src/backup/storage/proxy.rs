@@ -35,8 +35,7 @@ pub trait Proxy: Send + Sync {
 pub struct SharedDirectory(Directory);
 
 impl SharedDirectory {
-    // RENAME of -> from_url
-    pub fn of(url: &str) -> Result<Self, BackupError> {
+    pub fn from_url(url: &str) -> Result<Self, BackupError> {
         Directory::from_url(url).map(Self)
     }
 
@@ -111,7 +110,7 @@ pub(super) struct Proxied {
 
 impl Proxied {
     fn failed(&self, what: &'static str, name: &str, why: &dyn ToString) -> BackupError {
-        BackupError::Storage { what, place: self.place(name), why: why.to_string() }
+        BackupError::Storage { what, place: self.url_of(name), why: why.to_string() }
     }
 
     fn refuse<T>(&self, name: &str) -> Result<T, BackupError> {
@@ -120,8 +119,8 @@ impl Proxied {
 }
 
 impl Storage for Proxied {
-    fn place(&self, name: &str) -> String {
-        self.directory.place(name)
+    fn url_of(&self, name: &str) -> String {
+        self.directory.url_of(name)
     }
 
     fn level_names(&self) -> LevelNames {
@@ -226,7 +225,8 @@ mod tests {
             directory.put(name, &mut Cursor::new(&content), 0).unwrap();
         }
         std::os::unix::fs::symlink("../notes", top.path().join(".catalog/2")).unwrap();
-        let proxied = Proxied { directory, proxy: Arc::new(SharedDirectory::of(&url).unwrap()) };
+        let proxied =
+            Proxied { directory, proxy: Arc::new(SharedDirectory::from_url(&url).unwrap()) };
         let read = |name: &str, range| {
             let mut bytes = Vec::new();
             proxied.read(name, range).unwrap()?.read_to_end(&mut bytes).unwrap();

@@ -76,14 +76,13 @@ impl Target {
     }
 
     /// The URL of a file or a directory.
-    // RENAME place -> url_of
-    pub fn place(&self, name: &str) -> String {
-        self.storage.place(name)
+    pub fn url_of(&self, name: &str) -> String {
+        self.storage.url_of(name)
     }
 
     /// The error for a file that is missing or wrong.
     pub(crate) fn damaged(&self, name: &str, why: impl std::fmt::Display) -> BackupError {
-        BackupError::Damaged { place: self.place(name), why: why.to_string() }
+        BackupError::Damaged { place: self.url_of(name), why: why.to_string() }
     }
 
     pub(crate) fn is_encrypted(&self) -> bool {
@@ -110,7 +109,7 @@ impl Target {
     /// Reads a range of a file's content.
     pub(crate) fn read(&self, name: &str, range: Range<u64>) -> Result<Reader, BackupError> {
         let Some(key) = &self.key else { return self.read_stored(name, range) };
-        let failed = |error| BackupError::reading(self.place(name), &error);
+        let failed = |error| BackupError::reading(self.url_of(name), &error);
         let sealed = sealed_range(&range);
         // The header has the salt. It takes a request of its own, unless the range begins in the first chunk.
         let follows_header = sealed.start == HEADER_BYTES;
@@ -150,7 +149,7 @@ impl Target {
             }
             _ => return Ok(()),
         };
-        Err(BackupError::Key { place: self.place(""), why })
+        Err(BackupError::Key { place: self.url_of(""), why })
     }
 
     /// Reads a range of a file without decrypting it.
@@ -162,7 +161,7 @@ impl Target {
         let mut bytes = Vec::new();
         reader
             .read_to_end(&mut bytes)
-            .map_err(|error| BackupError::reading(self.place(name), &error))?;
+            .map_err(|error| BackupError::reading(self.url_of(name), &error))?;
         Ok(bytes)
     }
 }

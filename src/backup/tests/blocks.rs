@@ -19,10 +19,10 @@ pub struct States(Mutex<Vec<(Position, Vec<Block>)>>);
 impl States {
     /// One transaction adds a block. The first block stays for good, and so does the last one before the new one.
     pub fn change(&self, world: &World, leader: &Leader) {
-        leader.node.view.lock().write(&DatabaseName::of_tree(), 4, world.pass(1));
-        let position = leader.positions()[&DatabaseName::of_tree()];
+        leader.node.view.lock().write(&DatabaseName::tree(), 4, world.pass(1));
+        let position = leader.positions()[&DatabaseName::tree()];
         let mut view = leader.node.view.lock();
-        let content = Content::of_bytes(world.pass(1).to_be_bytes().to_vec());
+        let content = Content::from_bytes(world.pass(1).to_be_bytes().to_vec());
         let block = Block { id: view.index.cast_signed(), sha256: content.sha256, bytes: 8 };
         if view.blocks.len() > 2 {
             view.blocks.remove(1);
@@ -38,7 +38,7 @@ impl States {
         let (target, catalog) = world.backup();
         let days = (0..7).map(|day| Wanted::At(world.pass(0) - day * DAY_MS));
         for wanted in days.chain([Wanted::Newest]) {
-            let Ok(plan) = Plan::new(&target, &catalog, &DatabaseName::of_tree(), wanted) else {
+            let Ok(plan) = Plan::new(&target, &catalog, &DatabaseName::tree(), wanted) else {
                 continue;
             };
             let states = self.0.lock();
@@ -128,6 +128,6 @@ fn lost_blocks_reach_the_backup_when_they_turn_up() {
         world.settle(&mut leader);
         let (target, catalog) = world.backup();
         assert_eq!(stored_blocks(&target).unwrap().len(), 2, "{occasion}");
-        assert!(!catalog.live_line(&DatabaseName::of_tree()).unwrap().lacks_blocks);
+        assert!(!catalog.live_line(&DatabaseName::tree()).unwrap().lacks_blocks);
     }
 }

@@ -10,8 +10,8 @@ use parking_lot::Mutex;
 
 use super::storage::Memory;
 use crate::{
-    BackupError, BlockList, Claim, Claims, Cluster, Committed, Image, Pause, Version, Watch,
-    agreed_offset_ms,
+    BackupClaim, BackupClaims, BackupError, BlockList, ChangeTracker, Cluster, Committed,
+    DatabaseVersion, Pause, ReadTransaction, agreed_offset_ms,
 };
 use litefs_py_base::{Checksum, DatabaseName, Incarnation, Position, Txid};
 use litefs_py_blocks::{Block, Content};
@@ -22,7 +22,7 @@ const PAGE_SIZE: u32 = 512;
 
 #[derive(Clone)]
 pub struct Database {
-    version: Version,
+    version: DatabaseVersion,
     /// Each page is made of one number.
     pages: Vec<i64>,
 }
@@ -54,7 +54,7 @@ pub struct View {
     pub are_blocks_lost: bool,
     /// The log has records that the tree lacks.
     pub lacks_records: bool,
-    pub claims: Claims,
+    pub claims: BackupClaims,
     pub is_replaced: bool,
     /// The blocks of each state that the tree has had, by its checksum.
     pub blocks_by_tree: BTreeMap<Checksum, Vec<Block>>,
@@ -79,7 +79,7 @@ impl View {
         number: i64,
     ) {
         self.index += 1;
-        let version = Version {
+        let version = DatabaseVersion {
             incarnation: Incarnation(self.index),
             position: Position::EMPTY,
             page_size,
@@ -149,7 +149,7 @@ impl Cluster for Node {
         Ok(())
     }
 
-    fn confirm(&self) -> Result<Claims, BackupError> {
+    fn confirm(&self) -> Result<BackupClaims, BackupError> {
         let view = self.view.lock();
         if view.is_replaced {
             Err(BackupError::NoMajority("replaced".into()))
@@ -158,12 +158,12 @@ impl Cluster for Node {
         }
     }
 
-    fn new_claim(&self) -> Result<Claim, BackupError> {
-        let claim = Claim { term: self.index(), random: rand::random() };
-        self.store_claims(Claims::of(claim)).map(|()| claim)
+    fn new_claim(&self) -> Result<BackupClaim, BackupError> {
+        let claim = BackupClaim { term: self.index(), random: rand::random() };
+        self.store_claims(BackupClaims::from_claim(claim)).map(|()| claim)
     }
 
-    fn store_claims(&self, claims: Claims) -> Result<(), BackupError> {
+    fn store_claims(&self, claims: BackupClaims) -> Result<(), BackupError> {
         self.view.lock().claims.merge(&claims);
         Ok(())
     }
@@ -196,7 +196,7 @@ impl Cluster for Node {
         Ok(blocks.into_iter().flatten().map(|block| (block.id, *block)).collect())
     }
 
-    fn watch(&self, name: &DatabaseName) -> Result<Box<dyn Watch>, BackupError> {
+    fn watch(&self, name: &DatabaseName) -> Result<Box<dyn ChangeTracker>, BackupError> {
         Ok(Box::new(Watched { node: self.clone(), name: name.clone(), seen: Mutex::default() }))
     }
 }
@@ -207,12 +207,12 @@ struct Watched {
     seen: Mutex<Vec<i64>>,
 }
 
-impl Watch for Watched {
+impl ChangeTracker for Watched {
     fn read(
         &self,
         changed: &mut PageSet,
         all: Option<&mut Vec<u64>>,
-    ) -> Result<Option<Box<dyn Image + '_>>, BackupError> {
+    ) -> Result<Option<Box<dyn ReadTransaction + '_>>, BackupError> {
         let Some(database) = self.node.view.lock().databases.get(&self.name).cloned() else {
             return Ok(None);
         };
@@ -232,8 +232,8 @@ struct Reading {
     _reader: Arc<()>,
 }
 
-impl Image for Reading {
-    fn version(&self) -> Version {
+impl ReadTransaction for Reading {
+    fn version(&self) -> DatabaseVersion {
         self.database.version
     }
 

@@ -18,7 +18,7 @@ use super::world::{DAY_MS, HOUR_MS, Leader, World, name};
 use crate::layout::{Positions, stored_blocks};
 use crate::upload::job::UploadContext;
 use crate::upload::session::UploadSession;
-use crate::{BackupError, BlockCheck, Catalog, Findings, JointPlan, Shortfall, Target, drill};
+use crate::{BackupError, BlockCheck, Catalog, DrillFindings, JointPlan, Shortfall, Target, drill};
 use litefs_py_base::date::{parse_utc, utc};
 use litefs_py_base::engine::Naming;
 use litefs_py_config::{BackupSettings, BackupTarget};
@@ -277,7 +277,7 @@ fn a_damaged_copy_is_reported_and_later_states_do_not_build_on_it() {
         if is_drilled {
             let (target, catalog) = world.backup();
             let blocks = BlockCheck { list: &|_| Ok(Vec::new()), reads_all: true };
-            let findings: Findings =
+            let findings: DrillFindings =
                 drill(&target, &catalog, None, world.scratch.path(), &|_| None, blocks);
             leader.session.as_mut().unwrap().note_drill("n2".into(), 0, findings);
         }

@@ -89,7 +89,7 @@ fn failure() -> BackupError {
 }
 
 impl Storage for Memory {
-    fn place(&self, name: &str) -> String {
+    fn url_of(&self, name: &str) -> String {
         name.to_owned()
     }
 

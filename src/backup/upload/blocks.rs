@@ -23,7 +23,7 @@ use crate::layout::{
 };
 use litefs_py_base::DatabaseName;
 use litefs_py_blocks::{Block, BlockId};
-use litefs_py_logic::cluster::Claim;
+use litefs_py_logic::cluster::BackupClaim;
 
 /// How many blocks are sent at the same time.
 const THREADS_MAX: usize = 4;
@@ -55,7 +55,7 @@ pub fn send_blocks(context: &UploadContext, blocks: &[&Block]) -> Result<Skipped
         let threads: Vec<_> =
             (1..THREADS_MAX.min(blocks.len())).map(spawn).filter_map(Result::ok).collect();
         let own = send_next();
-        let busy = || Err(BackupError::Busy(DatabaseName::of_tree()));
+        let busy = || Err(BackupError::Busy(DatabaseName::tree()));
         threads
             .into_iter()
             .fold(own, |all, thread| all.and(thread.join().unwrap_or_else(|_| busy())))
@@ -96,9 +96,9 @@ pub fn begin_line(
 
 /// Removes the blocks that no retained state of the tree may need, provided that the catalog still has this leader's
 /// `claim`. The catalog is read after the blocks are listed, so that no block of a later writer is among them.
-pub fn remove_unneeded(context: &UploadContext, claim: Claim) -> Result<(), BackupError> {
+pub fn remove_unneeded(context: &UploadContext, claim: BackupClaim) -> Result<(), BackupError> {
     let target = &context.target;
-    let tree = DatabaseName::of_tree();
+    let tree = DatabaseName::tree();
     let mut names = Vec::from_iter(stored_blocks(target)?);
     if names.is_empty() {
         return Ok(());

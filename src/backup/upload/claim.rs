@@ -26,7 +26,7 @@ use crate::storage::Target;
 use litefs_py_base::DatabaseName;
 use litefs_py_base::date::utc;
 use litefs_py_config::BackupTarget;
-use litefs_py_logic::cluster::{Claim, Claims};
+use litefs_py_logic::cluster::{BackupClaim, BackupClaims};
 use litefs_py_logic::ltx::Header;
 
 /// The fewest lines that one thread checks, and the most threads that run.
@@ -43,7 +43,7 @@ pub struct ClaimState {
     pub lineage: Option<u64>,
     /// The claim of a failed attempt, which is reused. With a new claim for each attempt, the nodes would soon forget
     /// the one in the catalog.
-    pub unused: Option<Claim>,
+    pub unused: Option<BackupClaim>,
 }
 
 /// A catalog that this leader has claimed.
@@ -51,7 +51,7 @@ pub struct Claimed {
     pub catalog: Catalog,
     /// The claim of the last leader, if that belongs to this cluster's history and may still hand its lines over to
     /// this one.
-    pub predecessor: Option<Claim>,
+    pub predecessor: Option<BackupClaim>,
 }
 
 /// Claims the catalog, or creates one. It changes nothing in the target unless the claim is allowed.
@@ -72,7 +72,7 @@ pub fn claim(
     let by_force =
         is_new || takes_back || claim_state.takes_over || claims.is_abandoned(found.claim);
     if !by_force && !is_own {
-        return Err(BackupError::OtherCluster { place: target.place(""), name: found.cluster });
+        return Err(BackupError::OtherCluster { place: target.url_of(""), name: found.cluster });
     }
     let may_continue = !by_force
         && claims.restored_ms(found.claim).is_none()
@@ -83,8 +83,8 @@ pub fn claim(
         _ if by_force => {}
         Some(restored_ms) => check_original_is_gone(context, &catalog, restored_ms)?,
         None if claims.is_forked(found.claim) || is_ahead(&catalog, &committed) => {
-            cluster.store_claims(Claims::of_fork(found.claim))?;
-            return Err(BackupError::Fork { place: target.place("") });
+            cluster.store_claims(BackupClaims::from_fork(found.claim))?;
+            return Err(BackupError::Fork { place: target.url_of("") });
         }
         None => {}
     }
@@ -110,7 +110,7 @@ pub fn claim(
     *claim_state = ClaimState { lineage: Some(catalog.summary.lineage), ..ClaimState::default() };
     if takes_back {
         tracing::error!(
-            url = target.place(""),
+            url = target.url_of(""),
             "a clone of this cluster had claimed the backup, and is refused from now on; give it a target of its own"
         );
     }
@@ -144,7 +144,7 @@ pub fn check_clock(context: &UploadContext, catalog: &Catalog) -> Result<i64, Ba
     let written_ms = catalog.summary.time_ms;
     // The last leader may have been ahead of the quorum by as much as this one is behind.
     if now_ms + 2 * SKEW_MAX_MS < written_ms {
-        let place = context.target.place("");
+        let place = context.target.url_of("");
         return Err(BackupError::ClockBehind { place, written: utc(written_ms), now: utc(now_ms) });
     }
     Ok(now_ms)
@@ -166,7 +166,7 @@ fn check_original_is_gone(
     } else {
         return Ok(());
     };
-    Err(BackupError::OriginalLives { place: context.target.place(""), why })
+    Err(BackupError::OriginalLives { place: context.target.url_of(""), why })
 }
 
 /// Whether the backup has something that this cluster has not committed.

@@ -18,7 +18,7 @@ use std::os::unix::fs::FileExt;
 
 use super::blocks::remove_unneeded;
 use super::job::{LocalFile, UploadContext};
-use crate::drill::Findings;
+use crate::drill::DrillFindings;
 use crate::error::{BackupError, io_at};
 use crate::layout::{
     BlockManifest, Catalog, CopyContent, KeptCopy, MomentSearch, Stage, block_name,
@@ -28,7 +28,7 @@ use crate::layout::{
 use crate::restore::{PageReader, Plan, ScratchCopy};
 use litefs_py_base::date::utc;
 use litefs_py_base::{Checksum, DatabaseName, Position, Txid};
-use litefs_py_logic::cluster::Claim;
+use litefs_py_logic::cluster::BackupClaim;
 use litefs_py_logic::ltx::{Header, WalSpan, lock_page, page_checksum};
 
 /// The job that brings the chains in line with the kept states. Its fields are what it has done so far, which the
@@ -40,7 +40,7 @@ pub struct Copying {
     /// The new stages of states, by their times.
     pub stages: BTreeMap<i64, Stage>,
     /// The damage that it has met.
-    pub findings: Findings,
+    pub findings: DrillFindings,
 }
 
 impl Copying {
@@ -293,7 +293,7 @@ fn merge(
 
 /// Removes the files and blocks of the copies that the catalog has dropped, provided that it still has this leader's
 /// `claim`. The catalog is read after the files are listed, so that no file of a later leader is among them.
-pub fn sweep(context: &UploadContext, claim: Claim) -> Result<(), BackupError> {
+pub fn sweep(context: &UploadContext, claim: BackupClaim) -> Result<(), BackupError> {
     let target = &context.target;
     let directory = kept_directory();
     let names = target.storage.list(&directory, "")?;

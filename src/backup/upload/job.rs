@@ -19,14 +19,14 @@ use std::sync::Arc;
 use super::blocks::remove_unneeded;
 use super::copying::{Copying, sweep};
 use super::line::Line;
-use crate::cluster::{Cluster, Image, Pause, Version};
+use crate::cluster::{Cluster, DatabaseVersion, Pause, ReadTransaction};
 use crate::error::{BackupError, io_at};
 use crate::layout::{FileName, LineInfo, began_ms_of, remove_moments};
 use crate::scratch::unnamed_file;
 use crate::storage::Target;
 use litefs_py_base::{Checksum, DatabaseName};
 use litefs_py_blocks::BlockId;
-use litefs_py_logic::cluster::Claim;
+use litefs_py_logic::cluster::BackupClaim;
 use litefs_py_logic::ltx::{Header, LitestreamEncoder, WalSpan, lock_page};
 use litefs_py_store::PageSet;
 
@@ -38,7 +38,7 @@ pub enum Job {
     Removal {
         database: DatabaseName,
         before_ms: i64,
-        claim: Claim,
+        claim: BackupClaim,
     },
     /// Removes the restore points from before a time.
     MomentRemoval {
@@ -48,7 +48,7 @@ pub enum Job {
     Copying(Box<Copying>),
     /// Removes the files of such copies that the catalog has dropped.
     Sweep {
-        claim: Claim,
+        claim: BackupClaim,
     },
 }
 
@@ -56,7 +56,7 @@ pub enum Job {
 pub struct Upload {
     pub database: DatabaseName,
     /// The state that the target has to reach at least.
-    pub wanted: Version,
+    pub wanted: DatabaseVersion,
     /// The line to extend. After the job, it is the line that has the database.
     pub line: Option<Line>,
     /// The database's last line in the catalog, if a new line may reuse its full copy.
@@ -158,13 +158,13 @@ impl LocalFile {
     /// Makes a file for the line in `directory`, with the `changed` pages of a read transaction, or with all for `None`.
     pub fn make(
         context: &UploadContext,
-        image: &dyn Image,
+        image: &dyn ReadTransaction,
         directory: &str,
         name: FileName,
         changed: Option<&PageSet>,
         time_ms: i64,
     ) -> Result<Self, BackupError> {
-        let Version { position, page_size, pages, .. } = image.version();
+        let DatabaseVersion { position, page_size, pages, .. } = image.version();
         let header = Header {
             page_size,
             commit: pages,

@@ -19,7 +19,7 @@ use std::collections::BTreeSet;
 
 use super::blocks::{self, Skipped};
 use super::job::{LocalFile, UploadContext};
-use crate::cluster::{Pause, Version, Watch};
+use crate::cluster::{ChangeTracker, DatabaseVersion, Pause};
 use crate::error::BackupError;
 use crate::layout::{
     FileName, LEVELS, LineInfo, differing_pages, header_of, new_line_name, position_after,
@@ -84,7 +84,7 @@ impl Level {
 
 /// The state at which a line ends, as its files say.
 struct LineEnd {
-    version: Version,
+    version: DatabaseVersion,
     /// The checksum of each page.
     sums: Vec<u64>,
     levels: Vec<Level>,
@@ -134,7 +134,7 @@ impl LineEnd {
         if position_after(&header) != info.position || total != info.position.checksum {
             return Ok(None);
         }
-        let version = Version {
+        let version = DatabaseVersion {
             incarnation: info.incarnation,
             position: info.position,
             page_size: header.page_size,
@@ -158,10 +158,10 @@ pub struct Line {
     /// the line.
     pub has_unconfirmed_file: bool,
     /// Reports the pages that change.
-    watch: Box<dyn Watch>,
+    watch: Box<dyn ChangeTracker>,
     levels: Vec<Level>,
     /// The newest state that the target has.
-    pub stored: Version,
+    pub stored: DatabaseVersion,
     /// The time of the last file, whether it arrived or not.
     pub time_ms: i64,
 }
@@ -173,7 +173,7 @@ impl Line {
     pub fn begin(
         context: &UploadContext,
         database: &DatabaseName,
-        wanted: &Version,
+        wanted: &DatabaseVersion,
         before: Option<&LineInfo>,
         floor_ms: i64,
         damaged: &BTreeSet<BlockId>,
@@ -452,7 +452,7 @@ impl BaseCopy {
 
     /// The pages that differ in the state `now`, whose pages have the checksums `sums`. Returns `None` if the copy is
     /// no earlier state with the same page size, or if half of the pages differ, so that a new full copy is better.
-    pub fn changes(&self, now: &Version, sums: &[u64]) -> Option<PageSet> {
+    pub fn changes(&self, now: &DatabaseVersion, sums: &[u64]) -> Option<PageSet> {
         let changed = differing_pages(&self.sums, sums);
         let then = position_after(&self.header);
         let is_earlier = then.txid < now.position.txid || then == now.position;

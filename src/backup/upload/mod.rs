@@ -17,4 +17,4 @@ pub mod session;
 mod uploader;
 
 pub use claim::check_target;
-pub use uploader::{HANDOVER_TIMEOUT, Progress, Uploader};
+pub use uploader::{HANDOVER_TIMEOUT, UploadProgress, Uploader};

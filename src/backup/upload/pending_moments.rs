@@ -13,7 +13,7 @@ use crate::error::BackupError;
 use crate::layout::{HEAD_PERIOD_MS, Head, Moment, MomentWriter, newest_moment, time_of};
 use crate::storage::Target;
 use litefs_py_base::{DatabaseName, Position};
-use litefs_py_logic::cluster::Claim;
+use litefs_py_logic::cluster::BackupClaim;
 
 /// A moment that has waited for this long is written as a partial one, for restores that do not need the slow databases.
 const PARTIAL_AFTER_MS: i64 = 2000;
@@ -105,7 +105,7 @@ impl PendingMoments {
         unwritten.map_or(self.seen_ms, |waiting| waiting.moment.previous_until_ms.min(self.seen_ms))
     }
 
-    pub fn write_head(&mut self, target: &Target, claim: Claim) -> Result<(), BackupError> {
+    pub fn write_head(&mut self, target: &Target, claim: BackupClaim) -> Result<(), BackupError> {
         if let Some((moment, time_ms)) = self.newest.clone().zip(self.unchanged_until_ms()) {
             let head = Head { claim, moment, time_ms };
             head.put(target)?;

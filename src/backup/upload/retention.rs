@@ -21,13 +21,13 @@ use jiff::tz::Offset;
 
 use super::copying::Copying;
 use super::job::{Job, UploadContext};
-use crate::drill::Findings;
+use crate::drill::DrillFindings;
 use crate::error::BackupError;
 use crate::layout::{
     Catalog, HOUR_MS, KeptState, Moment, MomentSearch, Stage, find_unneeded, mark_damaged,
 };
 use crate::restore::{Candidate, Freshness};
-use litefs_py_base::date::{clock_at, unix_ms_of};
+use litefs_py_base::date::{civil_time_at, unix_ms_of};
 use litefs_py_config::BackupSettings;
 
 const DAY_MS: i64 = 24 * HOUR_MS;
@@ -45,7 +45,7 @@ const RETRY_DELAY_MS: i64 = 10 * 60_000;
 
 /// The midnights in UTC whose states the settings keep at this time. A week begins on Monday.
 fn midnights(settings: &BackupSettings, now_ms: i64) -> BTreeSet<i64> {
-    let today = clock_at(now_ms, Offset::UTC).start_of_day();
+    let today = civil_time_at(now_ms, Offset::UTC).start_of_day();
     let monday = today.saturating_sub(i64::from(today.weekday().to_monday_zero_offset()).days());
     let periods = [
         (today, 1.day(), settings.keep_daily),
@@ -251,7 +251,7 @@ impl Retention {
         Copying { chains, stages, findings }: Copying,
         outcome: Result<(), BackupError>,
         now_ms: i64,
-    ) -> Findings {
+    ) -> DrillFindings {
         for (name, mut chain) in chains {
             let copies = &mut catalog.change(&name).copies;
             // A drill may have marked a copy meanwhile.

@@ -30,15 +30,15 @@ use super::job::{Job, Upload, UploadContext};
 use super::line::Line;
 use super::pending_moments::PendingMoments;
 use super::retention::Retention;
-use crate::cluster::{Committed, Pause, Version};
-use crate::drill::Findings;
+use crate::cluster::{Committed, DatabaseVersion, Pause};
+use crate::drill::DrillFindings;
 use crate::error::BackupError;
 use crate::layout::{Catalog, DrillResult, HOUR_MS, Handover, History, Moment, mark_damaged};
 use litefs_py_base::DatabaseName;
 use litefs_py_base::engine::Naming;
 use litefs_py_blocks::BlockId;
 use litefs_py_config::BackupSettings;
-use litefs_py_logic::cluster::Claim;
+use litefs_py_logic::cluster::BackupClaim;
 use litefs_py_supervision as supervision;
 
 /// A database that changes gets a new full copy, and so a new line, when its last one is this old.
@@ -101,7 +101,7 @@ pub struct UploadSession {
     /// The lines that this leader extends. A running upload has taken its line out.
     lines: BTreeMap<DatabaseName, Line>,
     /// The claim of the last leader, until its handover has been found, which names the lines that this one may continue.
-    predecessor: Option<Claim>,
+    predecessor: Option<BackupClaim>,
     /// The databases whose lines that leader has handed over, and to which this one has added nothing yet.
     handed_over: BTreeSet<DatabaseName>,
     /// The states that the target should have, as the last comparison has found them, and the time of that comparison.
@@ -270,7 +270,7 @@ impl UploadSession {
             time_ms: now_ms.max(summary.time_ms).max(summary.moments_since_ms.unwrap_or_default()),
             index: self.wanted.index,
             positions: wanted.iter().map(|(name, at)| (name.clone(), at.position)).collect(),
-            missing: self.wanted.lacks_records.then(DatabaseName::of_tree).into_iter().collect(),
+            missing: self.wanted.lacks_records.then(DatabaseName::tree).into_iter().collect(),
             exclude: settings.exclude.clone(),
             previous: None,
             previous_until_ms: None,
@@ -323,7 +323,7 @@ impl UploadSession {
     }
 
     /// Whether the target has this state, or a later one. An unchanged database is never sent again.
-    fn has(&self, name: &DatabaseName, version: &Version) -> bool {
+    fn has(&self, name: &DatabaseName, version: &DatabaseVersion) -> bool {
         !self.must_retry_blocks(name)
             && self.catalog.live_line(name).is_some_and(|line| {
                 let is_further =
@@ -446,7 +446,7 @@ impl UploadSession {
                 // Copying restores a state, so damage that it meets is reported like that of a drill.
                 if let Some(why) = &findings.failure {
                     tracing::error!(
-                        url = self.context.target.place(""),
+                        url = self.context.target.url_of(""),
                         why,
                         "the backup is damaged"
                     );
@@ -563,7 +563,7 @@ impl UploadSession {
         let mut index = oldest.map_or(self.moment_index, |backlog| backlog.index);
         // A lost block can turn up without a new entry in the log. Reporting one entry less makes callers wait for the
         // retry.
-        if self.must_retry_blocks(&DatabaseName::of_tree()) {
+        if self.must_retry_blocks(&DatabaseName::tree()) {
             index = index.saturating_sub(1);
         }
         Ok((index, oldest.map(|backlog| backlog.since)))
@@ -579,7 +579,7 @@ impl UploadSession {
         match naming {
             Naming::Keep(name) => {
                 let moment =
-                    self.moments.current().ok_or(BackupError::Busy(DatabaseName::of_tree()))?;
+                    self.moments.current().ok_or(BackupError::Busy(DatabaseName::tree()))?;
                 self.retention.name(&self.context, &mut self.catalog, moment, name.as_str())?;
             }
             Naming::Forget(name) => self.retention.forget(&mut self.catalog, name.as_str())?,
@@ -601,7 +601,7 @@ impl UploadSession {
 
     /// Records a drill that `node` began when the target had the log entry `index`. The databases and blocks that it
     /// could not restore are uploaded again.
-    pub fn note_drill(&mut self, node: String, index: u64, findings: Findings) {
+    pub fn note_drill(&mut self, node: String, index: u64, findings: DrillFindings) {
         let ended_ms = self.context.cluster.now_ms();
         for name in &findings.damaged {
             self.catalog.change_line(name, |line| line.is_damaged = true);
@@ -610,7 +610,7 @@ impl UploadSession {
             mark_damaged(&mut self.catalog.change(name).copies, file);
         }
         for file in &findings.incomplete_copies {
-            let copies = self.catalog.change(&DatabaseName::of_tree()).copies.iter_mut();
+            let copies = self.catalog.change(&DatabaseName::tree()).copies.iter_mut();
             for content in copies.filter_map(|copy| copy.content.as_mut()) {
                 content.lacks_blocks |= content.file == *file;
             }

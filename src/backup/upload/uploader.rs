@@ -20,14 +20,14 @@ use super::claim::ClaimState;
 use super::job::{Job, UploadContext};
 use super::session::UploadSession;
 use crate::cluster::{Cluster, Pause};
-use crate::drill::Findings;
+use crate::drill::DrillFindings;
 use crate::error::{BackupError, io_at};
 use crate::layout::DrillResult;
 use crate::storage::Target;
 use litefs_py_base::engine::Naming;
 use litefs_py_base::panics;
 use litefs_py_config::{BackupSettings, BackupTarget};
-use litefs_py_logic::cluster::Claim;
+use litefs_py_logic::cluster::BackupClaim;
 
 /// How many databases are sent at once. Those that only add to their line must all begin within the one short pause of
 /// commits in which a moment is taken, so more of them may run.
@@ -56,8 +56,7 @@ const WARNING_PERIOD: Duration = Duration::from_mins(10);
 
 /// The status of the backup to one target.
 #[derive(Debug, Clone, Default)]
-// RENAME Progress -> UploadProgress
-pub struct Progress {
+pub struct UploadProgress {
     /// A restore finds everything up to this entry of the Raft log.
     pub index: u64,
     /// Since when the target has lacked something.
@@ -71,7 +70,7 @@ pub struct Progress {
     pub stored_ms: Option<i64>,
     /// The earliest time to which everything can be restored.
     pub restorable_from_ms: Option<i64>,
-    pub claim: Option<Claim>,
+    pub claim: Option<BackupClaim>,
     /// How many databases the backup has.
     pub databases: usize,
     /// The result of the last drill, which is a test restore.
@@ -83,14 +82,14 @@ pub struct Progress {
 /// A message to the thread.
 enum Event {
     /// A job of the session with this claim has ended.
-    Finished(Claim, Job, Result<(), BackupError>),
+    Finished(BackupClaim, Job, Result<(), BackupError>),
     Settings(BackupSettings),
     /// Somebody waits for the backup. With `takes_over`, the target is claimed even from another cluster.
     BackUpNow {
         takes_over: bool,
     },
     /// A drill has ended on this node, which began it when the target had this entry of the log.
-    Drilled(String, u64, Findings),
+    Drilled(String, u64, DrillFindings),
     /// A restore point is to be named, or a name forgotten.
     Naming(Naming, NamingAnswer),
     Stop,
@@ -101,7 +100,7 @@ type NamingAnswer = oneshot::Sender<Result<(), BackupError>>;
 /// The handle of the thread for one target. The thread ends when this is dropped.
 pub struct Uploader {
     events: Sender<Event>,
-    progress: watch::Receiver<Progress>,
+    progress: watch::Receiver<UploadProgress>,
 }
 
 impl Uploader {
@@ -114,8 +113,10 @@ impl Uploader {
     ) -> Self {
         let (events, inbox) = channel();
         let now = Instant::now();
-        let report =
-            watch::Sender::new(Progress { behind_since: Some(now), ..Progress::default() });
+        let report = watch::Sender::new(UploadProgress {
+            behind_since: Some(now),
+            ..UploadProgress::default()
+        });
         let worker = Worker {
             cluster,
             target,
@@ -140,7 +141,7 @@ impl Uploader {
         Self { events, progress: report.subscribe() }
     }
 
-    pub fn progress(&self) -> watch::Receiver<Progress> {
+    pub fn progress(&self) -> watch::Receiver<UploadProgress> {
         self.progress.clone()
     }
 
@@ -150,8 +151,7 @@ impl Uploader {
     }
 
     /// Begins a round at once. With `takes_over`, it does so even if the target belongs to another cluster or history.
-    // RENAME hurry -> back_up_now
-    pub fn hurry(&self, takes_over: bool) -> watch::Receiver<Progress> {
+    pub fn back_up_now(&self, takes_over: bool) -> watch::Receiver<UploadProgress> {
         self.send(Event::BackUpNow { takes_over });
         self.progress()
     }
@@ -164,12 +164,12 @@ impl Uploader {
     }
 
     /// Passes on the result of a drill that `node` began when the target had the log entry `index`.
-    pub fn note_drill(&self, node: String, index: u64, findings: Findings) {
+    pub fn note_drill(&self, node: String, index: u64, findings: DrillFindings) {
         self.send(Event::Drilled(node, index, findings));
     }
 
     /// Ends the thread, which first hands its lines over. The result's channel closes when it has ended.
-    pub fn stop(&self) -> watch::Receiver<Progress> {
+    pub fn stop(&self) -> watch::Receiver<UploadProgress> {
         self.send(Event::Stop);
         self.progress()
     }
@@ -198,7 +198,7 @@ struct Worker {
     settings: BackupSettings,
     scratch: PathBuf,
     events: Sender<Event>,
-    report: watch::Sender<Progress>,
+    report: watch::Sender<UploadProgress>,
     /// This is `None` until the catalog is claimed, and after another leader has taken it.
     session: Option<UploadSession>,
     claim_state: ClaimState,
@@ -390,7 +390,7 @@ impl Worker {
         self.claim_state.takes_over = false;
         let summary = &session.catalog.summary;
         let last = self.report.borrow().clone();
-        let progress = Progress {
+        let progress = UploadProgress {
             index,
             // While nothing arrives, the backlog is as old as it was.
             behind_since: behind_since.map(|since| match last.behind_since {

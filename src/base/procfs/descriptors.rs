@@ -55,8 +55,7 @@ pub struct Descriptor {
 
 impl Descriptor {
     /// Reads one descriptor of a process.
-    // RENAME of -> read
-    pub fn of(pid: u32, number: u32) -> io::Result<Self> {
+    pub fn read(pid: u32, number: u32) -> io::Result<Self> {
         let mut head = [0; HEAD_BYTES];
         let len = File::open(format!("/proc/{pid}/fdinfo/{number}"))?.read(&mut head)?;
         // Kernels before 5.14 do not show the inode.
@@ -76,7 +75,7 @@ impl Descriptor {
             listed => listed?,
         };
         let numbers = listed.flatten().filter_map(|entry| entry.file_name().to_str()?.parse().ok());
-        let read = numbers.map(|number| Self::of(pid, number));
+        let read = numbers.map(|number| Self::read(pid, number));
         read.filter(|descriptor| !descriptor.as_ref().is_err_and(has_ended)).collect()
     }
 

@@ -55,7 +55,7 @@ pub fn interruption_of(thread: u32) -> Option<Interruption> {
         // Reading `stat` waits for an `execve` that is closing files (`do_task_stat`, fs/proc/array.c), so it is read
         // only here. It may hide the exit code, but a signal from outside also stays pending for the process.
         let is_killed = is_fatal(&status, status.shdpnd & !status.sigblk)
-            || Stat::of(thread).is_some_and(|stat| stat.exits_by_signal());
+            || Stat::read(thread).is_some_and(|stat| stat.exits_by_signal());
         return is_killed.then_some(Interruption::Death);
     }
     let signals = unblocked_signals(&status);

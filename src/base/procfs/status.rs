@@ -42,8 +42,7 @@ pub struct Stat(process::Stat);
 
 impl Stat {
     /// Reads the file. `process` is an id, or `"self"`. Returns `None` if the process is not there.
-    // RENAME of -> read
-    pub fn of(process: impl Display) -> Option<Self> {
+    pub fn read(process: impl Display) -> Option<Self> {
         process::Stat::from_file(format!("/proc/{process}/stat")).ok().map(Self)
     }
 
@@ -107,21 +106,21 @@ mod tests {
         let thread = rustix::thread::gettid().as_raw_pid().cast_unsigned();
         assert_eq!(status_of(thread).unwrap().tgid.cast_unsigned(), std::process::id());
         assert_eq!(process_and_parent(thread).unwrap().0, std::process::id());
-        assert!(!Stat::of(thread).unwrap().is_exiting());
+        assert!(!Stat::read(thread).unwrap().is_exiting());
     }
 
     #[test]
     fn a_killed_process_is_recognised() {
         let mut child = Command::new("cat").stdin(Stdio::piped()).spawn().unwrap();
-        let alive = Stat::of(child.id()).unwrap();
+        let alive = Stat::read(child.id()).unwrap();
         assert_eq!(alive.parent(), std::process::id());
         assert!(!alive.is_exiting() && !alive.is_killed() && !alive.is_zombie());
         child.kill().unwrap();
         let unreaped = WaitIdOptions::EXITED | WaitIdOptions::NOWAIT;
         waitid(WaitId::Pid(Pid::from_child(&child)), unreaped).unwrap();
-        let killed = Stat::of(child.id()).unwrap();
+        let killed = Stat::read(child.id()).unwrap();
         assert!(killed.is_exiting() && killed.is_killed() && killed.is_zombie());
         child.wait().unwrap();
-        assert!(Stat::of(child.id()).is_none());
+        assert!(Stat::read(child.id()).is_none());
     }
 }

@@ -136,7 +136,7 @@ pub fn check_guard(
     let texts = [version, options.address.as_deref(), options.preferred.as_deref()];
     check_name(name).map_err(|why| OptionFault::new(&[], why))?;
     // The directory must be one in which a database could lie.
-    if DatabaseName::of_path(format!("{directory}/db")).is_err()
+    if DatabaseName::from_path(format!("{directory}/db")).is_err()
         || is_within(directory.as_bytes(), b"lost+found")
     {
         Err(OptionFault::new(
@@ -182,8 +182,7 @@ pub enum ApplicationState {
 
 impl ApplicationState {
     /// Its name, as in JSON.
-    // RENAME word -> as_str
-    pub fn word(self) -> &'static str {
+    pub fn as_str(self) -> &'static str {
         match self {
             Self::Waiting => "waiting",
             Self::Starting => "starting",

@@ -18,7 +18,7 @@ use super::applications::ApplicationState;
 use super::incident::Incident;
 use super::position_text::{self, PositionText};
 use super::status::{Role, Status};
-use crate::patterns::fits;
+use crate::patterns::glob_matches;
 use crate::{DatabaseName, Incarnation, Position};
 
 /// A change in the cluster.
@@ -111,8 +111,7 @@ pub struct NodeHealth {
 }
 
 impl NodeHealth {
-    // RENAME of -> from_status
-    pub fn of(status: Status) -> Self {
+    pub fn from_status(status: Status) -> Self {
         let unreachable = status.members.into_iter().filter(|member| !member.reachable);
         Self {
             node: status.name,
@@ -141,8 +140,7 @@ pub enum EventType {
 
 impl EventType {
     /// Its name, as in JSON.
-    // RENAME word -> as_str
-    pub fn word(self) -> &'static str {
+    pub fn as_str(self) -> &'static str {
         match self {
             Self::State => "state",
             Self::Position => "position",
@@ -188,7 +186,7 @@ impl EventFilter {
             return self.databases.iter().any(|pattern| pattern == name.as_str());
         }
         self.databases.is_empty()
-            || self.databases.iter().any(|pattern| fits(pattern, name.as_str()))
+            || self.databases.iter().any(|pattern| glob_matches(pattern, name.as_str()))
     }
 
     /// Whether events of this type pass.
@@ -232,7 +230,7 @@ mod tests {
             types: vec![EventType::Leader],
         };
         let app = DatabaseName::new("app.db").unwrap();
-        let tree = DatabaseName::of_tree();
+        let tree = DatabaseName::tree();
         assert!(EventFilter::default().has_database(&app) && filter("a*").has_database(&app));
         assert!(!filter("b*").has_database(&app));
         assert!(!EventFilter::default().has_database(&tree) && !filter("*").has_database(&tree));

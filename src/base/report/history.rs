@@ -73,7 +73,7 @@ impl LeaderChange {
     pub fn describe(&self) -> String {
         let pause = self.without_leader_ms.map(|ms| match ms {
             ..10_000 => format!("; no leader for {ms} ms"),
-            _ => format!("; no leader for {}", crate::date::time(ms / 1000)),
+            _ => format!("; no leader for {}", crate::date::format_duration(ms / 1000)),
         });
         format!("{} leads: {self}{}", self.leader, pause.unwrap_or_default())
     }

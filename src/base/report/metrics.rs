@@ -29,31 +29,27 @@ pub struct Metrics {
     /// Databases that were set aside before another history replaced them (nothing-discarded).
     pub set_aside: u64,
     /// Pages that the disk had corrupted.
-    // RENAME rotten -> corrupt_pages
-    pub rotten: u64,
+    pub corrupt_pages: u64,
     /// How many of them were repaired.
-    // RENAME mended -> repaired_pages
-    pub mended: u64,
+    pub repaired_pages: u64,
     /// The present size of the replicated log, in bytes.
     pub log_bytes: u64,
     /// The machine, as last seen.
-    pub machine: Machine,
+    pub machine: MachineMetrics,
 }
 
 /// The disk and the certificates of a node.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-// RENAME Machine -> MachineMetrics
-pub struct Machine {
+pub struct MachineMetrics {
     /// The disk that holds the data directory.
-    pub disk: Option<Disk>,
+    pub disk: Option<DiskMetrics>,
     /// When each certificate expires: its name, and seconds since 1970.
     pub certificates: Vec<(&'static str, u64)>,
 }
 
 /// The size and the free space of a disk, in bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-// RENAME Disk -> DiskMetrics
-pub struct Disk {
+pub struct DiskMetrics {
     pub bytes: u64,
     pub free: u64,
 }

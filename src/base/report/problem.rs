@@ -35,8 +35,7 @@ pub enum SafetyLevel {
 
 impl SafetyLevel {
     /// The level as people read it.
-    // RENAME words -> label
-    pub fn words(self) -> &'static str {
+    pub fn label(self) -> &'static str {
         match self {
             Self::Safe => "safe",
             Self::Unknown => "unknown",
@@ -86,7 +85,7 @@ impl SafetyProblem {
     /// Makes a problem with the area, the level and the next step of its kind. The subject of an application's problem
     /// is the application's name.
     pub fn new(kind: ProblemKind, subject: &str, text: impl Into<String>) -> Self {
-        let Description { area, level, next_step, .. } = kind.describe();
+        let ProblemDescription { area, level, next_step, .. } = kind.describe();
         Self {
             area,
             level,
@@ -173,8 +172,7 @@ pub enum ProblemKind {
 
 /// What all problems of one kind have in common.
 #[derive(Debug, Clone, Copy)]
-// RENAME Description -> ProblemDescription
-pub struct Description {
+pub struct ProblemDescription {
     pub area: SafetyArea,
     /// The usual level.
     pub level: SafetyLevel,
@@ -186,14 +184,13 @@ pub struct Description {
 
 impl ProblemKind {
     /// Its name, as in JSON.
-    // RENAME word -> json_name
-    pub fn word(self) -> String {
+    pub fn json_name(self) -> String {
         serde_json::json!(self).as_str().unwrap_or_default().to_owned()
     }
 
     /// Looks up the area, the usual level, the meaning and the usual next step of this kind.
     #[expect(clippy::too_many_lines, reason = "it is a table")]
-    pub fn describe(self) -> Description {
+    pub fn describe(self) -> ProblemDescription {
         use SafetyArea::{Applications, Backup, Files, Quorum};
         use SafetyLevel::{AtRisk, Failing, Unknown};
         let (area, level, meaning, next_step) = match self {
@@ -458,6 +455,6 @@ impl ProblemKind {
                 "run litefs-py status on that member",
             ),
         };
-        Description { area, level, meaning, next_step }
+        ProblemDescription { area, level, meaning, next_step }
     }
 }

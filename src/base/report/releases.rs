@@ -38,8 +38,7 @@ pub enum ReleaseKind {
 
 impl ReleaseKind {
     /// Its name, as in JSON.
-    // RENAME word -> as_str
-    pub fn word(self) -> &'static str {
+    pub fn as_str(self) -> &'static str {
         match self {
             Self::Found => "found",
             Self::Add => "add",
@@ -67,8 +66,7 @@ pub enum ReleaseOutcome {
 
 impl ReleaseOutcome {
     /// The outcome as people read it.
-    // RENAME words -> label
-    pub fn words(self) -> &'static str {
+    pub fn label(self) -> &'static str {
         match self {
             Self::UnderWay => "under way",
             Self::Passed => "passed",

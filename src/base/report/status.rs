@@ -405,8 +405,7 @@ pub enum MemberRole {
 impl MemberRole {
     /// The name of the role, as in JSON.
     #[must_use]
-    // RENAME word -> as_str
-    pub fn word(self) -> &'static str {
+    pub fn as_str(self) -> &'static str {
         match self {
             MemberRole::Leader => "leader",
             MemberRole::Voter => "voter",

@@ -14,7 +14,7 @@ use crate::target::Target;
 use litefs_py_applications::Cluster;
 use litefs_py_applications::add::{self, Plan};
 use litefs_py_applications::request::Request;
-use litefs_py_applications::stored::Stored;
+use litefs_py_applications::stored::StoredDefinition;
 
 /// The arguments of `litefs-py app add`, which `app update` takes too.
 #[derive(Debug, clap::Args)]
@@ -58,7 +58,7 @@ impl Args {
 
     /// Asks the user to confirm a definition that is already on the mount. A definition has the application's secrets, so
     /// it is not printed with `--yes`, where nobody reads it.
-    pub fn confirm_stored(&self, stored: &Stored) -> Result<(), Failure> {
+    pub fn confirm_stored(&self, stored: &StoredDefinition) -> Result<(), Failure> {
         if self.yes { Ok(()) } else { plan::ask_to_confirm(&stored.describe()) }
     }
 }

@@ -22,7 +22,7 @@ use super::local_node;
 use crate::target::Target;
 use crate::{Exit, Failure, block_on, logging};
 use litefs_py_api::requests::{ListApprovals, ListOperations};
-use litefs_py_applications::definition::StoredWayBack;
+use litefs_py_applications::definition::StoredUndoPlan;
 use litefs_py_applications::{Cluster, operation, original};
 use litefs_py_base::applications::is_valid_name;
 use litefs_py_base::approvals::{self, Approval, Approvals};
@@ -187,7 +187,7 @@ impl Agent {
         let settle = |name: &String| {
             Ok(original::settle_earlier(&local_node::open_as_root(&self.target, name)?)?)
         };
-        StoredWayBack::applications(&self.installations).iter().try_for_each(settle)
+        StoredUndoPlan::applications(&self.installations).iter().try_for_each(settle)
     }
 
     /// The loop of a [`Worker`] thread: applies the newest approval when it arrives, after a failure, and periodically.

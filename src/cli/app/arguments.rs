@@ -85,7 +85,7 @@ impl IfActive {
             return Ok(Some(status));
         }
         let Some(active) = &status.node else {
-            let why = format!("{name} is {}, so no machine runs this", status.state.word());
+            let why = format!("{name} is {}, so no machine runs this", status.state.as_str());
             return Err(Failure::new(Exit::Unavailable, why));
         };
         let is_here = *active == client.send(&GetStatus {}).await?.name;

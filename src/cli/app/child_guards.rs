@@ -106,7 +106,8 @@ impl ChildGuards {
             command.current_dir("/").stdout(writer.try_clone()?).stderr(writer.try_clone()?);
             Ok(command)
         };
-        let program = move || Ok(Program::new(NAME, command().map_err(StartError::of(NAME))?));
+        let program =
+            move || Ok(Program::new(NAME, command().map_err(StartError::for_program(NAME))?));
         let (sender, orders) = mpsc::unbounded_channel();
         let service = Service { program, final_code: None, restart_delay: RESTART_DELAY, orders };
         let service = self.runtime.spawn(async {

@@ -7,7 +7,7 @@ use crate::output::print;
 use crate::run::application_name;
 use crate::target::Target;
 use litefs_py_applications::clone::ClonePlan;
-use litefs_py_applications::definition::CloneWishes;
+use litefs_py_applications::definition::CloneOptions;
 use litefs_py_guard::tool::shell_word;
 
 /// The arguments of `litefs-py app clone`.
@@ -27,7 +27,7 @@ pub struct Args {
     #[command(flatten)]
     target: Target,
     #[command(flatten)]
-    wishes: CloneWishes,
+    wishes: CloneOptions,
 }
 
 pub fn run(args: &Args) -> Result<(), Failure> {

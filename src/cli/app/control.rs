@@ -13,7 +13,7 @@ use litefs_py_api::requests::{
     Drain, ForgetApplication, GetStatus, Json, MoveApplication, MoveBody, RestartApplication,
     StartApplication, StartBody, StopApplication, Timeout, Undrain,
 };
-use litefs_py_applications::start::whereabouts;
+use litefs_py_applications::start::describe_placement;
 use litefs_py_applications::warnings;
 use litefs_py_base::applications::{ApplicationState, ApplicationStatus};
 
@@ -162,9 +162,9 @@ async fn send_and_wait(
 /// Returns the text that says where the application runs. Fails unless `is_done`, which says that the application has
 /// reached the requested state.
 fn report(named: &Named, status: &ApplicationStatus, is_done: bool) -> Result<String, Failure> {
-    let line = whereabouts(status);
+    let line = describe_placement(status);
     if !is_done {
-        let why = views::trouble(status)
+        let why = views::describe_problem(status)
             .unwrap_or_else(|| "litefs-py app list shows how it continues".to_owned());
         return Err(Failure::new(Exit::Unavailable, format!("{line}; {why}")));
     }

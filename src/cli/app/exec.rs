@@ -65,7 +65,7 @@ async fn await_instance(client: &Client, mut status: ApplicationStatus) -> Resul
             return Ok(epoch);
         }
         if *state == ApplicationState::Stopped || Instant::now() >= deadline {
-            let why = format!("{name} is {}, so the command has not run", state.word());
+            let why = format!("{name} is {}, so the command has not run", state.as_str());
             return Err(Failure::new(Exit::Unavailable, why));
         }
         status = client.send(&GetApplication { name: name.clone(), after: Some(*index) }).await?;
@@ -193,7 +193,7 @@ impl Session<'_> {
 pub fn run(args: &Args) -> Result<(), Failure> {
     let name = &args.name;
     let cluster = local_node::open_as_root(&args.target, name)?;
-    cluster.defined()?;
+    cluster.approved_definition_id()?;
     let code = block_on(async {
         let client = args.target.client().await?;
         let Some(status) = args.if_active.status(&client, name).await? else { return Ok(0) };

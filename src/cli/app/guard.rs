@@ -17,7 +17,7 @@ use litefs_py_applications::Cluster;
 use litefs_py_applications::definition::Installation;
 use litefs_py_applications::operation::Operation;
 use litefs_py_applications::settings::installed;
-use litefs_py_guard::{Departure, GuardError, Settings};
+use litefs_py_guard::{GuardError, GuardExit, Settings};
 use litefs_py_supervision::Job;
 
 /// How often a guard that has no definition to run looks for one.
@@ -112,8 +112,8 @@ pub fn run(GuardArgs { name, target }: &GuardArgs) -> Result<(), Failure> {
                 match installed.map_err(|error| Failure::new(Exit::Software, error.to_string()))? {
                     Ok(None) => Ok(None),
                     Ok(Some(settings)) => match serve(settings, &mut process).await {
-                        Ok(Departure::Signalled) => return Ok(()),
-                        Ok(Departure::Outdated) => Ok(Some(Duration::ZERO)),
+                        Ok(GuardExit::Signalled) => return Ok(()),
+                        Ok(GuardExit::Outdated) => Ok(Some(Duration::ZERO)),
                         Err(error) if is_retryable(&error) => Err(error.to_string()),
                         Err(error) => return Err(error.into()),
                     },

@@ -22,9 +22,9 @@ fn describe(history: &ReleaseHistory) -> String {
         [
             release.number.to_string(),
             time_of(release),
-            release.kind.word().to_owned(),
+            release.kind.as_str().to_owned(),
             release.node.clone(),
-            format!("{}{mark}", release.outcome.words()),
+            format!("{}{mark}", release.outcome.label()),
             Some(release.software.clone()).filter(|it| !it.is_empty()).unwrap_or("-".to_owned()),
         ]
     };

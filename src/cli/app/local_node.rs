@@ -18,7 +18,7 @@ use crate::progress::Progress;
 use crate::target::Target;
 use crate::{Exit, Failure, block_on, dev};
 use litefs_py_api::Client;
-use litefs_py_applications::{Cluster, Error, Node, Observer};
+use litefs_py_applications::{Cluster, Error, Node, ProgressObserver};
 use litefs_py_backup::Moment;
 use litefs_py_base::engine::BackupRequest;
 use litefs_py_restore::{Mount, Source};
@@ -32,7 +32,7 @@ pub fn open<'a>(target: &Target, name: &'a str) -> Result<Cluster<'a>, Failure> 
     let config = target.running_config()?;
     let dev = dev::machine_of(&config);
     let node = Arc::new(LocalNode(SourceArgs::for_node(target.clone())));
-    Ok(Cluster { node, observer: &Terminal, config, name, dev })
+    Ok(Cluster { node, observer: &Terminal, config, app_name: name, dev })
 }
 
 /// Like [`open`], but only for root on the node's own machine, or for the user who runs a `litefs-py dev` cluster.
@@ -125,8 +125,8 @@ impl Node for LocalNode {
 /// Shows messages and progress on standard error.
 struct Terminal;
 
-impl Observer for Terminal {
-    fn tell(&self, line: &str) {
+impl ProgressObserver for Terminal {
+    fn print_line(&self, line: &str) {
         eprint_line(line);
     }
 

@@ -42,7 +42,7 @@ pub fn serve_and_list_missing<'a>(
     }
     let cluster = local_node::open_as_root(target, "")?;
     let known = cluster.approvals()?;
-    cluster.serve_here()?;
+    cluster.enable_service()?;
     let mut missing = seed.in_order_of_starting();
     missing.retain(|(name, _)| !known.contains_key(*name));
     Ok(missing)
@@ -57,7 +57,7 @@ pub fn add(
 ) -> Result<(), Failure> {
     let options = application.unpack(&Path::new(PROJECTS).join(name), seed)?;
     if !options.compose.is_empty() {
-        let invocation = Invocation::of(options.compose.clone(), options.env_file.clone());
+        let invocation = Invocation::from_files(options.compose.clone(), options.env_file.clone());
         block_on(async { Ok(provide_images(&invocation, Pull::Missing).await?) })?;
     }
     add::run(&add::Args {

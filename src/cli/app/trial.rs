@@ -16,7 +16,7 @@ use crate::progress::Progress;
 use crate::{Exit, Failure, block_on, views};
 use litefs_py_api::Client;
 use litefs_py_api::requests::{GetApplication, GetStatus};
-use litefs_py_applications::start::Proof;
+use litefs_py_applications::start::SteadinessCheck;
 use litefs_py_base::applications::{ApplicationState, ApplicationStatus};
 
 /// The longest wait on one machine. The application's supervisor gives up a start long before this, unless it has an
@@ -49,7 +49,8 @@ async fn try_move(client: &Client, named: &Named, node: &str) -> Result<(), Fail
     if status.state == ApplicationState::Running && status.node.as_deref() == Some(node) {
         return Ok(());
     }
-    let why = views::trouble(&status).unwrap_or_else(|| format!("it is {}", status.state.word()));
+    let why = views::describe_problem(&status)
+        .unwrap_or_else(|| format!("it is {}", status.state.as_str()));
     Err(Failure::new(Exit::Unavailable, why))
 }
 
@@ -58,7 +59,7 @@ async fn try_move(client: &Client, named: &Named, node: &str) -> Result<(), Fail
 async fn await_steady(client: &Client, name: &str, node: &str) -> Result<(), Failure> {
     let _progress = Progress::start(format!("watching {name} on {node}"));
     // Each entry watches the statuses of one application, and reports once it has stayed healthy or has failed.
-    let mut checks: BTreeMap<String, Proof> = BTreeMap::new();
+    let mut checks: BTreeMap<String, SteadinessCheck> = BTreeMap::new();
     let began = Instant::now();
     loop {
         let status = client.send(&GetStatus {}).await?;
@@ -82,8 +83,8 @@ async fn await_steady(client: &Client, name: &str, node: &str) -> Result<(), Fai
                 || began.elapsed() > MOVE_TIMEOUT
                 || (one.name == name && !is_here);
             if outcome.is_none() && is_hopeless {
-                let why = views::trouble(one);
-                outcome = Some(Err(why.unwrap_or_else(|| format!("it is {}", one.state.word()))));
+                let why = views::describe_problem(one);
+                outcome = Some(Err(why.unwrap_or_else(|| format!("it is {}", one.state.as_str()))));
             }
             match outcome {
                 Some(Ok(())) => {}
@@ -112,7 +113,7 @@ pub fn run(named: &Named) -> Result<(), Failure> {
         let (ApplicationState::Running, Some(original_node)) = (status.state, status.node) else {
             return Err(unavailable(format!(
                 "{name} is {}, so it cannot be tested",
-                status.state.word()
+                status.state.as_str()
             )));
         };
         if status.standbys.is_empty() {

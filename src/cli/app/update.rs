@@ -66,7 +66,7 @@ fn carry_out(
 
 /// Prints what an update or a rollback has done, and waits until the new release has worked for some seconds.
 pub fn report(cluster: &Cluster<'_>, deployed: &Deployed) -> Result<(), Failure> {
-    let name = cluster.name;
+    let name = cluster.app_name;
     match deployed {
         Deployed::Nothing { why } => print(&format!("{why}\n")),
         Deployed::Stopped => print(&format!(

@@ -19,7 +19,7 @@ use crate::progress::while_showing;
 use crate::target::Target;
 use crate::{Exit, Failure, views};
 use litefs_py_api::requests::GetStatus;
-use litefs_py_backup::{BlockCheck, Findings};
+use litefs_py_backup::{BlockCheck, DrillFindings};
 use litefs_py_base::engine::{BackupRequest, BackupStatus, Naming, PointName, Status};
 use litefs_py_config::parse_duration;
 use litefs_py_files::TreeCopy;
@@ -97,7 +97,7 @@ struct NameArgs {
 #[derive(Serialize)]
 struct DrillReport {
     #[serde(flatten)]
-    together: Findings,
+    together: DrillFindings,
     targets: Vec<TargetDrillReport>,
 }
 
@@ -106,7 +106,7 @@ struct DrillReport {
 struct TargetDrillReport {
     url: String,
     #[serde(flatten)]
-    findings: Findings,
+    findings: DrillFindings,
 }
 
 pub fn run(args: &Args) -> Result<(), Failure> {
@@ -198,7 +198,7 @@ fn drill(args: &SourceArgs, as_json: bool) -> Result<(), Failure> {
             }
             Err(failure) if urls.len() == 1 => return Err(failure),
             Err(Failure { message, .. }) => (
-                Findings { failure: Some(message), ..Findings::default() },
+                DrillFindings { failure: Some(message), ..DrillFindings::default() },
                 "it cannot be read".to_owned(),
             ),
         };
@@ -210,12 +210,12 @@ fn drill(args: &SourceArgs, as_json: bool) -> Result<(), Failure> {
     }
     if as_json {
         let all = || targets.iter().map(|target| &target.findings);
-        let together = Findings {
+        let together = DrillFindings {
             is_of_all: true,
             proven: all().map(|findings| findings.proven).min().unwrap_or_default(),
             failure: failures.first().cloned(),
             damaged: all().flat_map(|findings| findings.damaged.clone()).collect(),
-            ..Findings::default()
+            ..DrillFindings::default()
         };
         print(&json(&DrillReport { together, targets })?)?;
     }

@@ -73,7 +73,7 @@ pub fn list(
         _ if !contents.items.is_empty() => list_contents(&source, &contents, older, as_json),
         // Programs use this form to ask whether a database has a backup, so they get an empty list instead of a failure.
         None if as_json => list_lines(&source, |_| false, as_json),
-        _ => Err(source.lacks(&root, at_ms).into()),
+        _ => Err(source.not_found(&root, at_ms).into()),
     }
 }
 
@@ -91,7 +91,7 @@ fn list_lines(
             from_ms: line.began_ms,
             until_ms,
             deleted: line.ended_ms.is_some(),
-            url: source.target.place(&line.directory(database)),
+            url: source.target.url_of(&line.directory(database)),
         }));
     }
     if as_json {

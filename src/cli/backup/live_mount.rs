@@ -39,7 +39,7 @@ impl<'a> LiveMount<'a> {
     /// case if SQLite has not opened it since it was copied or renamed. A restore then replaces it in one transaction,
     /// and can name the position that undoes the restore.
     pub fn with_database(self, path: &Path) -> Result<Self, Failure> {
-        let place = self.mount.place(path);
+        let place = self.mount.absolute_path(path);
         let is_file = place.canonicalize().is_ok_and(|real| real == place)
             && place.metadata().is_ok_and(|found| found.is_file() && found.len() > 0);
         if is_file && !self.mount.databases.contains_key(path) && opens_as_database(&place) {

@@ -15,7 +15,7 @@ use super::time::{self, OutputFormat, read_at};
 use crate::failure::file_failure;
 use crate::output::{eprint_line, print, size, utc};
 use crate::{Exit, Failure};
-use litefs_py_backup::{BackupError, Catalog, Claims, Target};
+use litefs_py_backup::{BackupClaims, BackupError, Catalog, Target};
 use litefs_py_base::durable;
 use litefs_py_blocks::BlockStore;
 use litefs_py_config::{BackupTarget, Config, EngineKind};
@@ -46,7 +46,7 @@ pub struct Downloaded {
     directory: PathBuf,
     databases: Vec<FirstDatabase>,
     /// Which cluster owned the backup. The new cluster stores this, so that it may continue in the same target.
-    claims: Claims,
+    claims: BackupClaims,
 }
 
 impl RestoreArgs {

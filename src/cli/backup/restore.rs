@@ -160,7 +160,7 @@ pub fn run(args: &Args) -> Result<(), Failure> {
     // The workspace is named after the destination, so that a repeated command finds the earlier downloads.
     let workspace = Workspace::private(&match &destination {
         Destination::Path(_, to) => std::env::current_dir().unwrap_or_default().join(to),
-        Destination::Mount(mount) => mount.place(args.new_name.as_ref().unwrap_or(&root)),
+        Destination::Mount(mount) => mount.absolute_path(args.new_name.as_ref().unwrap_or(&root)),
     })?;
     match restore(
         args,
@@ -276,13 +276,13 @@ fn with_applications_stopped(
     let undo_backup = affected.back_up().map_err(Failure::from);
     // Refuse before anything is stopped if data would be replaced without a backup. A restore that affects no application
     // makes this check itself.
-    let replaces_data = args.new_name.is_none() && mount.found(root).is_some();
+    let replaces_data = args.new_name.is_none() && mount.metadata(root).is_some();
     if let Err(failure) = &undo_backup
         && replaces_data
         && !args.force
     {
         return Err(RestoreError::NoUndo {
-            path: mount.place(root),
+            path: mount.absolute_path(root),
             source: node_error(failure.clone()),
         }
         .into());
@@ -370,7 +370,7 @@ impl Report<'_> {
         let Contents { items, joint, root, .. } = self.contents;
         let plan = match items.get(path) {
             Some(Item::Database(_, plan, _)) => Some(plan),
-            _ => joint.plans.get(&DatabaseName::of_tree()),
+            _ => joint.plans.get(&DatabaseName::tree()),
         };
         let within = path.strip_prefix(root).unwrap_or(path);
         let text = |base: &Path| {

@@ -220,7 +220,7 @@ impl SourceArgs {
             Some(proxy) => litefs_py_backup::Target::through(&target, Arc::new(proxy))?,
             None => litefs_py_backup::Target::open(&target)?,
         };
-        Ok(Source { exclude: settings.exclude, ..Source::of(target, &RESTORE_PROGRESS)? })
+        Ok(Source { exclude: settings.exclude, ..Source::new(target, &RESTORE_PROGRESS)? })
     }
 
     /// Returns the permissions of the mount's top directory and of each directory above it, so that a restored copy can

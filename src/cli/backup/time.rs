@@ -19,7 +19,9 @@ use crate::target::Target;
 use crate::{Exit, Failure};
 use litefs_py_backup::Moment;
 use litefs_py_base::clock::signed_unix_ms;
-use litefs_py_base::date::{clock_at, millis_of, parse_offset, parse_utc, unix_ms_of, with_offset};
+use litefs_py_base::date::{
+    civil_time_at, millis_of, parse_offset, parse_utc, unix_ms_of, with_offset,
+};
 use litefs_py_base::engine::PointName;
 use litefs_py_config::parse_duration;
 use litefs_py_restore::Source;
@@ -321,7 +323,7 @@ impl<'a> DateParts<'a> {
             return (self.is_yesterday == Some(true))
                 .then_some(ParsedTime { ms: now_ms - DAY_MS, local_ms: None });
         }
-        let clock = clock_at(now_ms, self.offset.unwrap_or_else(|| zone.offset_at(now_ms)));
+        let clock = civil_time_at(now_ms, self.offset.unwrap_or_else(|| zone.offset_at(now_ms)));
         let time_of_day = SignedDuration::from_millis(self.time_of_day_ms()?);
         let today = clock.start_of_day().saturating_add(time_of_day);
         let is_ahead = today.duration_since(clock) > SignedDuration::from_millis(CLOCK_SKEW_MS);

@@ -126,7 +126,7 @@ pub async fn ask(layout: &Layout, request: &Request) -> Result<u32, Failure> {
         Failure::new(Exit::Unavailable, why)
     };
     // The path of a Unix socket has a length limit, which that of the directory may exceed.
-    let short = ShortPath::of(&path).map_err(|error| failed(&error))?;
+    let short = ShortPath::for_socket(&path).map_err(|error| failed(&error))?;
     let mut stream = UnixStream::connect(short.as_path()).await.map_err(|error| failed(&error))?;
     let exchange = async {
         let request = serde_json::to_string(request)?;

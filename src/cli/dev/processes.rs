@@ -84,8 +84,9 @@ impl Agent {
         let program = move || {
             let arguments =
                 ["app".as_ref(), "serve".as_ref(), "--config".as_ref(), config.as_os_str()];
-            let mut command = unmanaged_command(&arguments).map_err(StartError::of(AGENT_NAME))?;
-            log_to(&log, &mut command).map_err(StartError::of(AGENT_NAME))?;
+            let mut command =
+                unmanaged_command(&arguments).map_err(StartError::for_program(AGENT_NAME))?;
+            log_to(&log, &mut command).map_err(StartError::for_program(AGENT_NAME))?;
             Ok(Program::new(AGENT_NAME, command))
         };
         let (sender, orders) = mpsc::unbounded_channel();
@@ -144,7 +145,8 @@ impl Witness {
         let listen = format!("--listen={}", self.address);
         let arguments =
             [WITNESS_NAME.as_ref(), "--data-dir".as_ref(), data.as_os_str(), listen.as_ref()];
-        let command = unmanaged_command(&arguments).map_err(StartError::of("the witness"))?;
+        let command =
+            unmanaged_command(&arguments).map_err(StartError::for_program("the witness"))?;
         let process =
             LoggedChild::start(Program::new("the witness", command), self.dir.join("log"))?;
         let process = self.process.insert(process);
@@ -168,7 +170,7 @@ impl Witness {
         let token =
             fs::read_to_string(&file).map_err(|error| file_failure("read", &file, &error))?;
         let body = Json(WitnessBody { address: self.address.to_string(), token });
-        Client::of_socket(through.socket())
+        Client::for_socket(through.socket())
             .send(&AddWitness { body, timeout: Timeout::DEFAULT })
             .await?;
         fs::write(&added, "").map_err(|error| file_failure("write", &added, &error))

@@ -89,7 +89,7 @@ impl Environment {
             let config = Config::new("", 0, Vec::new());
             return Ok(Self { config, missing: Some(path), node: None, others: Vec::new() });
         };
-        let client = Client::of_socket(config.api.socket.clone());
+        let client = Client::for_socket(config.api.socket.clone());
         let node = block_on(async { Ok(RunningNode::ask(&client).await) })?;
         // The configuration file lists only the members from the time when it was written.
         let members: Vec<(String, String)> = match &node {

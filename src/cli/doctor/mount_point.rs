@@ -10,7 +10,7 @@ use std::path::Path;
 use crate::dev::machine_of;
 use litefs_py_base::report::doctor::Check;
 use litefs_py_config::{Config, EngineKind, Immutable};
-use litefs_py_node::{BareRecord, Protection, aside_of, is_fuse_mounted};
+use litefs_py_node::{MountPointState, Protection, aside_directory_of, is_fuse_mounted};
 use litefs_py_store::bare;
 
 const NAME: &str = "mount point";
@@ -18,7 +18,7 @@ const NAME: &str = "mount point";
 /// Checks that the bare directory is empty and protected. `runs` says whether a node answers on this machine.
 pub fn inspect(config: &Config, runs: bool) -> Check {
     let path = &config.mount.path;
-    let record = BareRecord::read(&config.data_dir, path);
+    let record = MountPointState::read(&config.data_dir, path);
     if !is_fuse_mounted(path) {
         return inspect_unmounted(config, record.as_ref());
     }
@@ -28,7 +28,7 @@ pub fn inspect(config: &Config, runs: bool) -> Check {
             format!("{} is mounted, and no node answers", path.display()),
             "a node that was killed leaves its mount; the next start clears it",
         ),
-        Some(BareRecord { hidden: Some(found), .. }) => warn_of_hidden_files(path, &found),
+        Some(MountPointState { hidden: Some(found), .. }) => warn_of_hidden_files(path, &found),
         Some(record) => judge_protection(
             config,
             &format!("{} is mounted, and the directory beneath it", path.display()),
@@ -47,7 +47,7 @@ pub fn inspect(config: &Config, runs: bool) -> Check {
 
 /// Warns for as long as there are files that the node has moved out of the bare directory.
 pub fn set_aside(config: &Config) -> Option<Check> {
-    let aside = aside_of(&config.mount.path);
+    let aside = aside_directory_of(&config.mount.path);
     aside.is_dir().then(|| {
         Check::warning(
             "stray files",
@@ -58,9 +58,9 @@ pub fn set_aside(config: &Config) -> Option<Check> {
 }
 
 /// Checks the bare directory while nothing is mounted on it. `record` is `None` if the node has never mounted there.
-fn inspect_unmounted(config: &Config, record: Option<&BareRecord>) -> Check {
+fn inspect_unmounted(config: &Config, record: Option<&MountPointState>) -> Check {
     let path = &config.mount.path;
-    let bare = match bare::look(path) {
+    let bare = match bare::inspect(path) {
         Ok(bare) => bare,
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
             return Check::fine(NAME, format!("{} will be made", path.display()));
@@ -73,8 +73,8 @@ fn inspect_unmounted(config: &Config, record: Option<&BareRecord>) -> Check {
             );
         }
     };
-    if !bare.rest.is_empty() {
-        let found = format!("{} holds {}", path.display(), bare.rest.join(", "));
+    if !bare.other_names.is_empty() {
+        let found = format!("{} holds {}", path.display(), bare.other_names.join(", "));
         let advice = "correct mount.path, or move it away: it would be hidden, and a database in it is not \
                       replicated (if the directory is immutable: chattr -i first)";
         return if record.is_some_and(|record| record.was_empty) {
@@ -90,15 +90,15 @@ fn inspect_unmounted(config: &Config, record: Option<&BareRecord>) -> Check {
         };
     }
     // These are empty databases, which a program has created by merely opening them.
-    if let Some(file) = bare.nothing.first() {
+    if let Some(file) = bare.empty_databases.first() {
         return Check::warning(
             NAME,
             format!("a program has opened {}, which holds nothing", file.display()),
             "the node removes it when it starts; let the program start after the node",
         );
     }
-    match (Protection::of(path), record) {
-        (Protection::Covered, Some(BareRecord { hidden: Some(found), .. })) => {
+    match (Protection::detect(path), record) {
+        (Protection::Covered, Some(MountPointState { hidden: Some(found), .. })) => {
             warn_of_hidden_files(path, found)
         }
         (Protection::None, None) if config.mount.immutable == Immutable::Auto => Check::warning(

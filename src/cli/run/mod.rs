@@ -26,8 +26,8 @@ use litefs_py_api::ClientError;
 use litefs_py_api::requests::{Barrier, GetApplication, Timeout};
 use litefs_py_base::applications::check_name;
 use litefs_py_guard::{
-    self as guard, Departure, GuardError, Isolation, Options, Payload, Running, Settings, Station,
-    Task,
+    self as guard, GuardError, GuardExit, GuardProcess, Isolation, Options, Payload,
+    RunningInstance, Settings, Task,
 };
 use node::ApiNode;
 
@@ -77,8 +77,8 @@ pub struct WatchdogArgs {
 /// The arguments of `run-exec`: a description of the running application, as JSON.
 #[derive(Debug, clap::Args)]
 pub struct ExecArgs {
-    #[arg(value_parser = from_json::<Running>)]
-    running: Running,
+    #[arg(value_parser = from_json::<RunningInstance>)]
+    running: RunningInstance,
 }
 
 fn from_json<T: serde::de::DeserializeOwned>(text: &str) -> serde_json::Result<T> {
@@ -156,13 +156,16 @@ pub fn run(args: &Args) -> Result<(), Failure> {
 
 /// Creates the state that lasts as long as the guard's process, such as its connection to the node and its listening
 /// ports.
-pub async fn open_guard_process(target: &Target, name: &str) -> Result<Station, Failure> {
+pub async fn open_guard_process(target: &Target, name: &str) -> Result<GuardProcess, Failure> {
     let api = ApiNode { client: target.client().await?, name: name.to_owned() };
-    Ok(Station::new(Arc::new(api))?)
+    Ok(GuardProcess::new(Arc::new(api))?)
 }
 
 /// Runs a guard until a signal stops it, or until an update replaces the application's definition. Returns which it was.
-pub async fn serve(settings: Settings, process: &mut Station) -> Result<Departure, GuardError> {
+pub async fn serve(
+    settings: Settings,
+    process: &mut GuardProcess,
+) -> Result<GuardExit, GuardError> {
     let ready = format!("{} is ready to run {}", settings.node, settings.name);
     Box::pin(guard::run(settings, process, || tracing::info!("{ready}"))).await
 }
@@ -177,7 +180,7 @@ pub fn run_watchdog(args: &WatchdogArgs) -> Result<(), Failure> {
     let watch = async || {
         let payload = match &args.application {
             Some(name) => Payload::installed(name)?.ok_or(std::io::ErrorKind::NotFound)?,
-            None => Payload::of_command(args.command.clone()),
+            None => Payload::from_command(args.command.clone()),
         };
         let isolation = args.isolation.clone().unwrap_or_default();
         guard::run_watchdog(

@@ -193,7 +193,7 @@ impl Host for LocalMachine {
             };
             return (cluster == self.seed.cluster).then_some(State::Member).ok_or_else(other);
         }
-        match DataDirectory::whose(data_dir).map_err(|it| it.to_string())? {
+        match DataDirectory::read_owner(data_dir).map_err(|it| it.to_string())? {
             None => Ok(State::Blank),
             Some(_) => Err(format!(
                 "{} has a node's data but no configuration; restore {}, or empty {}",

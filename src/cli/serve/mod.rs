@@ -103,7 +103,7 @@ async fn serve(args: &Args) -> Result<End, Failure> {
     let mut turn = MigrationTurn::new(local, &config);
     let mut monitor = Monitor::new(local, &config, setup.health.clone())?;
     share_output_with(&setup.user);
-    let executable = own_program().map_err(StartError::of("the node"))?;
+    let executable = own_program().map_err(StartError::for_program("the node"))?;
     let words = [
         executable.into(),
         "node".into(),
@@ -147,7 +147,7 @@ async fn serve(args: &Args) -> Result<End, Failure> {
 /// Builds a child process that runs the command `words` as `user`, in its own process group and without the peers'
 /// secret.
 fn program(name: &str, words: &[OsString], user: &User) -> Result<Program, StartError> {
-    let mut command = child_command(words).map_err(StartError::of(name))?;
+    let mut command = child_command(words).map_err(StartError::for_program(name))?;
     command.env_remove(SECRET_VARIABLE).stdin(Stdio::null());
     user.run(&mut command);
     Ok(Program::new(name, command).with_own_group())

@@ -54,7 +54,7 @@ pub fn node_program(config: &Path, fd_store: &FdStore) -> Result<Program, StartE
             .env("FDSTORE", fd_store::DESCRIPTORS_MAX.to_string());
         Ok(Program::new("the node", command))
     };
-    build().map_err(StartError::of("the node"))
+    build().map_err(StartError::for_program("the node"))
 }
 
 /// Builds a subcommand of this program that dies with this process, and does not inherit its connection to systemd.

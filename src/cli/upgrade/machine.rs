@@ -308,7 +308,7 @@ impl Machine {
                             format!("{name} fails on the other machines"),
                         ));
                     }
-                    state => obstacle = Some(format!("{name} is {}", state.word())),
+                    state => obstacle = Some(format!("{name} is {}", state.as_str())),
                 }
             }
             Ok(obstacle)

@@ -203,7 +203,7 @@ impl Arbiter {
     fn begin(self: &Arc<Self>, term: u64) {
         let others = self.group.others();
         let mut members: BTreeSet<NodeId> = others.iter().copied().collect();
-        members.insert(self.group.me());
+        members.insert(self.group.own_id());
         let now = self.clock.now();
         let mut table = WriteLocks::new(term, members, now + RECLAIM_TIME);
         for (node, ended) in &*self.exited_at.lock() {
@@ -222,7 +222,7 @@ impl Arbiter {
                 table.proposal_started(&proposal.database);
             }
             let mut actions = table.first_entry_applied(now);
-            actions.extend(table.reclaim(now, self.group.me(), &held).actions);
+            actions.extend(table.reclaim(now, self.group.own_id(), &held).actions);
             *leading = Some(LeaderTerm { term, table, waiting_calls: HashMap::new(), proposals });
             actions
         };
@@ -247,7 +247,7 @@ impl Arbiter {
             // make calls before it can answer them.
             Err(error) => {
                 tracing::debug!(node = node.0, %error, "a node did not report the locks that it holds");
-                self.with_table(term, |table, now| table.not_heard(now, node));
+                self.with_table(term, |table, now| table.stop_awaiting_report(now, node));
             }
         }
     }
@@ -334,7 +334,7 @@ impl Arbiter {
     /// Answers the call that waits for the lock which the table has granted.
     fn grant(&self, term: u64, database: &DatabaseName, node: NodeId, ticket: Ticket) {
         let index = (self.last_index)(database);
-        self.group.hurry(node);
+        self.group.expedite(node);
         let waiting_calls =
             self.leading.lock().as_mut().filter(|leading| leading.term == term).and_then(
                 |leading| {
@@ -354,7 +354,7 @@ impl Arbiter {
 
     /// Asks the holder in the background to release its lock. Another node is asked again until it has done so.
     fn recall(&self, term: u64, database: DatabaseName, node: NodeId, ticket: Ticket) {
-        if node == self.group.me() {
+        if node == self.group.own_id() {
             let holder = Weak::clone(&self.holder);
             self.runtime.spawn_blocking(move || {
                 if let Some(holder) = holder.upgrade() {
@@ -439,7 +439,7 @@ impl Arbiter {
         self.release(term, database, node, ticket);
         let Some(arbiter) = self.weak_self.upgrade() else { return };
         let database = database.clone();
-        if node == self.group.me() {
+        if node == self.group.own_id() {
             return self.recall(term, database, node, ticket);
         }
         // The node still believes that it has the lock. If it cannot be reached, it drops its locks by itself.
@@ -517,7 +517,8 @@ impl Arbiter {
     pub fn node_returned(self: &Arc<Self>, node: NodeId) {
         self.exited_at.lock().remove(&node);
         let leading = self.leading.lock();
-        let Some(leading) = leading.as_ref().filter(|leading| leading.table.awaits(node)) else {
+        let Some(leading) = leading.as_ref().filter(|leading| leading.table.awaits_return_of(node))
+        else {
             return;
         };
         let arbiter = Arc::clone(self);

@@ -61,15 +61,14 @@ pub struct Leadership {
 /// This node's membership in the Raft group.
 pub trait Group: Send + Sync + 'static {
     /// This node's id.
-    // RENAME me -> own_id
-    fn me(&self) -> NodeId;
+    fn own_id(&self) -> NodeId;
 
     /// The other members.
     fn others(&self) -> Vec<NodeId>;
 
     /// The members that vote, as far as this node knows.
     fn quorum_set(&self) -> QuorumSet {
-        QuorumSet::of(self.others().into_iter().chain([self.me()]))
+        QuorumSet::from_voters(self.others().into_iter().chain([self.own_id()]))
     }
 
     /// Whether this node is one of two, and has borrowed the vote of their witness (a tie-breaker without data), so
@@ -80,7 +79,7 @@ pub trait Group: Send + Sync + 'static {
 
     /// The nodes of which a quorum has to store what this node writes now.
     fn write_quorum_set(&self) -> QuorumSet {
-        if self.works_alone() { QuorumSet::of([self.me()]) } else { self.quorum_set() }
+        if self.works_alone() { QuorumSet::from_voters([self.own_id()]) } else { self.quorum_set() }
     }
 
     /// Whether this node can call `node`, as far as it knows. That says nothing about the other direction.
@@ -108,8 +107,7 @@ pub trait Group: Send + Sync + 'static {
     fn propose_here(&self, term: u64, command: Command) -> BoxFuture<'_, Result<(), GroupError>>;
 
     /// Tells the leader that a program on `node` waits for the log, so that no message to it is delayed for batching.
-    // RENAME hurry -> expedite
-    fn hurry(&self, _node: NodeId) {}
+    fn expedite(&self, _node: NodeId) {}
 
     /// Calls another node's [`crate::Service`].
     fn call(

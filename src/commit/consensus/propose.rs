@@ -128,7 +128,7 @@ pub struct Proposer {
 impl Proposer {
     pub fn new(group: SharedGroup, runtime: Handle, boot: Boot) -> Self {
         Self {
-            ids: TransactionIds::new(group.me(), boot),
+            ids: TransactionIds::new(group.own_id(), boot),
             contact: QuorumContact::new(Arc::clone(&group)),
             group,
             runtime,
@@ -159,7 +159,7 @@ impl Proposer {
     /// Moves the next id beyond this node's last one in `state`. Call it when that state takes the place of log
     /// entries, as a snapshot does.
     pub(crate) fn note_state(&self, state: &State) {
-        if let Some(id) = state.last_transaction_of(self.group.me()) {
+        if let Some(id) = state.last_transaction_of(self.group.own_id()) {
             self.ids.note_used(id);
         }
     }
@@ -283,7 +283,7 @@ impl Proposer {
         entry: EntryId,
         source: VerdictSource,
     ) -> bool {
-        if id.node != self.group.me() {
+        if id.node != self.group.own_id() {
             return false;
         }
         self.ids.note_used(id);
@@ -505,7 +505,7 @@ impl Proposer {
         now: Leadership,
         command: &Command,
     ) -> Result<(), GroupError> {
-        if leader == self.group.me() {
+        if leader == self.group.own_id() {
             let arbiter = self.arbiter.get().and_then(Weak::upgrade);
             let arbiter = arbiter.ok_or(GroupError::Starting)?;
             return arbiter.propose(now.term, command.clone()).await;

@@ -86,7 +86,7 @@ impl StagedPayload {
         let quorum = group.write_quorum_set();
         let reachable = group.others().into_iter().filter(|node| group.reaches(*node));
         let mut transfers: FuturesUnordered<_> = reachable.map(send).collect();
-        let mut holders = BTreeSet::from([group.me()]);
+        let mut holders = BTreeSet::from([group.own_id()]);
         while !quorum.is_met(|node| holders.contains(&node)) {
             let Some(ended) = transfers.next().await else { return };
             holders.extend(ended);
@@ -108,7 +108,7 @@ impl StagedPayload {
         let mut leadership = group.leadership();
         loop {
             let now = *leadership.borrow_and_update();
-            if now.leader == Some(group.me()) {
+            if now.leader == Some(group.own_id()) {
                 return true;
             }
             let mut retry_at = deadline;

@@ -15,7 +15,7 @@ use super::state::State;
 use super::storage::Storage;
 use litefs_py_base::engine::WorkStage;
 use litefs_py_logic::cluster::Payload;
-use litefs_py_logic::gate::{Life, Queued};
+use litefs_py_logic::gate::{LifeStage, Queued};
 use litefs_py_store::{JournalMode, Progress, StoreError};
 
 /// A warning is logged if transactions of other nodes wait longer than this for a reader.
@@ -59,7 +59,7 @@ impl<'a> Applier<'a> {
             // No application can begin a checkpoint during the append, but one may have begun earlier. Its SQLite
             // may have the WAL-reset bug, so the WAL is not restarted beneath it. We cannot wait for it either: it may
             // be waiting for the very lock that this node has to catch up for.
-            let may_restart = !self.state.lock().gate.locks().app_checkpoints();
+            let may_restart = !self.state.lock().gate.locks().is_app_checkpointing();
             self.storage.store().append(reader, queued.entry, may_restart)?;
         } else {
             if appends {
@@ -92,19 +92,19 @@ impl<'a> Applier<'a> {
             return;
         }
         let mut state = self.state.lock();
-        if state.gate.life == Life::Deleted {
+        if state.gate.life == LifeStage::Deleted {
             // The files were removed while the entry was being applied.
             state.gate.stop_applying();
             return tracing::debug!(database = %self.storage.name(), %error, "the database was deleted while a transaction was being applied");
         }
-        if state.gate.life == Life::Serving || !error.is_damage() {
+        if state.gate.life == LifeStage::Serving || !error.is_damage() {
             drop(state);
             self.storage.log().stop_after_quorum("applying", error);
         }
         tracing::error!(database = %self.storage.name(), %error, "its files are not what the log says");
         // The entry may be the database's first, so the incarnation may be unknown so far.
         state.gate.incarnation = Some(queued.incarnation);
-        state.gate.lose(
+        state.gate.mark_lost(
             u64::from(self.storage.store().pages()) * u64::from(self.storage.store().page_size()),
         );
         self.state.notify_applied();

@@ -32,7 +32,7 @@ use super::state::State;
 use super::withheld::{JournalAnswer, JournalEnd, Withheld};
 use crate::counters::count;
 use crate::file_api::Errno;
-use litefs_py_logic::gate::{Event, Life, Queued, RequestId};
+use litefs_py_logic::gate::{Event, LifeStage, Queued, RequestId};
 use litefs_py_store::StoreError;
 
 /// The delay before closing is retried after an error, such as a full disk.
@@ -147,7 +147,7 @@ impl Database {
     pub(super) fn checkpoint_for(self: &Arc<Self>, id: RequestId) {
         // The application may write the same pages into the file, which must not get ahead of what the log replays
         // after a power loss. So it gets its lock only after a successful checkpoint, and never while one is running.
-        let lock = self.checkpointer.try_lock_for(self.shared.settings.now().lock_wait);
+        let lock = self.checkpointer.try_lock_for(self.shared.settings.current().lock_wait);
         let done = match lock {
             Some(lock) => self.file_upkeep().run_checkpoint(&lock),
             None => Err(StoreError::Busy {
@@ -177,7 +177,7 @@ impl Database {
     /// Schedules a check for idleness without recording a use. Copying the database is not a use, so that a later copy
     /// finds the file complete.
     pub(super) fn schedule_idle_check(&self, state: &mut State) {
-        let is_gone = state.gate.life == Life::Deleted;
+        let is_gone = state.gate.life == LifeStage::Deleted;
         if !is_gone && state.handles.is_empty() && state.idle.arm() {
             self.after(IDLE_TIME, Self::close_if_idle);
         }

@@ -69,7 +69,7 @@ impl Checkpointer {
                 let tried = self.tried_frames.load(Ordering::Acquire);
                 let tried = if tried > frames { 0 } else { tried };
                 frames.saturating_sub(backfilled.max(tried))
-                    >= storage.shared().settings.now().checkpoint_frames
+                    >= storage.shared().settings.current().checkpoint_frames
             })
     }
 
@@ -77,7 +77,7 @@ impl Checkpointer {
     /// writers keep the WAL from being restarted then, and SQLite asks for another checkpoint after each commit
     /// (`sqlite3WalDefaultHook`, main.c).
     pub fn is_futile(&self, storage: &Storage) -> bool {
-        let due_frames = storage.shared().settings.now().checkpoint_frames;
+        let due_frames = storage.shared().settings.current().checkpoint_frames;
         let tried = self.tried_frames.load(Ordering::Acquire);
         storage.store().wal().backfill().is_ok_and(|(frames, _)| {
             frames >= due_frames && (tried..tried + due_frames / 4).contains(&frames)
@@ -116,7 +116,7 @@ impl CheckpointLock<'_> {
         self.checkpointer.tried_frames.store(sizes.frames, Ordering::Release);
         self.checkpointer.wal_reads.store(0, Ordering::Relaxed);
         let is_pinned = sizes.backfilled < sizes.frames
-            && sizes.wal > storage.shared().settings.now().wal_warn_bytes;
+            && sizes.wal > storage.shared().settings.current().wal_warn_bytes;
         if is_pinned && storage.log().is_due("a WAL that is kept") {
             tracing::warn!(
                 database = %storage.name(), bytes = sizes.wal, readers = ?readers(),
@@ -183,7 +183,7 @@ impl<'a> FileUpkeep<'a> {
             drop(shared.pending.commit_before(name.as_str().as_bytes()));
             // If the tail stays, the caller finds the database busy.
             self.wait_until(Instant::now() + TAIL_TIMEOUT, |gate| {
-                !matches!(gate.tail, Tail::Pending { .. }) || !shared.hears_majority()
+                !matches!(gate.tail, Tail::Pending { .. }) || !shared.has_recent_quorum()
             });
         }
         suspension
@@ -207,15 +207,15 @@ impl<'a> FileUpkeep<'a> {
     /// back anyway.
     fn restart_busy_wal(self) -> Result<(), StoreError> {
         let store = self.storage.store();
-        let due_frames = self.storage.shared().settings.now().checkpoint_frames;
+        let due_frames = self.storage.shared().settings.current().checkpoint_frames;
         let (frames, backfilled) = store.wal().backfill()?;
-        let has_queue = || store.wal().writer().is_some_and(|writer| writer.is_awaited);
+        let has_queue = || store.wal().writer().is_some_and(|writer| writer.has_waiters);
         if frames / 2 < due_frames || frames - backfilled >= due_frames || !has_queue() {
             return Ok(());
         }
         let deadline = Instant::now() + WRITERS_PAUSE_MAX;
         self.state.lock().are_writers_paused = true;
-        self.wait_until(deadline, |gate| !gate.is_written());
+        self.wait_until(deadline, |gate| !gate.has_writer());
         let restarted = loop {
             match store.checkpoints().run(CheckpointMode::Restart) {
                 Ok(done) if done.busy && Instant::now() < deadline => {
@@ -245,7 +245,7 @@ impl<'a> FileUpkeep<'a> {
     pub fn complete_main_file(self) -> Result<(), StoreError> {
         let keep_programs_out = || {
             let state = self.state.lock();
-            let is_unlocked = state.gate.locks().of_database_file().next().is_none();
+            let is_unlocked = state.gate.locks().application_locks_on_database().next().is_none();
             (is_unlocked && self.storage.has_frames()).then_some(state)
         };
         self.storage.store().checkpoints().show_frames(keep_programs_out)

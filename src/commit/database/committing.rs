@@ -86,7 +86,7 @@ impl Database {
             return self.propose_after_tail(state.gate.hold.map_or(0, |hold| hold.pid));
         }
         let base = transaction.base;
-        let settings = self.shared.settings.now();
+        let settings = self.shared.settings.current();
         if !is_large(&withheld, &settings, self.store.page_size()) {
             let built = self.build(base, &withheld);
             return self.propose(state, withheld, built, deferred);
@@ -108,7 +108,7 @@ impl Database {
     fn propose_after_tail(self: &Arc<Self>, pid: u32) {
         // The call alone makes write-behind send the tail now, so its future is not needed.
         drop(self.shared.pending.commit_before(self.name.as_str().as_bytes()));
-        let limit = self.wait_limit(pid, self.shared.settings.now().commit_timeout);
+        let limit = self.wait_limit(pid, self.shared.settings.current().commit_timeout);
         let this = Arc::clone(self);
         let go_on = move || {
             this.with_state(|state, deferred| {
@@ -181,7 +181,7 @@ impl Database {
         let Some(transaction) = state.transaction.as_mut() else {
             return deferred.fail(withheld, Errno(libc::EIO));
         };
-        let settings = self.shared.settings.now();
+        let settings = self.shared.settings.current();
         let timeout = match &withheld {
             Withheld::WalWrite { .. } => settings.commit_timeout,
             // No program waits for the daemon's own transaction, but it keeps all readers out.
@@ -253,7 +253,7 @@ impl Database {
             return self.shared.until_killed(Caller::Process(pid)).await;
         }
         loop {
-            if !self.shared.hears_majority() {
+            if !self.shared.has_recent_quorum() {
                 self.interrupt_writer();
             }
             tokio::time::sleep(CALLER_POLL_INTERVAL).await;
@@ -502,7 +502,7 @@ impl Database {
         transaction.stage = CommitStage::Answered;
         match verdict {
             // A deletion empties the queue, so the transaction can no longer be finished.
-            Verdict::Accepted { index, .. } if state.gate.life != gate::Life::Deleted => {
+            Verdict::Accepted { index, .. } if state.gate.life != gate::LifeStage::Deleted => {
                 self.finish_accepted(state, withheld, index, deferred);
             }
             // The proposal never reached the log. Its frames are still in the WAL, so it can be proposed anew.
@@ -623,7 +623,7 @@ fn prepare_proposal(
         let Some(staged) = staged else { return true };
         while !staged.distribute(&shared.group, timeout.unwrap_or(STALL_TIMEOUT)).await {
             // Only a missing quorum is waited for. A leader that is there may never take the file.
-            if timeout.is_some() || locks_directory || shared.hears_majority() {
+            if timeout.is_some() || locks_directory || shared.has_recent_quorum() {
                 return false;
             }
             staged.keep(&shared.group);

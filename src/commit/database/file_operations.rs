@@ -27,7 +27,7 @@ use crate::file_api::{
 };
 use litefs_py_base::ports::{KernelCache, LockFile, LockKind};
 use litefs_py_base::{DatabaseName, Position};
-use litefs_py_logic::gate::{Event, Life};
+use litefs_py_logic::gate::{Event, LifeStage};
 use litefs_py_logic::life_cycle::{DatabaseUse, Evidence};
 use litefs_py_logic::locks::Lock;
 use litefs_py_logic::sqlite::wal;
@@ -177,7 +177,7 @@ impl DatabaseFiles for Database {
             return Err(Errno(libc::EROFS));
         }
         let mut state = self.state.lock();
-        if state.gate.life == Life::Deleted {
+        if state.gate.life == LifeStage::Deleted {
             return Err(Errno(libc::ENOENT));
         }
         state.refuse_if_closed(&self.storage)?;
@@ -409,7 +409,7 @@ impl DatabaseFiles for Database {
 
     fn database_use(&self) -> DatabaseUse {
         let state = self.state.lock();
-        if state.gate.locks().of_database_file().next().is_some() {
+        if state.gate.locks().application_locks_on_database().next().is_some() {
             DatabaseUse::Locked
         } else if state.handles.is_used() {
             DatabaseUse::Idle
@@ -426,7 +426,7 @@ impl DatabaseFiles for Database {
             let file = LockFile::Database;
             Some(LockRequest { handle, owner, pid, file, range, kind, wait: false })
         };
-        state.gate.locks().of_database_file().filter_map(request).collect()
+        state.gate.locks().application_locks_on_database().filter_map(request).collect()
     }
 
     fn handles_of(&self, kind: FileKind) -> Vec<Handle> {

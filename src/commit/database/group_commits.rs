@@ -36,7 +36,7 @@ use crate::counters::count;
 use crate::file_api::{Errno, Reply, WalRead};
 use litefs_py_base::{EntryId, TransactionId};
 use litefs_py_logic::cluster::{Command, Commit, Refusal, Verdict};
-use litefs_py_logic::gate::{Event, Life, Tail};
+use litefs_py_logic::gate::{Event, LifeStage, Tail};
 use litefs_py_logic::group::{FrameRequest, FrameVerdict, GroupProgress, WithdrawnProposal};
 use litefs_py_logic::sqlite::WalTip;
 use litefs_py_logic::sqlite::wal::{FRAME_HEADER_SIZE, HEADER_SIZE, frame_offset, frame_size};
@@ -119,7 +119,7 @@ impl Database {
         let tail = self.store.history().tail();
         // The next proposal will have the frames after this one. A new group begins only if other writers are queuing.
         let sent_frame = match tail {
-            None if writer.is_awaited => transaction.first_frame - 1,
+            None if writer.has_waiters => transaction.first_frame - 1,
             Some(tail) if tail.is_group() => match tail.stage {
                 TailStage::Sent { tip, .. } => tip.frame,
                 _ => tail.base_frame,
@@ -130,7 +130,7 @@ impl Database {
         let bytes =
             u64::from(transaction.last_frame - sent_frame) * u64::from(transaction.page_size);
         let path = self.name.as_str().as_bytes();
-        bytes <= self.shared.settings.now().staged_above
+        bytes <= self.shared.settings.current().staged_above
             && !state.group.is_fenced
             && self.may_pend(state, transaction)
             && !self.shared.pending.is_suspended(&self.name)
@@ -206,7 +206,7 @@ impl Database {
 
     /// Only the operator's timeout ends the wait for a group's verdict, because the group has no single caller.
     fn group_limit(&self) -> WaitLimit {
-        WaitLimit { timeout: self.shared.settings.now().commit_timeout, ..WaitLimit::NONE }
+        WaitLimit { timeout: self.shared.settings.current().commit_timeout, ..WaitLimit::NONE }
     }
 
     /// Returns the callback that handles the verdict on a group's proposal. `change` is what the proposed commits do to
@@ -373,7 +373,7 @@ impl Database {
         let pending = self.group_tail().filter(|tail| tail.stage != TailStage::Refused);
         let withdrawn = self.store.tail().withdrawn_group();
         // A deleted database is neither undone nor updated, and no program reads it again.
-        let is_deleted = state.gate.life == Life::Deleted;
+        let is_deleted = state.gate.life == LifeStage::Deleted;
         Ok(GroupProgress {
             pending: pending.map(|tail| tail.base_frame + 1..=tail.tip.frame),
             withdrawn: withdrawn.map_err(|_| WITHDRAWN)?,

@@ -81,7 +81,7 @@ pub fn install(
             // The sender has found that this node had the position `at`. Later entries have only advanced it from
             // there.
             Content::Here(at) if store.head().txid >= at.txid => {}
-            Content::Here(_) => return Err(store.gone_back()),
+            Content::Here(_) => return Err(store.skipped_snapshot_error()),
             Content::Pages(pages) if appends => {
                 store.snapshot_installer().append_pages(pages.file(), entry, incarnation)?;
             }

@@ -39,7 +39,7 @@ impl JournalChoice {
         reader: Option<Owner>,
     ) -> Result<(), StoreError> {
         self.reader = reader;
-        storage.store().journal_choice().rest_wal(reader.is_some());
+        storage.store().journal_choice().suspend_wal(reader.is_some());
         storage.mode_may_have_changed()
     }
 
@@ -67,7 +67,7 @@ impl JournalChoice {
             "programs on this node use it {}",
             if leaves { "with a rollback journal from now on" } else { "in WAL mode again" }
         );
-        if let Err(error) = storage.store().journal_choice().keep() {
+        if let Err(error) = storage.store().journal_choice().save() {
             tracing::warn!(
                 database = %storage.name(), %error,
                 "the journal mode will be WAL after a restart"

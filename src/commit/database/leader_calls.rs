@@ -68,7 +68,7 @@ impl<'a> LeaderCalls<'a> {
         ticket: Ticket,
     ) -> LockAnswer {
         let database = self.name.clone();
-        if leader == self.shared.group.me() {
+        if leader == self.shared.group.own_id() {
             let arbiter = self.shared.arbiter();
             return arbiter.request(term, database, leader, ticket).await;
         }
@@ -86,7 +86,7 @@ impl<'a> LeaderCalls<'a> {
         leader: NodeId,
         silent: NodeId,
     ) -> bool {
-        if leader == self.shared.group.me() {
+        if leader == self.shared.group.own_id() {
             return self.shared.arbiter().was_waited_for(term, self.name, silent);
         }
         let request = (term, self.name.clone(), silent);
@@ -98,7 +98,7 @@ impl<'a> LeaderCalls<'a> {
     /// another node holds it, or a call fails.
     pub async fn ask_lock_holder(&self, leader: NodeId) -> Option<(NodeId, Program)> {
         let writer_at = |node| ask::<WriterCall>(self.shared, node, self.name, CALL_TIMEOUT);
-        let node = if leader == self.shared.group.me() {
+        let node = if leader == self.shared.group.own_id() {
             self.shared.arbiter().holder(self.name)?
         } else {
             let writer = writer_at(leader).await?;
@@ -107,7 +107,7 @@ impl<'a> LeaderCalls<'a> {
             }
             writer.node?
         };
-        if node == self.shared.group.me() {
+        if node == self.shared.group.own_id() {
             return None;
         }
         Some((node, writer_at(node).await?.program?))
@@ -124,7 +124,7 @@ pub fn send_release(shared: &Arc<Shared>, name: &DatabaseName, term: u64, ticket
     let this = Arc::clone(shared);
     let database = name.clone();
     shared.runtime.spawn(async move {
-        if leader == this.group.me() {
+        if leader == this.group.own_id() {
             this.arbiter().release(term, &database, leader, ticket);
         } else {
             let request = LockTicket { term, database, ticket };
@@ -212,7 +212,7 @@ impl HolderTracker {
     /// The holder on this node, or else a recently reported one on another node.
     pub fn current(&self, shared: &Shared, gate: &Gate) -> Option<LockHolder> {
         let own = local_holder(shared, gate)
-            .map(|program| LockHolder::from_program(shared.group.me(), program));
+            .map(|program| LockHolder::from_program(shared.group.own_id(), program));
         let remote = self.remote.as_ref();
         own.or_else(|| remote.filter(|holder| holder.reported_at.elapsed() < REPORT_TTL).cloned())
     }

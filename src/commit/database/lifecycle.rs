@@ -26,7 +26,7 @@ use crate::file_api::Handle;
 use crate::visibility::LaggingDatabases;
 use litefs_py_base::ports::{ByteRange, DaemonLocks, LockFile, LockKind, NoKernelCache};
 use litefs_py_base::{DatabaseName, EntryId, Incarnation};
-use litefs_py_logic::gate::{Event, Gate, Life, Queued};
+use litefs_py_logic::gate::{Event, Gate, LifeStage, Queued};
 use litefs_py_store::{self as store, CommitTime, StoreError, off_worker};
 
 /// How long after a deletion the kernel is told to forget the names, and the delay between retries.
@@ -175,14 +175,14 @@ impl Database {
     pub fn begin_to_serve(&self) -> Result<bool, store::StoreError> {
         let mut state = self.state.lock();
         match state.gate.life {
-            Life::Replaying { .. } => {}
-            Life::Serving | Life::Deleted => return Ok(true),
-            Life::Lost { .. } => {
+            LifeStage::Replaying { .. } => {}
+            LifeStage::Serving | LifeStage::Deleted => return Ok(true),
+            LifeStage::Lost { .. } => {
                 let what = "its files are damaged, and not fetched yet";
                 return Err(store::StoreError::Busy { name: self.name.clone(), what });
             }
         }
-        if !state.gate.ends_replay() {
+        if !state.gate.fix_replay_end() {
             return Ok(false);
         }
         self.store.history().finish_recovery()?;
@@ -263,7 +263,7 @@ impl Database {
     /// name belongs to another database or to none.
     pub fn enqueue(self: &Arc<Self>, queued: &Queued) -> bool {
         self.with_state(|state, deferred| {
-            if state.gate.life == Life::Deleted {
+            if state.gate.life == LifeStage::Deleted {
                 return false;
             }
             self.step_locked(state, Event::Queued(queued.clone()), deferred);
@@ -279,8 +279,7 @@ impl Database {
 
     /// Closes all handles and releases all locks after the mount has ended, because the kernel sends no release for
     /// them. It blocks the thread.
-    // RENAME everybody_left -> close_all_handles
-    pub fn everybody_left(self: &Arc<Self>) {
+    pub fn close_all_handles(self: &Arc<Self>) {
         self.end_lock_caches(|_| true);
         let mut state = self.state.lock();
         let was_open = state.handles.remove_all();

@@ -19,7 +19,7 @@ use super::monitor::StateMonitor;
 use super::storage::Storage;
 use litefs_py_base::{EntryId, Incarnation, Position};
 use litefs_py_logic::cluster;
-use litefs_py_logic::gate::Life;
+use litefs_py_logic::gate::LifeStage;
 
 /// Answers how far this node's files of one database have come.
 #[derive(Clone, Copy)]
@@ -46,7 +46,7 @@ impl<'a> LocalCopy<'a> {
     /// Whether the files hold this incarnation as of the entry `index`, or of a later one.
     pub(super) fn holds_entry(self, incarnation: Incarnation, index: u64) -> bool {
         let state = self.state.lock();
-        !matches!(state.gate.life, Life::Lost { .. })
+        !matches!(state.gate.life, LifeStage::Lost { .. })
             && state.gate.incarnation == Some(incarnation)
             && self.storage.store().applied().index >= index
     }
@@ -54,7 +54,7 @@ impl<'a> LocalCopy<'a> {
     /// Whether the files hold this incarnation at this position, and nothing is queued.
     pub(crate) fn is_at(self, position: Position, incarnation: Incarnation) -> bool {
         let state = self.state.lock();
-        !matches!(state.gate.life, Life::Lost { .. })
+        !matches!(state.gate.life, LifeStage::Lost { .. })
             && !state.gate.is_applying()
             && state.gate.queue.is_empty()
             && state.gate.incarnation == Some(incarnation)
@@ -67,7 +67,7 @@ impl<'a> LocalCopy<'a> {
         let state = self.state.lock();
         let (EntryId { term, index }, head) = self.storage.store().history().applied_and_head();
         // Only a served database that is not being changed can be compared.
-        let is_settled = state.gate.life == Life::Serving && !state.gate.is_applying();
+        let is_settled = state.gate.life == LifeStage::Serving && !state.gate.is_applying();
         // An empty database, or one that `litefs-py convert` has made, has no entry yet.
         if !is_settled || index == 0 {
             return false;
@@ -137,7 +137,7 @@ mod tests {
         let copy = database.local_copy();
         assert!(!copy.contradicts(&before), "the log is behind the files");
         let (mut later, last) = (before.clone(), before.applied());
-        later.pass(EntryId { term: last.term + 1, ..last });
+        later.skip(EntryId { term: last.term + 1, ..last });
         assert!(copy.contradicts(&later), "the log is behind the files, but in a later term");
         assert!(!copy.contradicts(&node.group.state.lock()));
 

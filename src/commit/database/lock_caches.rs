@@ -35,8 +35,8 @@ use super::state::State;
 use super::storage::Storage;
 use crate::file_api::{Handle, LockRequest, Owner};
 use litefs_py_base::ports::{ByteRange, LockFile, LockKind};
-use litefs_py_logic::gate::{Event, FileLocks, Gate, Hold, Life, LockOwner};
-use litefs_py_logic::locks::{CachedLock, common};
+use litefs_py_logic::gate::{Event, FileLocks, Gate, Hold, LifeStage, LockOwner};
+use litefs_py_logic::locks::{CachedLock, intersection};
 use litefs_py_logic::sqlite::WalTip;
 use litefs_py_logic::sqlite::locks::{CKPT, READ0, READERS, WRITE};
 use litefs_py_store::{self as store, JournalMode, LockCache, SharedTxids, StoreError};
@@ -50,7 +50,7 @@ const CACHES_MAX: usize = 256;
 
 /// The cached lock for this byte of the wal-index, or `None` if that is not a read lock.
 pub fn lock_of(cache: &LockCache, byte: u64) -> Option<CachedLock<'_>> {
-    cache.word(byte.checked_sub(READ0)? as usize).map(CachedLock)
+    cache.read_lock(byte.checked_sub(READ0)? as usize).map(CachedLock)
 }
 
 /// Whether the cache belongs to the handle and the lock owner of this request.
@@ -62,7 +62,7 @@ pub fn is_of(cache: &LockCache, request: LockRequest) -> bool {
 /// request correctly. That includes the requester's own locks, which the request may replace.
 pub fn affected_by(request: LockRequest) -> impl Fn(Owner) -> Option<ByteRange> {
     let bytes =
-        if request.file == LockFile::Shm { common(request.range, READ_LOCKS) } else { None };
+        if request.file == LockFile::Shm { intersection(request.range, READ_LOCKS) } else { None };
     let is_exclusive = bytes.is_some() && request.kind == LockKind::Exclusive;
     // The gate infers from a program's read locks what the program is about to do.
     let own =
@@ -107,12 +107,12 @@ impl LockCaches {
 
     /// Writes the database's transaction numbers into all caches, so that programs need not read them from the mount.
     /// Call it before a COMMIT is answered.
-    pub fn share_txids(&mut self, store: &store::Database, life: Life) {
+    pub fn share_txids(&mut self, store: &store::Database, life: LifeStage) {
         if self.all.is_empty() {
             return;
         }
         let txids = match life {
-            Life::Serving => {
+            LifeStage::Serving => {
                 SharedTxids { committed: store.head().txid, visible: store.position().txid }
             }
             _ => SharedTxids::default(),
@@ -154,7 +154,7 @@ impl LockCaches {
         bytes: impl Fn(Owner) -> Option<ByteRange>,
     ) -> Vec<(ByteRange, LockCache)> {
         let wanted = |cache: &LockCache| {
-            Some((common(bytes(Owner(cache.owner))?, READ_LOCKS)?, cache.clone()))
+            Some((intersection(bytes(Owner(cache.owner))?, READ_LOCKS)?, cache.clone()))
         };
         self.all.iter().filter_map(wanted).collect()
     }
@@ -175,7 +175,7 @@ impl LockCaches {
                 let own =
                     self.all.iter().filter(|cache| holder == LockOwner::App(Owner(cache.owner)));
                 let idle = own
-                    .filter_map(|cache| cache.word(mark).map(CachedLock))
+                    .filter_map(|cache| cache.read_lock(mark).map(CachedLock))
                     .find(|lock| lock.suspend());
                 suspended.borrow_mut().extend(idle);
                 idle.is_some()
@@ -236,7 +236,7 @@ impl Database {
         deferred: &mut Deferred,
     ) {
         self.notice_next_transaction(state, deferred);
-        let bytes = common(request.range, ByteRange { start: WRITE, end: CKPT });
+        let bytes = intersection(request.range, ByteRange { start: WRITE, end: CKPT });
         if request.is_for_whole_database() || (request.file == LockFile::Shm && bytes.is_some()) {
             self.recall_write_lock(state, deferred);
         }

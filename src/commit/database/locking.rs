@@ -28,7 +28,7 @@ use crate::file_api::{Errno, LockRequest, Reply};
 use litefs_py_base::ports::LockKind;
 use litefs_py_base::procfs;
 use litefs_py_logic::gate::{Event, RequestId};
-use litefs_py_logic::life_cycle::{Evidence, is_of_sqlite};
+use litefs_py_logic::life_cycle::{Evidence, is_sqlite_lock};
 
 /// The delay between two attempts of a blocking lock request.
 const BLOCKING_RETRY_DELAY: Duration = Duration::from_millis(20);
@@ -70,7 +70,7 @@ pub fn lock_request(database: &Arc<Database>, request: LockRequest, reply: Reply
 /// Whether SQLite asks for SHARED, and does not merely give up a stronger lock.
 fn begins_to_read(state: &State, request: LockRequest) -> bool {
     request.is_to_read()
-        && is_of_sqlite(request.range)
+        && is_sqlite_lock(request.range)
         && !state.gate.locks().reads_database(request.owner)
 }
 
@@ -82,7 +82,7 @@ fn begins_to_read(state: &State, request: LockRequest) -> bool {
 /// the answer. So the process is polled. `EINTR` lets the kernel deliver the signal, and repeat the request if the
 /// program wants that (`fuse_setlk`, fs/fuse/file.c).
 pub fn lock_when_free(database: &Arc<Database>, request: LockRequest, reply: Reply<()>) {
-    let deadline = Instant::now() + database.shared.settings.now().stall_timeout();
+    let deadline = Instant::now() + database.shared.settings.current().stall_timeout();
     try_until(database, deadline, request, reply);
 }
 

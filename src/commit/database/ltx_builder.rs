@@ -183,7 +183,7 @@ impl LtxBuilder<'_> {
             max_txid: new.txid,
             timestamp_ms: unchanged_time.map_or_else(signed_unix_ms, |time| time.unix_ms),
             pre_apply: base.checksum,
-            node_id: storage.shared().group.me().0,
+            node_id: storage.shared().group.own_id().0,
             wal: ltx::WalSpan::default(),
         };
         // The second pass encodes the changed pages, which are read again so that only one is in memory.

@@ -20,7 +20,7 @@ use super::state::State;
 use super::withheld::{JournalAnswer, Withheld};
 use crate::file_api::{Errno, Reply};
 use litefs_py_base::{EntryId, Incarnation, panics};
-use litefs_py_logic::gate::{ClusterLock, Gate, Hold, Life, Tail};
+use litefs_py_logic::gate::{ClusterLock, Gate, Hold, LifeStage, Tail};
 use litefs_py_store::DiskMutex;
 
 /// How often a database is checked while its log is replayed.
@@ -86,7 +86,7 @@ impl StateMonitor {
     }
 
     pub fn is_deleted(&self) -> bool {
-        self.state.lock().gate.life == Life::Deleted
+        self.state.lock().gate.life == LifeStage::Deleted
     }
 
     /// Whether the files were damaged and are not replaced yet.
@@ -97,7 +97,7 @@ impl StateMonitor {
     /// The size that a lost database had, or `None` if it is not lost.
     pub(super) fn lost_bytes(&self) -> Option<u64> {
         match self.state.lock().gate.life {
-            Life::Lost { bytes } => Some(bytes),
+            LifeStage::Lost { bytes } => Some(bytes),
             _ => None,
         }
     }
@@ -114,14 +114,14 @@ impl StateMonitor {
 
     /// Whether no other node can know of this database, because nothing was committed to it or proposed.
     pub(crate) fn is_only_here(&self) -> bool {
-        self.state.lock().gate.is_only_here()
+        self.state.lock().gate.is_local_only()
     }
 
     /// Whether only this process has connections on this node, and none of them writes. That is known only in WAL mode,
     /// where each connection keeps a lock.
     pub(crate) fn is_idle_in(&self, pid: u32) -> bool {
         let gate = &self.state.lock().gate;
-        !gate.is_written() && gate.locks().pids().into_iter().eq([pid])
+        !gate.has_writer() && gate.locks().pids().into_iter().eq([pid])
     }
 
     /// Whether an application holds the write lock and has the database to itself, as with `locking_mode=EXCLUSIVE`.
@@ -133,7 +133,7 @@ impl StateMonitor {
     /// Marks the database as deleted if no other node knows of it, and returns whether it did. The caller then removes
     /// its files.
     pub(crate) fn delete_if_only_here(&self) -> bool {
-        self.state.lock().gate.delete_if_only_here()
+        self.state.lock().gate.delete_if_local_only()
     }
 
     /// Waits for the end of the log's replay at the start, but no longer than [`REPLAY_POLL_INTERVAL`].
@@ -168,7 +168,7 @@ impl StateMonitor {
     /// that covers all entries so far. Returns `None` if the database is not lost.
     pub(crate) fn begin_fetch(&self) -> Option<Incarnation> {
         let mut state = self.state.lock();
-        if !matches!(state.gate.life, Life::Lost { .. }) {
+        if !matches!(state.gate.life, LifeStage::Lost { .. }) {
             return None;
         }
         state.gate.queue.clear();
@@ -178,12 +178,12 @@ impl StateMonitor {
     /// Whether a new reader sees everything up to the entry of this index. A barrier that returned earlier would be
     /// followed by a stale read.
     pub fn shows(&self, index: u64) -> bool {
-        self.state.lock().gate.shows(index)
+        self.state.lock().gate.is_visible_up_to(index)
     }
 
     /// Waits until [`Self::shows`] is true.
     pub async fn until_shown(&self, index: u64) {
-        self.until(|gate| gate.shows(index)).await;
+        self.until(|gate| gate.is_visible_up_to(index)).await;
     }
 
     /// Waits until the log has decided all commits that were written to the WAL ahead of it, which are the *tail*.
@@ -296,7 +296,7 @@ mod tests {
         let monitor = with_queued(5);
         assert_eq!(monitor.begin_fetch(), None);
         assert_eq!(monitor.behind(), 1);
-        monitor.lock().gate.lose(8192);
+        monitor.lock().gate.mark_lost(8192);
         assert_eq!(monitor.lost_bytes(), Some(8192));
         assert_eq!(monitor.begin_fetch(), Some(Incarnation(1)));
         assert_eq!(monitor.behind(), 0);

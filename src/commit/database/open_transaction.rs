@@ -147,16 +147,16 @@ impl OpenTransaction {
         if store.journal_choice().is_wal_unused() {
             // This node uses a journal, but the replicated header has to go on saying WAL for the other nodes.
             if is_written {
-                let leaves = store.overlay().keep_versions()?;
+                let leaves = store.overlay().preserve_mode_in_header()?;
                 if leaves && !store.journal_choice().is_wal_left() {
                     // The journal mode may be the only change.
-                    store.overlay().move_counter()?;
+                    store.overlay().increment_change_counter()?;
                 }
                 self.leaves_wal = Some(leaves);
             }
         } else if self.is_next && changes_anything(store, commit)? {
             // SQLite increments the counter only once while it keeps its lock, so other nodes would keep stale pages.
-            store.overlay().move_counter()?;
+            store.overlay().increment_change_counter()?;
             if !is_written {
                 commit.dirty.insert(0, 1);
             }

@@ -103,7 +103,7 @@ impl<'a> PlainWrites<'a> {
     ) -> Result<DatabaseWrite, Errno> {
         let mut state = self.state.lock();
         if self.storage.mode() == JournalMode::Wal {
-            if state.gate.locks().app_checkpoints() && !state.is_marked(self.storage) {
+            if state.gate.locks().is_app_checkpointing() && !state.is_marked(self.storage) {
                 return Ok(DatabaseWrite::NeedsMark);
             }
             write_checks::checkpoint_write(self.storage, &state, offset, data)?;
@@ -128,7 +128,7 @@ impl<'a> PlainWrites<'a> {
             // O_TRUNC on a file that nobody has written yet.
             Ok(())
         } else if wal {
-            if state.gate.locks().app_checkpoints() {
+            if state.gate.locks().is_app_checkpointing() {
                 write_checks::checkpoint_truncate(self.storage, &state, len)
             } else {
                 self.storage.log().refuse(

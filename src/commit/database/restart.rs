@@ -29,14 +29,14 @@ use crate::file_api::{Errno, FileKind};
 use litefs_py_base::{Position, TransactionId};
 use litefs_py_logic::cluster::{Refusal, Verdict};
 use litefs_py_logic::gate::{Event, Hold, Phase};
-use litefs_py_store::{Inherited, StoreError, TailStage, WalTail};
+use litefs_py_store::{InheritedRestartState, StoreError, TailStage, WalTail};
 
 /// Resumes serving the applications that opened the database under the previous daemon. `left` is what that daemon has
 /// recorded.
 ///
 /// # Errors
 /// The previous daemon's record cannot be read.
-pub fn resume(database: &Arc<Database>, left: &Inherited) -> Result<(), StoreError> {
+pub fn resume(database: &Arc<Database>, left: &InheritedRestartState) -> Result<(), StoreError> {
     let unreadable = |reason: String| StoreError::Invalid { name: database.name.clone(), reason };
     let users = read_users(left).map_err(|error| unreadable(error.to_string()))?;
     let proposal = left.proposal.as_deref().and_then(|left| postcard::from_bytes(left).ok());
@@ -128,7 +128,7 @@ pub fn resume(database: &Arc<Database>, left: &Inherited) -> Result<(), StoreErr
 fn settle_inherited(database: &Arc<Database>, id: TransactionId, pid: u32) {
     let this = Arc::clone(database);
     let name = database.name.clone();
-    let limit = database.wait_limit(pid, database.shared.settings.now().commit_timeout);
+    let limit = database.wait_limit(pid, database.shared.settings.current().commit_timeout);
     let on_event = Box::new(move |id, event| match event {
         propose::Event::Verdict { mut verdict, in_snapshot, .. } => {
             tracing::info!(

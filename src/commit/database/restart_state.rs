@@ -18,7 +18,7 @@ use crate::old_formats;
 use litefs_py_base::binary::{DecodeError, EncodeError};
 use litefs_py_base::{Position, TransactionId};
 use litefs_py_logic::gate::{ClusterLock, FileLocks, Hold};
-use litefs_py_store::{self as store, Inherited};
+use litefs_py_store::{self as store, InheritedRestartState};
 
 /// The version of the record's format.
 pub const VERSION: u8 = 2;
@@ -68,7 +68,7 @@ impl UsersDelta {
         let handles = changed.handles.iter().copied();
         let open = handles.clone().filter_map(|it| Some((it, users.open.get(&it)?.clone())));
         let users = DatabaseUsers {
-            locks: Cow::Owned(users.locks.of_owners(&changed.owners)),
+            locks: Cow::Owned(users.locks.restricted_to(&changed.owners)),
             open: Cow::Owned(open.collect()),
             fenced: Cow::Owned(handles.filter(|it| users.fenced.contains(it)).collect()),
             ..*users
@@ -177,9 +177,11 @@ fn read_whole(bytes: &[u8]) -> Result<DatabaseUsers<'static>, DecodeError> {
 }
 
 /// Decodes the previous daemon's record with all its appended changes, and leaves out that daemon's own locks.
-pub fn read_users(left: &Inherited) -> Result<DatabaseUsers<'static>, RestartRecordError> {
+pub fn read_users(
+    left: &InheritedRestartState,
+) -> Result<DatabaseUsers<'static>, RestartRecordError> {
     let mut whole = read_whole(&left.users)?;
-    whole.locks = Cow::Owned(whole.locks.into_owned().of_applications());
+    whole.locks = Cow::Owned(whole.locks.into_owned().without_daemon_locks());
     let apply = |users, bytes: &Vec<u8>| postcard::from_bytes::<UsersDelta>(bytes)?.apply_to(users);
     left.changes_of_users.iter().try_fold(whole, apply)
 }
@@ -223,7 +225,7 @@ mod tests {
         lock(database, number, DMS, LockKind::Shared);
     }
 
-    fn saved(database: &Database) -> Inherited {
+    fn saved(database: &Database) -> InheritedRestartState {
         database.store().restart_state().saved().unwrap()
     }
 
@@ -233,7 +235,7 @@ mod tests {
         let sorted = |open: &HashMap<Handle, OpenHandle>| {
             encode(&open.iter().collect::<std::collections::BTreeMap<_, _>>()).unwrap()
         };
-        assert_eq!(*read.locks, state.gate.locks().clone().of_applications());
+        assert_eq!(*read.locks, state.gate.locks().clone().without_daemon_locks());
         assert_eq!(sorted(&read.open), sorted(state.handles.open()));
         assert_eq!((&*read.fenced, read.hold), (state.handles.fenced(), state.gate.hold));
     }

@@ -156,7 +156,7 @@ impl Shared {
     /// Whether the grants of applications let this node change the database. An instance that has lost its grant must
     /// not commit.
     pub fn is_granted(&self, name: &DatabaseName) -> bool {
-        self.applications.borrow().may_write(self.group.me(), name.as_str().as_bytes())
+        self.applications.borrow().may_write(self.group.own_id(), name.as_str().as_bytes())
     }
 
     /// Sets the function behind [`Self::has_lost_lock`]. Call it once, before anything is served.
@@ -197,7 +197,7 @@ impl Shared {
     /// Makes the mount read-only if this node is one of the learners, and writable otherwise. A connection that is
     /// opened on a read-only mount gets `SQLITE_READONLY` at once. One that was open before finds the database locked.
     pub(crate) fn set_learners(&self, learners: &BTreeSet<NodeId>) {
-        let read_only = learners.contains(&self.group.me());
+        let read_only = learners.contains(&self.group.own_id());
         let before = self.admission.set_read_only(read_only);
         if before != read_only {
             tracing::info!(read_only, "the mount's read-only mode has changed");
@@ -209,8 +209,7 @@ impl Shared {
     }
 
     /// Whether a quorum has answered so recently that a change of the files may be tried.
-    // RENAME hears_majority -> has_recent_quorum
-    pub fn hears_majority(&self) -> bool {
+    pub fn has_recent_quorum(&self) -> bool {
         self.contact().has_recent_quorum()
     }
 

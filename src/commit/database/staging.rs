@@ -30,7 +30,7 @@ impl LtxOutput {
     /// # Errors
     /// The file cannot be made.
     pub fn new(shared: &Shared, bytes: u64, name: &str) -> io::Result<Self> {
-        if bytes > shared.settings.now().staged_above {
+        if bytes > shared.settings.current().staged_above {
             Ok(LtxOutput::Staged(StagedWriter::new(shared, name)?))
         } else {
             Ok(LtxOutput::Memory(Vec::with_capacity(bytes as usize / 2 + 256)))

@@ -23,7 +23,7 @@ use super::storage::Storage;
 use super::withheld::CommitStage;
 use crate::file_api::{Errno, LockRequest, Owner};
 use litefs_py_base::{EntryId, Position};
-use litefs_py_logic::gate::{Gate, Hold, Life, Phase};
+use litefs_py_logic::gate::{Gate, Hold, LifeStage, Phase};
 use litefs_py_store::{JournalMode, StoreError};
 
 /// The mutable state of one database.
@@ -97,14 +97,14 @@ impl State {
     /// Closes the files of a deleted database, unless an application still has one open.
     pub fn close_files_if_gone(&self, storage: &Storage) {
         if self.are_files_removed && self.handles.is_empty() {
-            storage.store().let_go_of_files();
+            storage.store().release_files();
         }
     }
 
     /// Returns whether new readers lack an entry that the log has applied, or `None` if that has not changed since the
     /// last call.
     pub fn take_lagging_change(&mut self) -> Option<bool> {
-        let is_lagging = !self.gate.shows(u64::MAX);
+        let is_lagging = !self.gate.is_visible_up_to(u64::MAX);
         (std::mem::replace(&mut self.is_lagging, is_lagging) != is_lagging).then_some(is_lagging)
     }
 
@@ -229,11 +229,11 @@ impl State {
     /// Fails with `EIO` until the files are known to match the log, so that no damaged or outdated page is served.
     pub fn refuse_if_closed(&self, storage: &Storage) -> Result<(), Errno> {
         let why = match self.gate.life {
-            Life::Serving | Life::Deleted => return self.refuse_other_history(storage),
-            Life::Lost { .. } => {
+            LifeStage::Serving | LifeStage::Deleted => return self.refuse_other_history(storage),
+            LifeStage::Lost { .. } => {
                 "its files were damaged, and are being fetched from another node; try again later"
             }
-            Life::Replaying { .. } => "this node has not caught up yet; try again later",
+            LifeStage::Replaying { .. } => "this node has not caught up yet; try again later",
         };
         storage.log().refuse("use before it is whole", 0, why);
         Err(Errno(libc::EIO))

@@ -363,7 +363,8 @@ impl Database {
         let mut applied = self.shared.applied.subscribe();
         self.shared.runtime.spawn(async move {
             let reached = applied.wait_for(|entry| entry.index >= index);
-            let reached = tokio::time::timeout(database.shared.settings.now().lock_wait, reached);
+            let reached =
+                tokio::time::timeout(database.shared.settings.current().lock_wait, reached);
             // The result has a read lock of `applied`. The step takes that lock again, and would deadlock with a writer
             // on another thread, so the result is consumed first.
             if reached.await.is_ok_and(|reached| reached.is_ok()) {
@@ -394,14 +395,14 @@ fn conditions(storage: &Storage, state: &State) -> Conditions {
         now: shared.now(),
         mode: storage.gate_mode(),
         term: shared.leadership().term,
-        in_touch: shared.group.in_touch(),
-        closed: state.are_writers_paused
+        reaches_quorum: shared.group.in_touch(),
+        is_closed_to_writers: state.are_writers_paused
             || shared.admission.is_closed()
             || !shared.is_granted(storage.name()),
         applied: shared.applied.borrow().index,
-        has_leftovers: state.has_leftovers(storage),
+        has_uncommitted_changes: state.has_leftovers(storage),
         ticket,
-        lock_wait: shared.settings.now().lock_wait,
+        lock_wait: shared.settings.current().lock_wait,
         turn: turn(shared.other_nodes.load(Ordering::Relaxed)),
     }
 }
@@ -419,7 +420,7 @@ pub fn publish_commit(
 ) -> bool {
     let Some(transaction) = state.transaction.take() else { return false };
     let WriteTracker::Wal(capture) = &transaction.tracker else { return false };
-    if state.gate.life == gate::Life::Deleted {
+    if state.gate.life == gate::LifeStage::Deleted {
         // Its files may be closed, and nobody reads it any more.
         return false;
     }
@@ -445,7 +446,7 @@ pub fn publish_commit(
 /// writer would rely on a transaction that no other node will ever have. It is too late to fail its COMMIT, which only
 /// [`super::syncs::wal_sync`] can do.
 fn stop_if_uncommitted_is_visible(storage: &Storage, pid: u32, capture: &WalCapture) {
-    let missed = storage.store().wal_tip().map(|live| capture.missed(live));
+    let missed = storage.store().wal_tip().map(|live| capture.has_missed_commit(live));
     if !matches!(missed, Ok(false)) {
         tracing::error!(
             database = %storage.name(), pid, ?missed,

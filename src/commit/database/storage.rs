@@ -112,7 +112,7 @@ impl Storage {
                 Mode::Rollback
             }
             JournalMode::Rollback if self.keeps_journal.load(Ordering::Relaxed) => Mode::Rollback,
-            JournalMode::Rollback if self.shared.settings.now().turn_to_wal => Mode::New,
+            JournalMode::Rollback if self.shared.settings.current().turn_to_wal => Mode::New,
             JournalMode::Rollback => Mode::Rollback,
         }
     }
@@ -190,7 +190,7 @@ impl Storage {
         self.check_for_corruption(offset, &bytes)?;
         if self.mode() == JournalMode::Rollback {
             // This node may use a journal although the stored header says WAL, so its programs get an adjusted header.
-            let shown = self.store.journal_choice().show_header(offset, &mut bytes);
+            let shown = self.store.journal_choice().patch_header(offset, &mut bytes);
             shown.map_err(|error| self.log.errno(&error))?;
         }
         Ok(bytes)
@@ -282,7 +282,9 @@ impl Storage {
     /// Checks bytes that were read from the database file. `EUCLEAN` means that the read should be retried, because a
     /// page is being repaired or has just changed. `EIO` means that a page cannot be repaired at present.
     fn check_for_corruption(&self, offset: u64, bytes: &[u8]) -> Result<(), Errno> {
-        let Some(pgno) = self.store.scrubber().suspect(offset, bytes) else { return Ok(()) };
+        let Some(pgno) = self.store.scrubber().find_suspect_page(offset, bytes) else {
+            return Ok(());
+        };
         match self.store.scrubber().is_corrupt(pgno) {
             Ok(true) => {}
             // A repair or a transaction has changed the page since these bytes were read.
@@ -298,7 +300,7 @@ impl Storage {
         let incarnation = self.store.incarnation().unwrap_or_default();
         let reported = self.shared.corrupt.add((self.name.clone(), incarnation, pgno));
         if reported.is_new {
-            count(&self.shared.counters.rotten);
+            count(&self.shared.counters.corrupt_pages);
             tracing::error!(
                 database = %self.name, pgno,
                 "a page that is read is not what was written: the disk changed it; asking the other nodes"

@@ -65,7 +65,7 @@ fn wait_for_tail(
         Some(committed) if !state.gate.tail.is_refused() => committed,
         _ => return deferred.answer(reply, Err(Errno(libc::EIO))),
     };
-    let settings = shared.settings.now();
+    let settings = shared.settings.current();
     let limit = match pid {
         0 => WaitLimit::after(settings.stall_timeout()),
         pid => database.wait_limit(pid, settings.commit_timeout),
@@ -126,7 +126,8 @@ pub fn database_sync(database: &Arc<Database>, handle: Handle, reply: Reply<()>)
         });
     }
     let shared = &database.shared;
-    let may_wait = shared.settings.now().commit_timeout.is_none() && !shared.contact().is_fresh();
+    let may_wait =
+        shared.settings.current().commit_timeout.is_none() && !shared.contact().is_fresh();
     let writer = if may_wait { committing_process(database, handle) } else { None };
     let Some(pid) = writer else { return reply(Ok(())) };
     let limit = database.wait_limit(pid, None);

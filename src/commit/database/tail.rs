@@ -68,7 +68,7 @@ impl Database {
         // until the WAL is restarted and gets new salts. So no new tail begins before that.
         let withdrawn = self.store.history().withdrawn_group();
         !transaction.latest.is_empty()
-            && state.gate.may_pend()
+            && state.gate.may_become_pending()
             && withdrawn.is_none_or(|group| group.salts != transaction.tip.salts)
             && !self.is_writer_fenced.load(Ordering::SeqCst)
             && !state.gate.hold.is_some_and(|hold| locking::has_lost_lock(&self.storage, hold.pid))
@@ -88,7 +88,7 @@ impl Database {
             cache.demand_syncs();
         }
         let written = self.add_to_tail(state, changes.epoch(), write, deferred)?;
-        let frames = Frames::of(write.transaction);
+        let frames = Frames::from_transaction(write.transaction);
         if !changes.add_commit(&self.name, Weak::clone(&self.weak_self) as _, frames) {
             self.refuse_tail(state, deferred);
             return Err(Errno(libc::EIO));
@@ -205,7 +205,7 @@ impl Database {
     /// Removes the marker that [`PendingDatabase::sync_to_disk`] has written, now that the tail has ended.
     fn forget_synced_tail(&self) {
         if self.is_tail_synced.swap(false, Ordering::SeqCst) {
-            self.store.tail().forget_kept();
+            self.store.tail().clear_overdue();
         }
     }
 
@@ -276,7 +276,7 @@ impl PendingDatabase for Database {
     }
 
     fn sync_to_disk(&self) {
-        let kept = self.store.tail().keep();
+        let kept = self.store.tail().sync_overdue();
         self.is_tail_synced.store(true, Ordering::SeqCst);
         if let Err(error) = kept {
             tracing::warn!(database = %self.name, %error, "commits that only this node has cannot be synced to its disk");

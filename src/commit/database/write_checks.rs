@@ -59,7 +59,7 @@ pub fn track_wal_write(
     let files = storage.store().files().map_err(|error| storage.log().errno(&error))?;
     let wal = Wal(files.wal());
     if alone.is_some() {
-        capture.writer_is_alone();
+        capture.set_exclusive_writer();
     }
     match capture.write(&wal, offset, data) {
         // A writer that is alone keeps its lock, so this write is the only sign that its next transaction has begun.
@@ -176,7 +176,7 @@ pub fn checkpoint_write(
     data: &[u8],
 ) -> Result<(), Errno> {
     refuse_if_daemon_reads(storage, state)?;
-    if !state.gate.locks().app_checkpoints() {
+    if !state.gate.locks().is_app_checkpointing() {
         storage.log().refuse(
             "write beside the WAL",
             0,
@@ -211,7 +211,7 @@ pub fn checkpoint_truncate(storage: &Storage, state: &State, len: u64) -> Result
         state.transaction.as_ref().is_some_and(|transaction| transaction.has_own_index);
     // An application with a wal-index in its own memory does not update the shared one.
     let indexed =
-        if has_own_index { storage.store().exclusive_use().all_is_copied() } else { Ok(()) };
+        if has_own_index { storage.store().exclusive_use().mark_backfilled() } else { Ok(()) };
     indexed.map_err(|error| storage.log().errno(&error))
 }
 

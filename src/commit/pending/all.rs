@@ -79,8 +79,7 @@ impl AllPending {
     }
 
     /// The queue of an epoch whose changes are counted for an output gate, or `None` if the epoch has no such queue.
-    // RENAME of -> counted_queue
-    pub fn of(&self, epoch: u64) -> Option<Arc<PendingChanges>> {
+    pub fn counted_queue(&self, epoch: u64) -> Option<Arc<PendingChanges>> {
         let changes = self.by_epoch.lock().get(&epoch).cloned();
         changes.filter(|changes| changes.is_counted())
     }
@@ -108,8 +107,7 @@ impl AllPending {
 
     /// Like [`Self::counted_queue`], for an epoch whose file of counters may have been removed beneath its guard. The
     /// queue is then created, and counts in memory.
-    // RENAME of_any -> ensure_counted_queue
-    pub fn of_any(&self, epoch: u64) -> Arc<PendingChanges> {
+    pub fn ensure_counted_queue(&self, epoch: u64) -> Arc<PendingChanges> {
         let changes = self.queue(epoch);
         changes.begin_counting(None);
         changes
@@ -133,7 +131,7 @@ impl AllPending {
     /// Takes over the pending commits that the previous daemon has left in the databases. It blocks the thread.
     pub(crate) fn inherit(&self, by_epoch: &BTreeMap<u64, Vec<InheritedCommits>>) {
         for (epoch, inherited) in by_epoch {
-            self.of_any(*epoch).inherit(inherited);
+            self.ensure_counted_queue(*epoch).inherit(inherited);
         }
     }
 
@@ -154,7 +152,7 @@ impl AllPending {
         database: &DatabaseName,
         bytes: u64,
     ) -> Option<Arc<PendingChanges>> {
-        let changes = self.of(epoch).filter(|changes| changes.admits(bytes))?;
+        let changes = self.counted_queue(epoch).filter(|changes| changes.admits(bytes))?;
         (!self.is_suspended(database)).then_some(changes)
     }
 
@@ -271,8 +269,7 @@ impl AllPending {
     }
 
     /// Syncs the pending commits to this node's disk, so that they survive a power loss. It blocks the thread.
-    // RENAME keep -> sync_to_disk
-    pub fn keep(&self) {
+    pub fn sync_to_disk(&self) {
         self.all().iter().for_each(|changes| changes.sync_commits());
     }
 }

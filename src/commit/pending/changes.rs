@@ -157,7 +157,7 @@ impl PendingChanges {
 
     /// The largest size of a bundle, which has to fit into its log entry.
     fn bytes_max(&self) -> u64 {
-        self.context.settings.now().staged_above
+        self.context.settings.current().staged_above
     }
 
     /// Runs `work` on the locked state, and then calls [`Self::act_on`].
@@ -243,7 +243,7 @@ impl PendingChanges {
     pub(crate) fn add_draft_write(&self) {
         let state = &mut *self.state.lock();
         state.pending.add_record();
-        state.draft_writes.add(state.pending.made());
+        state.draft_writes.add(state.pending.newest_change());
         state.share_counters();
     }
 
@@ -476,7 +476,7 @@ impl PendingChanges {
     /// Syncs the records to this node's disk once.
     async fn sync_records(&self) {
         if let Some(store) = self.context.records() {
-            let _panicked = tokio::task::spawn_blocking(move || store.keep()).await;
+            let _panicked = tokio::task::spawn_blocking(move || store.sync_to_disk()).await;
         }
     }
 
@@ -652,7 +652,7 @@ impl State {
     /// Writes the present numbers into the file that the guard reads.
     fn share_counters(&self) {
         if let Some(counters) = self.counters() {
-            counters.set(self.pending.made(), self.settled());
+            counters.set(self.pending.newest_change(), self.settled());
         }
     }
 
@@ -678,7 +678,7 @@ fn build_parts(frames: Vec<SentFrames>) -> Option<BundleParts> {
 
 impl OutputGate for PendingChanges {
     fn made(&self) -> u64 {
-        self.state.lock().pending.made()
+        self.state.lock().pending.newest_change()
     }
 
     fn settled(&self) -> u64 {

@@ -99,8 +99,7 @@ pub trait RecordStore: Send + Sync {
     fn fold(self: Arc<Self>) -> BoxFuture<'static, bool>;
 
     /// Syncs the records to this node's disk, so that they survive a power loss. It blocks the thread.
-    // RENAME keep -> sync_to_disk
-    fn keep(&self);
+    fn sync_to_disk(&self);
 }
 
 /// The parts of the node that the queues of all applications use.

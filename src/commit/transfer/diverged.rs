@@ -98,14 +98,14 @@ fn store_error(error: &StoreError) -> TransferError {
 
 /// The name of a database that was set aside, or `None` if its metadata is missing.
 fn name_of(database: &AsideDatabase) -> Option<&DatabaseName> {
-    database.record.as_ref().map(|record| &record.name)
+    database.metadata.as_ref().map(|record| &record.name)
 }
 
 /// Converts a group into the API's type.
 fn describe(kept: &AsideGroup) -> Diverged {
     let database = |one: &AsideDatabase| DivergedDatabase {
         name: name_of(one).cloned(),
-        position: one.record.as_ref().map(|record| record.position.to_string()),
+        position: one.metadata.as_ref().map(|record| record.position.to_string()),
         bytes: one.bytes,
     };
     Diverged {
@@ -127,7 +127,7 @@ pub fn give_way(catalog: &Catalog, database: &Arc<Database>) -> Result<(), Store
     }
     let why = "a snapshot of the cluster has another history in its place";
     catalog.withdraw(&database.name);
-    let aside = catalog.store().give_way(database.store(), SystemTime::now(), why)?;
+    let aside = catalog.store().set_aside_for_snapshot(database.store(), SystemTime::now(), why)?;
     report(catalog, database, &aside, why);
     database.release_files();
     Ok(())

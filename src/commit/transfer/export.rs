@@ -98,7 +98,7 @@ pub fn check(catalog: &Catalog, name: &DatabaseName, timeout: Duration) -> Copy 
         let Some(incarnation) = database.state().incarnation() else {
             return Ok(Err(Copy::Missing));
         };
-        let snapshot = database.store().readers().snapshot(catalog.shared().group.me().0, 0)?;
+        let snapshot = database.store().readers().snapshot(catalog.shared().group.own_id().0, 0)?;
         Ok(Ok((incarnation, snapshot)))
     });
     let (incarnation, mut snapshot) = match begun {

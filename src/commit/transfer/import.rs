@@ -32,7 +32,7 @@ use litefs_py_base::engine::{JournalMode, WorkStage};
 use litefs_py_base::transfer::{Imported, TransferError, Upload};
 use litefs_py_base::{DatabaseName, Incarnation, Position, sha256_of};
 use litefs_py_logic::cluster::{Command, Commit, Payload, Refusal, Verdict};
-use litefs_py_store::{self as store, Encoded, SqliteFile, SqliteFileError, quick_check};
+use litefs_py_store::{self as store, EncodedDatabase, SqliteFile, SqliteFileError, quick_check};
 
 /// Where an imported database comes from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -54,7 +54,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// A database that is ready to be proposed.
 pub(crate) struct Prepared {
-    encoded: Encoded,
+    encoded: EncodedDatabase,
     payload: Payload,
 }
 
@@ -63,8 +63,7 @@ pub(crate) struct Prepared {
 ///
 /// # Errors
 /// One of the checks fails, or the file cannot be read.
-// RENAME look_through -> verify_upload
-pub fn look_through(upload: &Upload, data: &Path) -> Result<SqliteFile, TransferError> {
+pub fn verify_upload(upload: &Upload, data: &Path) -> Result<SqliteFile, TransferError> {
     let sha256 = File::open(data)
         .and_then(sha256_of)
         .map_err(|error| disk_error(&upload.database, &error))?;
@@ -97,8 +96,8 @@ pub(crate) fn prepare_file(
     let target = LtxOutput::new(shared, file.bytes(), &name).map_err(full)?;
     // A file from the mount is marked as a copy that no program has written, so the daemon leaves its journal mode
     // alone.
-    let node = if from == ImportedFrom::Mount { NO_WRITER } else { shared.group.me().0 };
-    let as_wal = from != ImportedFrom::Mount && shared.settings.now().turn_to_wal;
+    let node = if from == ImportedFrom::Mount { NO_WRITER } else { shared.group.own_id().0 };
+    let as_wal = from != ImportedFrom::Mount && shared.settings.current().turn_to_wal;
     let job = shared.work.begin(database);
     let progress = |done, bytes| job.report(WorkStage::Packing, done, bytes);
     let encoded = file.encode(target, node, signed_unix_ms(), as_wal, &progress);
@@ -138,7 +137,8 @@ impl<'a> Import<'a> {
         self.must_be_free()?;
         let Prepared { encoded, payload } = prepared;
         let len = payload_bytes(&payload);
-        let limit = shared.settings.now().stall_timeout() + Duration::from_secs(len / SPEED_MIN);
+        let limit =
+            shared.settings.current().stall_timeout() + Duration::from_secs(len / SPEED_MIN);
         if let Some(staged) = StagedPayload::from_payload(&payload) {
             self.stage_on_all_nodes(staged, len).await?;
             if !staged.to_leader(&shared.group, limit).await {
@@ -148,7 +148,7 @@ impl<'a> Import<'a> {
                 ));
             }
         }
-        let Encoded { position, page_size, pages, mode } = encoded;
+        let EncodedDatabase { position, page_size, pages, mode } = encoded;
         let database = self.name.clone();
         let make = move |id| {
             Command::Commit(Commit {
@@ -204,7 +204,7 @@ impl<'a> Import<'a> {
                 report(results.len())?;
                 results.extend(timeout(POLL_INTERVAL, transfers.next()).await.ok().flatten());
             }
-            let mut holders = vec![group.me()];
+            let mut holders = vec![group.own_id()];
             let mut without = Vec::new();
             for (node, result) in &results {
                 match result {

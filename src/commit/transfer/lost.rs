@@ -161,7 +161,7 @@ impl<'a> LostDatabases<'a> {
     ) -> Result<(), StoreError> {
         let slot = self.catalog.store().create_slot(name)?;
         let database = self.catalog.new_database(slot, name.clone(), Some(incarnation), 0);
-        database.state().lock().gate.lose(bytes);
+        database.state().lock().gate.mark_lost(bytes);
         self.catalog.adopt(database);
         Ok(())
     }
@@ -253,7 +253,7 @@ impl<'a> LostDatabases<'a> {
         }
         // The copy must not have a row before its file is visible in the tree, the internal database of directories and
         // files.
-        if let Some(tree) = self.catalog.find(&DatabaseName::of_tree()) {
+        if let Some(tree) = self.catalog.find(&DatabaseName::tree()) {
             tree.state().until_shown(index).await;
         }
         let catalog = Arc::clone(self.catalog);

@@ -17,7 +17,7 @@ use crate::catalog::Catalog;
 use crate::counters::count;
 use crate::retry::retry_while_busy;
 use litefs_py_base::{DatabaseName, Incarnation};
-use litefs_py_store::{Scrubbed, StoreError};
+use litefs_py_store::{ScrubFindings, StoreError};
 
 /// How long writers may block an operation.
 const BUSY_TIMEOUT: Duration = Duration::from_secs(10);
@@ -55,15 +55,15 @@ impl<'a> PageRepair<'a> {
         self,
         name: &DatabaseName,
         pause: &dyn Fn(),
-    ) -> Result<Option<(Incarnation, Scrubbed)>, StoreError> {
+    ) -> Result<Option<(Incarnation, ScrubFindings)>, StoreError> {
         let Some(database) = self.catalog.find(name).filter(|database| !database.state().is_lost())
         else {
             return Ok(None);
         };
         let Some(incarnation) = database.state().incarnation() else { return Ok(None) };
         let scrubbed = retry_while_busy(BUSY_TIMEOUT, || database.store().scrubber().scrub(pause))?;
-        for _ in &scrubbed.rotten {
-            count(&self.catalog.shared().counters.rotten);
+        for _ in &scrubbed.corrupt_pages {
+            count(&self.catalog.shared().counters.corrupt_pages);
         }
         Ok(Some((incarnation, scrubbed)))
     }
@@ -83,7 +83,8 @@ impl<'a> PageRepair<'a> {
         if database.state().incarnation() != Some(incarnation) {
             return Err(PageError::OtherIncarnation(name.clone()));
         }
-        let page = retry_while_busy(BUSY_TIMEOUT, || database.store().scrubber().sound_page(pgno))?;
+        let page =
+            retry_while_busy(BUSY_TIMEOUT, || database.store().scrubber().read_intact_page(pgno))?;
         page.ok_or_else(|| PageError::Corrupt { name: name.clone(), pgno })
     }
 
@@ -104,7 +105,7 @@ impl<'a> PageRepair<'a> {
             database.store().scrubber().repair_page(pgno, bytes)
         })?;
         if mended {
-            count(&self.catalog.shared().counters.mended);
+            count(&self.catalog.shared().counters.repaired_pages);
         }
         Ok(mended)
     }
@@ -198,7 +199,7 @@ mod tests {
         let (node, database) = TestNode::with_database();
         let repair = node.databases.page_repair();
         let (incarnation, scrubbed) = repair.scrub(&database.name, &|| ()).unwrap().unwrap();
-        assert!(scrubbed.rotten.is_empty());
+        assert!(scrubbed.corrupt_pages.is_empty());
         let page = repair.page_for(&database.name, incarnation, 2).unwrap();
         assert_eq!(page, node.bytes_of(&database.name)[4096..]);
         let other = repair.page_for(&database.name, Incarnation(99), 2);

@@ -146,7 +146,7 @@ impl<'a> SnapshotInstall<'a> {
         let (database, held) = loop {
             let mut database = self.catalog.find_or_create(&incoming.name)?;
             match database.state().incarnation() {
-                Some(incarnation) if incarnation.is_another_than(incoming.incarnation) => {
+                Some(incarnation) if incarnation.conflicts_with(incoming.incarnation) => {
                     // Another incarnation is set aside as a whole, so that no data is overwritten.
                     give_way(self.catalog, &database)?;
                     database = self.catalog.find_or_create(&incoming.name)?;
@@ -193,7 +193,7 @@ impl<'a> SnapshotInstall<'a> {
         let store = self.catalog.store().create_from(name, pages.file(), entry, incarnation)?;
         if !self.catalog.adopt_new(name, &store, incarnation, entry)? {
             // An application has just created one.
-            self.catalog.store().give_back(&store, &pages.file().path)?;
+            self.catalog.store().undo_create_from(&store, &pages.file().path)?;
             return Ok(false);
         }
         Ok(true)

@@ -40,8 +40,7 @@ const OUTCOMES_MAX: usize = 64;
 const SPACE_FACTOR: u64 = 3;
 
 /// Makes a database of a complete upload. Each replication engine has an implementation.
-// RENAME Intake -> UploadImporter
-pub trait Intake: Send + Sync + 'static {
+pub trait UploadImporter: Send + Sync + 'static {
     /// Checks that the name is free, as far as this node knows.
     ///
     /// # Errors
@@ -49,8 +48,7 @@ pub trait Intake: Send + Sync + 'static {
     fn must_be_free(&self, name: &DatabaseName) -> Result<(), TransferError>;
 
     /// Checks the complete upload in the file `data`, and creates the database on all nodes.
-    // RENAME take_in -> import_upload
-    fn take_in(
+    fn import_upload(
         self: Arc<Self>,
         id: UploadId,
         upload: Upload,
@@ -61,7 +59,7 @@ pub trait Intake: Send + Sync + 'static {
 /// The unfinished uploads to this node.
 pub struct Uploads {
     directory: PathBuf,
-    importer: Arc<dyn Intake>,
+    importer: Arc<dyn UploadImporter>,
     states: Mutex<HashMap<UploadId, Arc<UploadState>>>,
 }
 
@@ -88,7 +86,7 @@ impl Uploads {
     ///
     /// # Errors
     /// The directory cannot be made.
-    pub fn open(directory: &Path, importer: Arc<dyn Intake>) -> io::Result<Arc<Self>> {
+    pub fn open(directory: &Path, importer: Arc<dyn UploadImporter>) -> io::Result<Arc<Self>> {
         fs::create_dir_all(directory)?;
         let states = Mutex::default();
         let uploads = Arc::new(Self { directory: directory.to_owned(), importer, states });
@@ -244,7 +242,7 @@ impl Uploads {
         let data = self.directory_of(id).join("data");
         let received = fs::metadata(&data).map_or(0, |data| data.len());
         let result = if received == upload.bytes {
-            Arc::clone(&self.importer).take_in(id.clone(), upload, data).await
+            Arc::clone(&self.importer).import_upload(id.clone(), upload, data).await
         } else {
             let why = format!("only {received} of {} bytes are here", upload.bytes);
             Err(TransferError::OutOfStep(why))

@@ -15,7 +15,7 @@
 use std::collections::BTreeMap;
 
 use super::planned::planned_stop;
-use super::{Entry, List};
+use super::{IncidentEntry, IncidentList};
 use litefs_py_base::NodeId;
 use litefs_py_base::applications::ApplicationState;
 use litefs_py_base::console::{Incident, IncidentKind};
@@ -28,8 +28,7 @@ const EXPIRY_DELAY_MS: i64 = 10_000;
 
 /// Remembers for each application what happened to its last instance, which the log does not keep.
 #[derive(Default)]
-// RENAME Instances -> InstanceTracker
-pub struct Instances {
+pub struct InstanceTracker {
     /// The key is the name of the application.
     last: BTreeMap<String, LastInstance>,
 }
@@ -38,7 +37,7 @@ pub struct Instances {
 enum LastInstance {
     /// The instance was ready, and is not any more, since this outage began. An orderly stop begins in the same way, so
     /// the outage is shown only if the same instance becomes ready again.
-    Unready(Box<Entry>),
+    Unready(Box<IncidentEntry>),
     /// A release has stopped the instance. The next start is part of that release.
     Replaced,
     /// The instance on this node has given up its grant in an orderly way.
@@ -48,8 +47,7 @@ enum LastInstance {
 }
 
 /// The log entry that this node is applying, and what the node knows at that time. Its methods build the incidents.
-// RENAME Applying -> ApplyContext
-pub struct Applying<'a> {
+pub struct ApplyContext<'a> {
     /// The index of the log entry.
     pub index: u64,
     pub now_ms: i64,
@@ -61,7 +59,7 @@ pub struct Applying<'a> {
     pub active_ms: Option<i64>,
 }
 
-impl Applying<'_> {
+impl ApplyContext<'_> {
     /// Builds a momentary incident whose text is the application's name followed by `what`.
     fn incident(&self, kind: IncidentKind, application: &str, what: &str) -> Incident {
         let text = format!("{application} {what}");
@@ -69,8 +67,8 @@ impl Applying<'_> {
     }
 
     /// Tags an incident with the index of the log entry.
-    fn to_entry(&self, incident: Incident) -> Entry {
-        Entry { index: Some(self.index), ..incident.into() }
+    fn to_entry(&self, incident: Incident) -> IncidentEntry {
+        IncidentEntry { index: Some(self.index), ..incident.into() }
     }
 
     /// Builds the open incident of an application that has been down since `since_ms`.
@@ -81,10 +79,11 @@ impl Applying<'_> {
 
     /// Rates the loss of the instance on `node`. It is `Safe` while that node, or this one, is stopped on purpose.
     /// (When a whole cluster shuts down, the last node has no quorum to which it could release its grants.)
-    fn level_of_loss(&self, node: &str, list: &List) -> SafetyLevel {
+    fn level_of_loss(&self, node: &str, list: &IncidentList) -> SafetyLevel {
         let is_stopped = |node| planned_stop(node, list, self.now_ms).is_some();
         // A recorded loss of the node overrules this node's own stop: had it been down then, it would have recorded none.
-        let is_lost = list.open(IncidentKind::Problem(ProblemKind::MemberLost), node).is_some();
+        let is_lost =
+            list.find_open(IncidentKind::Problem(ProblemKind::MemberLost), node).is_some();
         if !is_lost && (is_stopped(node) || is_stopped(self.name)) {
             SafetyLevel::Safe
         } else {
@@ -94,7 +93,13 @@ impl Applying<'_> {
 
     /// Estimates when the instance on `node` last ran, after its grant has expired. That is the start of the last lease,
     /// or the earlier time at which the node went away, but not before the application's previous incident.
-    fn last_running_ms(&self, application: &str, node: &str, lease_ms: u64, list: &List) -> i64 {
+    fn last_running_ms(
+        &self,
+        application: &str,
+        node: &str,
+        lease_ms: u64,
+        list: &IncidentList,
+    ) -> i64 {
         let renewed_ms = self.now_ms.saturating_sub_unsigned(lease_ms);
         let absences = list.incidents().filter(|one| {
             use IncidentKind::{MemberStopped, Problem};
@@ -105,7 +110,8 @@ impl Applying<'_> {
         let own_ms = if node == self.name { self.active_ms } else { None };
         let earliest_ms = absences.map(|one| one.since_ms).chain(own_ms).fold(renewed_ms, i64::min);
         // A faster node's incident for this log entry, or for a later one, may have arrived already, and must not count.
-        let is_earlier = |entry: &&Entry| entry.index.is_some_and(|index| index < self.index);
+        let is_earlier =
+            |entry: &&IncidentEntry| entry.index.is_some_and(|index| index < self.index);
         let changes = list.entries().iter().filter(is_earlier);
         let changes = changes.map(|entry| &entry.incident).filter(|one| one.subject == application);
         changes.map(|one| one.since_ms).fold(earliest_ms, i64::max).min(self.now_ms)
@@ -145,7 +151,7 @@ impl Applying<'_> {
     fn release(&self, application: &str, release: &Release) -> Option<Incident> {
         let Release { number, kind, outcome, failure, .. } = release;
         let why = failure.as_ref().map_or_default(|why| format!(": {why}"));
-        let what = format!("release {number} ({}): {}{why}", kind.word(), outcome.words());
+        let what = format!("release {number} ({}): {}{why}", kind.as_str(), outcome.label());
         let incident = self.incident(IncidentKind::Release, application, &what);
         let next_step =
             format!("read litefs-py app history {application} and app logs {application}");
@@ -168,14 +174,14 @@ fn last_release<'a>(all: &'a Applications, name: &str) -> Option<&'a Release> {
     all.history(name)?.releases.last()
 }
 
-impl Instances {
+impl InstanceTracker {
     /// Returns the new or revised incidents that follow from one log entry. `list` is the history so far.
     pub fn apply(
         &mut self,
         (before, after): (&Applications, &Applications),
-        context: &Applying<'_>,
-        list: &List,
-    ) -> Vec<Entry> {
+        context: &ApplyContext<'_>,
+        list: &IncidentList,
+    ) -> Vec<IncidentEntry> {
         self.last.retain(|name, _| after.get(name).is_some());
         let mut revised = Vec::new();
         let changed = after.all().filter_map(|(name, now)| {
@@ -210,9 +216,9 @@ impl Instances {
         &mut self,
         name: &str,
         (before, after): (&Application, &Application),
-        context: &Applying<'_>,
-        list: &List,
-        outages: &mut Vec<Entry>,
+        context: &ApplyContext<'_>,
+        list: &IncidentList,
+        outages: &mut Vec<IncidentEntry>,
     ) -> Option<Incident> {
         if before.goal != Goal::Stop && after.goal == Goal::Stop {
             self.last.remove(name);
@@ -234,7 +240,7 @@ impl Instances {
                     let what = format!("stopped serving on {node}");
                     let outage =
                         context.to_entry(context.outage(name, &what, level, context.now_ms));
-                    outages.push(Entry { is_brief: true, ..outage.clone() });
+                    outages.push(IncidentEntry { is_brief: true, ..outage.clone() });
                     self.last.insert(name.to_owned(), LastInstance::Unready(Box::new(outage)));
                 }
                 if old.is_ready || !new.is_ready {
@@ -252,7 +258,10 @@ impl Instances {
                 let mut unready_ms = context.now_ms;
                 if let Some(LastInstance::Unready(outage)) = self.last.remove(name) {
                     unready_ms = outage.incident.since_ms;
-                    outages.push(Entry { is_brief: true, ..with_end(&outage, context.now_ms) });
+                    outages.push(IncidentEntry {
+                        is_brief: true,
+                        ..with_end(&outage, context.now_ms)
+                    });
                 }
                 let outage =
                     self.describe_ended_grant(name, old.node, (before, after), context, list)?;
@@ -267,7 +276,7 @@ impl Instances {
         &mut self,
         name: &str,
         Grant { node, .. }: Grant,
-        context: &Applying<'_>,
+        context: &ApplyContext<'_>,
     ) -> Option<Incident> {
         let to = (context.name_of)(node);
         Some(match self.last.remove(name) {
@@ -297,8 +306,8 @@ impl Instances {
         name: &str,
         node: NodeId,
         (before, after): (&Application, &Application),
-        context: &Applying<'_>,
-        list: &List,
+        context: &ApplyContext<'_>,
+        list: &IncidentList,
     ) -> Option<Incident> {
         let from = (context.name_of)(node);
         let has_failed = after.failures_on(node) > before.failures_on(node);
@@ -324,14 +333,14 @@ impl Instances {
 }
 
 /// Returns a copy of the entry that ends now, and at least 1 ms after its start, so that it is not taken for momentary.
-fn with_end(entry: &Entry, now_ms: i64) -> Entry {
+fn with_end(entry: &IncidentEntry, now_ms: i64) -> IncidentEntry {
     let until_ms = Some(now_ms.max(entry.incident.since_ms.saturating_add(1)));
-    Entry { incident: Incident { until_ms, ..entry.incident.clone() }, ..entry.clone() }
+    IncidentEntry { incident: Incident { until_ms, ..entry.incident.clone() }, ..entry.clone() }
 }
 
 /// Ends the outage of each application that runs again, or is no longer meant to.
-pub fn end_outages(list: &mut List, status: &Status, now_ms: i64) {
-    let is_over = |Entry { incident, index, .. }: &&Entry| {
+pub fn end_outages(list: &mut IncidentList, status: &Status, now_ms: i64) {
+    let is_over = |IncidentEntry { incident, index, .. }: &&IncidentEntry| {
         let application = status.applications.iter().find(|one| one.name == incident.subject);
         incident.kind == IncidentKind::ApplicationLost
             && incident.is_open()
@@ -355,14 +364,14 @@ mod tests {
     #[test]
     fn a_faster_node_does_not_make_an_outage_begin_later() {
         let name_of = |_| String::new();
-        let on = |name, active_ms| Applying {
+        let on = |name, active_ms| ApplyContext {
             index: 21,
             now_ms: 60_000,
             name,
             name_of: &name_of,
             active_ms,
         };
-        let mut list = List::default();
+        let mut list = IncidentList::default();
         for (node, since_ms) in [(on("n2", None), 55_000), (on("n1", Some(1000)), 1000)] {
             assert_eq!(node.last_running_ms("shop", "n1", 5000, &list), since_ms);
             list.merge([node.to_entry(node.outage(

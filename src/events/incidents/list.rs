@@ -31,8 +31,7 @@ const TEXT_BYTES_MAX: usize = 1000;
 
 /// An incident with its bookkeeping, as nodes store and exchange it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-// RENAME Entry -> IncidentEntry
-pub struct Entry {
+pub struct IncidentEntry {
     pub incident: Incident,
     /// The index of the Raft log entry that caused it, if any. Every node records such an incident, each by its own
     /// clock.
@@ -68,14 +67,14 @@ pub enum DeliveryState {
     Ended,
 }
 
-impl From<Incident> for Entry {
+impl From<Incident> for IncidentEntry {
     fn from(incident: Incident) -> Self {
         let (told, messages_ms) = Default::default();
         Self { incident, index: None, described_ms: 0, told, messages_ms, is_brief: false }
     }
 }
 
-impl Entry {
+impl IncidentEntry {
     /// Adds the receivers with these ids to those that may be notified of this incident.
     #[must_use]
     pub fn for_receivers(mut self, ids: &[String]) -> Self {
@@ -149,11 +148,10 @@ impl Entry {
 
 /// The incidents that a node knows of, sorted by their start.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-// RENAME List -> IncidentList
-pub struct List(Vec<Entry>);
+pub struct IncidentList(Vec<IncidentEntry>);
 
-impl List {
-    pub fn entries(&self) -> &[Entry] {
+impl IncidentList {
+    pub fn entries(&self) -> &[IncidentEntry] {
         &self.0
     }
 
@@ -167,9 +165,8 @@ impl List {
     }
 
     /// Finds the open incident of this kind and subject.
-    // RENAME open -> find_open
-    pub fn open(&self, kind: IncidentKind, subject: &str) -> Option<&Entry> {
-        self.0.iter().find(|Entry { incident, .. }| {
+    pub fn find_open(&self, kind: IncidentKind, subject: &str) -> Option<&IncidentEntry> {
+        self.0.iter().find(|IncidentEntry { incident, .. }| {
             incident.is_open() && incident.kind == kind && incident.subject == subject
         })
     }
@@ -183,10 +180,10 @@ impl List {
 
     /// Opens an incident, unless one of its kind and subject is open. Its start is moved after the end of the previous
     /// one, whatever the clocks say, because it would be merged into that one otherwise.
-    pub fn begin(&mut self, entry: impl Into<Entry>) {
+    pub fn begin(&mut self, entry: impl Into<IncidentEntry>) {
         let mut entry = entry.into();
         let incident = &mut entry.incident;
-        if self.open(incident.kind, &incident.subject).is_none() {
+        if self.find_open(incident.kind, &incident.subject).is_none() {
             let earliest_ms = self.last_end_ms(incident.kind, &incident.subject);
             let earliest_ms = earliest_ms.map_or(i64::MIN, |ms| ms.saturating_add(1));
             incident.since_ms = incident.since_ms.max(earliest_ms);
@@ -196,14 +193,14 @@ impl List {
 
     /// Ends the incident of this kind and subject, if one is open.
     pub fn end(&mut self, kind: IncidentKind, subject: &str, until_ms: i64) {
-        if let Some(mut entry) = self.open(kind, subject).cloned() {
+        if let Some(mut entry) = self.find_open(kind, subject).cloned() {
             entry.incident.until_ms = Some(until_ms.max(entry.incident.since_ms.saturating_add(1)));
             self.merge([entry]);
         }
     }
 
     /// Adds new incidents, and merges the entries of known ones.
-    pub fn merge(&mut self, entries: impl IntoIterator<Item = Entry>) {
+    pub fn merge(&mut self, entries: impl IntoIterator<Item = IncidentEntry>) {
         let mut all = std::mem::take(&mut self.0);
         all.extend(entries.into_iter().map(|mut entry| {
             entry.incident.text = one_line(&entry.incident.text);
@@ -211,7 +208,7 @@ impl List {
             entry
         }));
         // Sort the copies of an incident next to each other. An ended copy comes before stale ones that are still open.
-        let begin = |entry: &Entry| (entry.incident.since_ms, entry.incident.is_open());
+        let begin = |entry: &IncidentEntry| (entry.incident.since_ms, entry.incident.is_open());
         all.sort_by(|a, b| (a.key(), begin(a)).cmp(&(b.key(), begin(b))));
         for entry in all {
             match self.0.last_mut().filter(|last| last.is_same_incident(&entry)) {
@@ -262,19 +259,19 @@ mod tests {
 
     const STOP: IncidentKind = IncidentKind::MemberStopped;
 
-    fn entry(subject: &str, since_ms: i64, until_ms: Option<i64>) -> Entry {
+    fn entry(subject: &str, since_ms: i64, until_ms: Option<i64>) -> IncidentEntry {
         Incident { until_ms, ..Incident::new(STOP, subject, "text", since_ms, "n1") }.into()
     }
 
-    fn list(entries: impl IntoIterator<Item = Entry>) -> List {
-        let mut list = List::default();
+    fn list(entries: impl IntoIterator<Item = IncidentEntry>) -> IncidentList {
+        let mut list = IncidentList::default();
         list.merge(entries);
         list
     }
 
     #[test]
     fn lists_end_up_equal_in_whatever_order_they_meet() {
-        let told = |mut entry: Entry, told| {
+        let told = |mut entry: IncidentEntry, told| {
             entry.told.insert("phone".to_owned(), told);
             entry
         };
@@ -285,7 +282,7 @@ mod tests {
         apart.merge([told(entry("n2", 31, None), DeliveryState::Begun(SafetyLevel::AtRisk))]);
         let all = [stale, leader, apart];
         for order in [[0, 1, 2], [0, 2, 1], [1, 0, 2], [1, 2, 0], [2, 0, 1], [2, 1, 0]] {
-            let mut merged = List::default();
+            let mut merged = IncidentList::default();
             for at in order.into_iter().chain(order) {
                 merged.merge(all[at].0.clone());
             }
@@ -300,7 +297,7 @@ mod tests {
 
     #[test]
     fn of_the_notes_of_one_log_entry_the_earliest_time_counts() {
-        let note = |index, ms| Entry { index: Some(index), ..entry("web", ms, Some(ms)) };
+        let note = |index, ms| IncidentEntry { index: Some(index), ..entry("web", ms, Some(ms)) };
         let merged = list([note(7, 900), note(7, 100), note(8, 100)]);
         assert_eq!(spans(&merged), [("web", 100, Some(100)); 2]);
     }
@@ -309,7 +306,7 @@ mod tests {
     fn a_clock_that_is_behind_loses_no_incident() {
         let mut list = list([entry("n2", 100, Some(200))]);
         list.begin(entry("n2", 150, None).incident);
-        assert!(list.open(STOP, "n2").is_some());
+        assert!(list.find_open(STOP, "n2").is_some());
         list.end(STOP, "n2", 160);
         assert_eq!(spans(&list), [("n2", 100, Some(200)), ("n2", 201, Some(202))]);
     }

@@ -13,9 +13,9 @@ pub mod planned;
 #[cfg(test)]
 pub mod testing;
 
-pub use instances::{Applying, Instances, end_outages};
-pub use list::{DeliveryState, Entry, List, one_line};
-pub use observer::{Observer, Voice};
+pub use instances::{ApplyContext, InstanceTracker, end_outages};
+pub use list::{DeliveryState, IncidentEntry, IncidentList, one_line};
+pub use observer::{ProblemObserver, ReportingScope};
 
 /// The time between two moments, in either order. The clocks of two nodes may differ, and a clock may be set back, so a
 /// moment in the future must not make anything wait until then.

@@ -22,7 +22,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::list::one_line;
 use super::planned::{BUDGET_PERIOD_MS, PLANNED_MS};
-use super::{Entry, List, distance_ms};
+use super::{IncidentEntry, IncidentList, distance_ms};
 use litefs_py_base::console::{Incident, IncidentKind};
 use litefs_py_base::engine::{ProblemKind, SafetyArea, SafetyLevel, SafetyProblem, Status};
 
@@ -37,15 +37,14 @@ const DESCRIPTION_MS: i64 = 10_000;
 
 /// What the one node that reports for a group of connected nodes may report on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-// RENAME Voice -> ReportingScope
-pub enum Voice {
+pub enum ReportingScope {
     /// The node is the leader and has a quorum, so it reports on everything.
     Cluster,
     /// The node reports for nodes that have no quorum. They know only that, and which members they cannot reach.
     Minority,
 }
 
-impl Voice {
+impl ReportingScope {
     /// Whether the node may open an incident of this kind and level, and send messages about it.
     pub fn covers(self, kind: IncidentKind, level: SafetyLevel) -> bool {
         match (self, kind) {
@@ -68,8 +67,7 @@ type ProblemKey = (ProblemKind, String);
 
 /// Tracks since when each problem has existed, and opens and ends its incident.
 #[derive(Default)]
-// RENAME Observer -> ProblemObserver
-pub struct Observer {
+pub struct ProblemObserver {
     /// The problems that exist now, or that went away less than [`SETTLE_MS`] ago.
     sightings: BTreeMap<ProblemKey, Sighting>,
     /// The members that this process has had a connection to.
@@ -88,17 +86,17 @@ struct Sighting {
     gone_ms: Option<i64>,
 }
 
-impl Observer {
+impl ProblemObserver {
     /// Takes in the present status. If this node is the one that reports, it opens, updates and ends the incidents in
     /// `list`. `receivers` are the ids of the configured destinations of notifications, which are attached to each open
     /// incident.
     pub fn observe(
         &mut self,
         status: &Status,
-        scope: Option<Voice>,
+        scope: Option<ReportingScope>,
         now_ms: i64,
         receivers: &[String],
-        list: &mut List,
+        list: &mut IncidentList,
     ) {
         let reachable = status.members.iter().filter(|member| member.reachable);
         self.reached.extend(reachable.map(|member| member.name.clone()));
@@ -111,7 +109,7 @@ impl Observer {
         // End and forget the problems that have stayed away for long enough.
         self.sightings.retain(|(kind, subject), Sighting { gone_ms, .. }| {
             let Some(until_ms) = gone_ms else { return true };
-            let is_open = list.open(IncidentKind::Problem(*kind), subject).is_some();
+            let is_open = list.find_open(IncidentKind::Problem(*kind), subject).is_some();
             if is_open && is_masked(*kind, subject, &status.safety.problems) {
                 *until_ms = now_ms;
             }
@@ -179,7 +177,13 @@ impl Observer {
     }
 
     /// Opens an incident for each sighting that has none, and updates the text and level of those that are open.
-    fn begin_incidents(&self, scope: Voice, now_ms: i64, receivers: &[String], list: &mut List) {
+    fn begin_incidents(
+        &self,
+        scope: ReportingScope,
+        now_ms: i64,
+        receivers: &[String],
+        list: &mut IncidentList,
+    ) {
         for ((kind, subject), Sighting { last, gone_ms }) in &self.sightings {
             let Some(seen) = last.as_ref().filter(|seen| scope.covers(seen.kind, seen.level))
             else {
@@ -189,8 +193,8 @@ impl Observer {
             let is_loss = *kind == ProblemKind::MemberLost && self.reached.contains(subject);
             let is_brief =
                 !is_loss && distance_ms(gone_ms.unwrap_or(now_ms), seen.since_ms) < BRIEF_MS;
-            let entry = Entry { is_brief, ..seen.clone().into() }.for_receivers(receivers);
-            match list.open(seen.kind, subject) {
+            let entry = IncidentEntry { is_brief, ..seen.clone().into() }.for_receivers(receivers);
+            match list.find_open(seen.kind, subject) {
                 Some(open) if gone_ms.is_none() => {
                     let mut known = open.clone().for_receivers(receivers);
                     known.is_brief &= is_brief;
@@ -218,7 +222,7 @@ impl Observer {
 
     /// Adopts the open incidents of another node, or of an earlier process, as problems that have just gone. They then
     /// end unless this node sees them too.
-    fn adopt_open_incidents(&mut self, scope: Voice, now_ms: i64, list: &List) {
+    fn adopt_open_incidents(&mut self, scope: ReportingScope, now_ms: i64, list: &IncidentList) {
         for incident in list.incidents().filter(|incident| incident.is_open()) {
             if let IncidentKind::Problem(kind) = incident.kind
                 && scope.may_end(kind)
@@ -232,7 +236,7 @@ impl Observer {
 
 /// Whether an open incident needs the description of `seen`: because the level is worse, or because the words have
 /// changed and the last change is not recent. A change of only the numbers in the text does not count.
-fn is_outdated(open: &Entry, seen: &Incident, now_ms: i64) -> bool {
+fn is_outdated(open: &IncidentEntry, seen: &Incident, now_ms: i64) -> bool {
     let words = |text: &str| one_line(text).replace(char::is_numeric, "");
     seen.level > open.incident.level
         || (seen.level == open.incident.level
@@ -267,14 +271,19 @@ mod tests {
 
     #[derive(Default)]
     struct Node {
-        observer: Observer,
-        list: List,
+        observer: ProblemObserver,
+        list: IncidentList,
         now_ms: i64,
     }
 
     impl Node {
         /// Looks once a second.
-        fn sees(&mut self, seconds: u32, scope: Option<Voice>, problems: &[(ProblemKind, &str)]) {
+        fn sees(
+            &mut self,
+            seconds: u32,
+            scope: Option<ReportingScope>,
+            problems: &[(ProblemKind, &str)],
+        ) {
             for _ in 0..seconds {
                 self.observer.observe(
                     &status(problems, "running"),
@@ -288,7 +297,7 @@ mod tests {
         }
     }
 
-    const LEADS: Option<Voice> = Some(Voice::Cluster);
+    const LEADS: Option<ReportingScope> = Some(ReportingScope::Cluster);
 
     #[test]
     fn an_incident_has_the_times_of_its_problem_and_outlasts_a_short_pause() {
@@ -320,7 +329,7 @@ mod tests {
         node.sees(10, LEADS, &[(BackupFailing, "a")]);
         node.sees(
             20,
-            Some(Voice::Minority),
+            Some(ReportingScope::Minority),
             &[(NoQuorum, ""), (MemberLost, "n2"), (BackupFailing, "b")],
         );
         assert_eq!(spans(&node.list), [("a", 0, None), ("", 10_000, None), ("n2", 10_000, None)]);

@@ -14,7 +14,7 @@
 //!   minutes of an hour. Without it, a machine that never returns from its reboot would go unreported, and so would one
 //!   that restarts for ever.
 
-use super::{List, distance_ms};
+use super::{IncidentList, distance_ms};
 use litefs_py_base::applications::{ApplicationState, ApplicationStatus};
 use litefs_py_base::console::{Incident, IncidentKind};
 use litefs_py_base::engine::{ProblemKind as Kind, SafetyLevel, SafetyProblem, Status};
@@ -45,17 +45,16 @@ const PRELUDE_MS: i64 = 30_000;
 const WAIT_ADVICE: &str = "nothing; this is ordinary work, and you are told if it takes too long";
 
 /// The evidence from which a node decides whether a problem is planned.
-// RENAME Work -> PlannedWork
-pub struct Work<'a> {
+pub struct PlannedWork<'a> {
     pub status: &'a Status,
     /// The history of incidents.
-    pub list: &'a List,
+    pub list: &'a IncidentList,
     /// The last change of the Raft leader.
     pub last_change: Option<&'a LeaderChange>,
     pub now_ms: i64,
 }
 
-impl Work<'_> {
+impl PlannedWork<'_> {
     /// Returns the problem with `is_planned` decided. A planned problem, or one of a node that is still connecting,
     /// also gets a milder level and the advice to wait.
     pub fn explain(&self, problem: SafetyProblem) -> SafetyProblem {
@@ -87,9 +86,9 @@ impl Work<'_> {
     /// Whether the problem has an open incident that is old, or that a message was sent about. Planned work does not
     /// excuse what was wrong before it.
     fn is_known_fault(&self, problem: &SafetyProblem) -> bool {
-        self.list.open(IncidentKind::Problem(problem.kind), &problem.subject).is_some_and(|open| {
-            !open.told.is_empty() || self.age_ms(open.incident.since_ms) >= PRELUDE_MS
-        })
+        self.list.find_open(IncidentKind::Problem(problem.kind), &problem.subject).is_some_and(
+            |open| !open.told.is_empty() || self.age_ms(open.incident.since_ms) >= PRELUDE_MS,
+        )
     }
 
     /// Whether work that is under way can have caused this problem: a planned stop, an orderly change of the leader, a
@@ -223,7 +222,11 @@ fn is_being_released(application: &ApplicationStatus) -> bool {
 /// Returns the member's last planned stop, if it still excuses problems. It must be open or have just ended, and all the
 /// member's stops in the last hour must have taken less than ten minutes. Each earlier stop also counts with
 /// [`RETURN_MS`], so a loop of restarts uses the ten minutes up.
-pub(super) fn planned_stop<'a>(member: &str, list: &'a List, now_ms: i64) -> Option<&'a Incident> {
+pub(super) fn planned_stop<'a>(
+    member: &str,
+    list: &'a IncidentList,
+    now_ms: i64,
+) -> Option<&'a Incident> {
     let since_end_ms = |stop: &Incident| stop.until_ms.map_or(0, |ms| distance_ms(now_ms, ms));
     let length_ms = |stop: &Incident| distance_ms(stop.until_ms.unwrap_or(now_ms), stop.since_ms);
     let mut stops = list.incidents().rev().filter(|one| {
@@ -238,7 +241,7 @@ pub(super) fn planned_stop<'a>(member: &str, list: &'a List, now_ms: i64) -> Opt
 
 /// Whether an incident was only the first sign of a shutdown, which stops the guards before the node: a short problem
 /// of an application that ended when a member's planned stop began.
-pub fn is_prelude(incident: &Incident, list: &List) -> bool {
+pub fn is_prelude(incident: &Incident, list: &IncidentList) -> bool {
     let (IncidentKind::Problem(Kind::NoStandby | Kind::ApplicationDown), Some(until_ms)) =
         (incident.kind, incident.until_ms)
     else {

@@ -2,11 +2,11 @@
 
 use serde_json::json;
 
-use super::List;
+use super::IncidentList;
 use litefs_py_base::engine::{ProblemKind, SafetyProblem, Status};
 
 /// The subjects and times of the incidents that people see.
-pub fn spans(list: &List) -> Vec<(&str, i64, Option<i64>)> {
+pub fn spans(list: &IncidentList) -> Vec<(&str, i64, Option<i64>)> {
     list.shown().map(|one| (one.subject.as_str(), one.since_ms, one.until_ms)).collect()
 }
 

@@ -10,7 +10,7 @@ use std::fmt::Write as _;
 use serde::Serialize;
 
 use litefs_py_base::console::{Incident, IncidentKind};
-use litefs_py_base::date::{time, utc_seconds};
+use litefs_py_base::date::{format_duration, utc_seconds};
 use litefs_py_base::engine::{SafetyLevel, Status};
 
 /// The paragraphs of a message have at most this size together. Discord takes 2,000 characters, and ntfy 4,096 bytes.
@@ -34,8 +34,7 @@ pub struct Message {
 
 impl Message {
     /// Composes the message about these incidents, the worst first. Those that do not fit into the text are only counted.
-    // RENAME of -> from_incidents
-    pub fn of(mut incidents: Vec<Incident>, status: &Status) -> Self {
+    pub fn from_incidents(mut incidents: Vec<Incident>, status: &Status) -> Self {
         let level_of = |one: &Incident| if is_over(one) { SafetyLevel::Safe } else { one.level };
         incidents.sort_by_key(|one| (Reverse(level_of(one)), Reverse(one.level), one.kind));
         let level = incidents.first().map_or(SafetyLevel::Safe, level_of);
@@ -53,7 +52,7 @@ impl Message {
             text = text + &paragraph + "\n\n";
         }
         let Status { cluster, name, safety, .. } = status;
-        let _ = write!(text, "Safety of the cluster, as {name} sees it: {}.", safety.level.words());
+        let _ = write!(text, "Safety of the cluster, as {name} sees it: {}.", safety.level.label());
         let title = format!("[{cluster}] {title}");
         Self { cluster: cluster.clone(), node: name.clone(), level, title, text, incidents }
     }
@@ -94,7 +93,7 @@ fn paragraph(incident: &Incident) -> String {
     if let Some(until_ms) = until_ms
         && is_over(incident)
     {
-        let lasted = time(until_ms.abs_diff(*since_ms).div_ceil(1000));
+        let lasted = format_duration(until_ms.abs_diff(*since_ms).div_ceil(1000));
         return format!("This is over: {text}. It began at {since}, and lasted {lasted}.");
     }
     let meaning = match incident.kind {
@@ -127,7 +126,8 @@ mod tests {
     #[test]
     fn a_message_says_what_has_happened_what_it_means_and_what_to_do() {
         let status = status(&[(MemberLost, "n3")], "running");
-        let message = Message::of(vec![lost("n2", Some(150_000)), lost("n3", None)], &status);
+        let message =
+            Message::from_incidents(vec![lost("n2", Some(150_000)), lost("n3", None)], &status);
         assert_eq!(message.title, "[app] At risk: n3: it cannot be reached");
         assert_eq!(
             message.text,
@@ -140,7 +140,7 @@ mod tests {
 
     #[test]
     fn a_long_message_says_what_it_leaves_out() {
-        let message = Message::of(vec![lost("n2", None); 40], &status(&[], "running"));
+        let message = Message::from_incidents(vec![lost("n2", None); 40], &status(&[], "running"));
         assert!(message.title.len() + message.text.len() < 2000 && message.incidents.len() == 40);
         let left_out = 40 - message.text.matches("Since").count();
         assert!(

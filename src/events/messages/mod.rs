@@ -13,4 +13,4 @@ mod tests;
 
 pub use delivery::{DeliveryError, call_heartbeat, deliver, read_url};
 pub use message::Message;
-pub use schedule::{Addressee, Situation, Topic};
+pub use schedule::{MessageScheduler, Recipient, Topic};

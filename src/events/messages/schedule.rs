@@ -23,9 +23,9 @@ use std::ops::Range;
 use std::time::Duration;
 
 use crate::incidents::planned::is_prelude;
-use crate::incidents::{DeliveryState, Entry, List, Voice, distance_ms};
+use crate::incidents::{DeliveryState, IncidentEntry, IncidentList, ReportingScope, distance_ms};
 use litefs_py_base::console::{Incident, IncidentKind};
-use litefs_py_base::date::time;
+use litefs_py_base::date::format_duration;
 use litefs_py_base::engine::{ProblemKind, SafetyLevel, Status};
 
 const MINUTE_MS: i64 = 60_000;
@@ -60,20 +60,17 @@ const RECURRING_MS_MAX: i64 = 60_000;
 const UPTIME_SECONDS_MIN: u64 = 10;
 
 /// The inputs of the decisions: what the reporting node knows at one moment.
-// RENAME Situation -> MessageScheduler
-pub struct Situation<'a> {
+pub struct MessageScheduler<'a> {
     pub status: &'a Status,
     /// The history of incidents.
-    pub list: &'a List,
+    pub list: &'a IncidentList,
     /// Whether this node reports for the cluster, or only for a minority without a quorum.
-    // RENAME voice -> scope
-    pub voice: Voice,
+    pub scope: ReportingScope,
     pub now_ms: i64,
 }
 
 /// A receiver of messages.
-// RENAME Addressee -> Recipient
-pub struct Addressee<'a> {
+pub struct Recipient<'a> {
     /// The key under which the history records this receiver's messages.
     pub id: &'a str,
     /// The receiver's name, which is the subject of the problem that is raised when deliveries to it fail.
@@ -86,12 +83,12 @@ pub struct Addressee<'a> {
 struct Series<'a> {
     /// The id of the receiver.
     id: &'a str,
-    entries: Vec<&'a Entry>,
+    entries: Vec<&'a IncidentEntry>,
 }
 
 impl Series<'_> {
     /// How far the receiver has been notified of this entry. `None` if no message about it was attempted.
-    fn state(&self, entry: &Entry) -> Option<DeliveryState> {
+    fn state(&self, entry: &IncidentEntry) -> Option<DeliveryState> {
         entry.told.get(self.id).copied()
     }
 
@@ -118,9 +115,9 @@ impl Series<'_> {
     }
 }
 
-impl Situation<'_> {
+impl MessageScheduler<'_> {
     /// Returns the topics of the next message to this receiver. If there are none, no message is due.
-    pub fn due(&self, to: &Addressee<'_>) -> Vec<Topic> {
+    pub fn due(&self, to: &Recipient<'_>) -> Vec<Topic> {
         let sent_ms = messages_ms(self.list.entries().iter(), to.id, self.now_ms);
         let is_recent = |ms: &i64| distance_ms(self.now_ms, *ms) < PACE_MS;
         if sent_ms.len() >= UNPACED_MESSAGES_MAX && sent_ms.last().is_some_and(is_recent) {
@@ -142,7 +139,7 @@ impl Situation<'_> {
                     let is_worse = topic.level() == SafetyLevel::Failing && level < topic.level();
                     if topic.is_over || is_worse {
                         due.push(topic);
-                    } else if series.has_unreported() && self.voice == Voice::Cluster {
+                    } else if series.has_unreported() && self.scope == ReportingScope::Cluster {
                         is_summary_due |= series.allows_summary(self.now_ms);
                         summaries.push(topic);
                     }
@@ -210,7 +207,7 @@ impl Situation<'_> {
             let mut earlier = spans.iter().filter(|other| other.start < span.start).peekable();
             earlier.peek().is_some() && earlier.all(|other| span.start - other.end >= QUIET_MS)
         });
-        self.voice == Voice::Cluster
+        self.scope == ReportingScope::Cluster
             && self.status.uptime_seconds >= UPTIME_SECONDS_MIN
             && is_safe
             && is_quiet
@@ -230,10 +227,10 @@ impl Situation<'_> {
 
     /// Groups the receiver's incidents into series. Leaves out those with a message in flight, and those that are
     /// outside of this node's scope.
-    fn series<'a>(&'a self, to: &Addressee<'a>) -> impl Iterator<Item = Series<'a>> {
+    fn series<'a>(&'a self, to: &Recipient<'a>) -> impl Iterator<Item = Series<'a>> {
         let id = to.id;
         let mut all = BTreeMap::<_, Vec<_>>::new();
-        for entry @ Entry { incident, told, messages_ms, .. } in self.list.entries() {
+        for entry @ IncidentEntry { incident, told, messages_ms, .. } in self.list.entries() {
             let is_addressed = messages_ms.contains_key(id) || told.contains_key(id);
             if is_addressed && self.is_reportable(incident, to.name) {
                 all.entry((incident.kind, &incident.subject)).or_default().push(entry);
@@ -244,9 +241,9 @@ impl Situation<'_> {
                 matches!(series.state(entry), Some(DeliveryState::Owed(at_ms) | DeliveryState::EndOwed(at_ms))
                     if distance_ms(self.now_ms, at_ms) < ATTEMPT_MS)
             });
-            let is_in_scope = series.entries.last().is_some_and(|Entry { incident, .. }| {
-                self.voice.covers(incident.kind, incident.level)
-                    && (self.voice == Voice::Cluster || incident.is_open())
+            let is_in_scope = series.entries.last().is_some_and(|IncidentEntry { incident, .. }| {
+                self.scope.covers(incident.kind, incident.level)
+                    && (self.scope == ReportingScope::Cluster || incident.is_open())
             });
             is_in_scope && !is_in_flight
         })
@@ -255,11 +252,12 @@ impl Situation<'_> {
     /// Returns what a message would say about a series now, or `None` if there is nothing to say yet.
     fn topic(&self, series: &Series<'_>, after_ms: i64) -> Option<Topic> {
         let last = *series.entries.last()?;
-        let is_known =
-            |entry: &&Entry| series.state(entry).is_some_and(|told| told != DeliveryState::Ended);
+        let is_known = |entry: &&IncidentEntry| {
+            series.state(entry).is_some_and(|told| told != DeliveryState::Ended)
+        };
         let has_begun = series.entries.iter().any(is_known);
         // An unreported incident expires with the window. A failover gets a day, because it may wait long for a summary.
-        let is_fresh = |Entry { incident, .. }: &Entry| {
+        let is_fresh = |IncidentEntry { incident, .. }: &IncidentEntry| {
             let age_ms = incident.until_ms.map_or(0, |ms| distance_ms(self.now_ms, ms));
             has_begun || age_ms < if incident.is_momentary() { DAY_MS } else { window_ms(after_ms) }
         };
@@ -331,7 +329,7 @@ fn urgency(told: &DeliveryState) -> u8 {
 
 /// Returns the longest time for which a problem was gone before it came back, going back until a pause of an hour.
 /// Returns `None` if it has not come back within an hour.
-fn longest_pause_ms(entries: &[&Entry]) -> Option<i64> {
+fn longest_pause_ms(entries: &[&IncidentEntry]) -> Option<i64> {
     let pauses_ms = entries.array_windows().rev().map_while(|[earlier, later]| {
         let pause_ms = distance_ms(later.incident.since_ms, earlier.incident.until_ms?);
         (pause_ms < HOUR_MS).then_some(pause_ms)
@@ -341,7 +339,7 @@ fn longest_pause_ms(entries: &[&Entry]) -> Option<i64> {
 
 /// Collects the times of the messages about these entries that the receiver `id` got in the last day.
 fn messages_ms<'a>(
-    entries: impl Iterator<Item = &'a Entry>,
+    entries: impl Iterator<Item = &'a IncidentEntry>,
     id: &str,
     now_ms: i64,
 ) -> BTreeSet<i64> {
@@ -358,19 +356,19 @@ fn is_failure_of(kind: ProblemKind, subject: &str, destination: &str) -> bool {
 #[derive(Debug, Clone)]
 pub struct Topic {
     /// The incidents before the last one, oldest first. All of them have ended.
-    earlier: Vec<Entry>,
-    last: Entry,
+    earlier: Vec<IncidentEntry>,
+    last: IncidentEntry,
     /// Whether the last incident has ended, and no repetition is expected.
     pub(super) is_over: bool,
 }
 
 impl Topic {
     /// Returns `None` if there are no entries.
-    pub(super) fn new(mut entries: Vec<Entry>, is_over: bool) -> Option<Self> {
+    pub(super) fn new(mut entries: Vec<IncidentEntry>, is_over: bool) -> Option<Self> {
         Some(Self { last: entries.pop()?, earlier: entries, is_over })
     }
 
-    fn entries(&self) -> impl Iterator<Item = &Entry> {
+    fn entries(&self) -> impl Iterator<Item = &IncidentEntry> {
         self.earlier.iter().chain([&self.last])
     }
 
@@ -396,7 +394,7 @@ impl Topic {
     pub fn summary(&self, now_ms: i64) -> Incident {
         let last = &self.last.incident;
         let until_ms = if self.is_over { last.until_ms } else { None };
-        let Some(Entry { incident: first, .. }) = self.earlier.first() else {
+        let Some(IncidentEntry { incident: first, .. }) = self.earlier.first() else {
             return Incident { until_ms, ..last.clone() };
         };
         let count = self.earlier.len() + 1;
@@ -407,7 +405,7 @@ impl Topic {
             };
         }
         let spans = self.incidents().map(|one| one.since_ms..one.until_ms.unwrap_or(now_ms));
-        let total = time(covered_ms(spans).unsigned_abs().div_ceil(1000));
+        let total = format_duration(covered_ms(spans).unsigned_abs().div_ceil(1000));
         Incident {
             text: format!("{} (on and off, for at least {total} in all)", last.text),
             level: self.level(),
@@ -419,13 +417,13 @@ impl Topic {
 
     /// Returns the entries to merge into the history before this topic is sent to the receiver `id`. They mark it as
     /// owed.
-    pub fn attempted(&self, id: &str, now_ms: i64) -> Vec<Entry> {
+    pub fn attempted(&self, id: &str, now_ms: i64) -> Vec<IncidentEntry> {
         let end = DeliveryState::EndOwed(now_ms);
         self.with_states(id, end, if self.is_over { end } else { DeliveryState::Owed(now_ms) })
     }
 
     /// Returns the entries to merge into the history when the message that was sent at `sent_ms` has arrived.
-    pub fn delivered(&self, id: &str, sent_ms: i64) -> Vec<Entry> {
+    pub fn delivered(&self, id: &str, sent_ms: i64) -> Vec<IncidentEntry> {
         let last =
             if self.is_over { DeliveryState::Ended } else { DeliveryState::Begun(self.level()) };
         let mut entries = self.with_states(id, DeliveryState::Ended, last);
@@ -438,9 +436,16 @@ impl Topic {
     }
 
     /// Copies the entries, with one state of delivery for the earlier incidents and another for the last.
-    fn with_states(&self, id: &str, earlier: DeliveryState, last: DeliveryState) -> Vec<Entry> {
-        let note =
-            |entry: &Entry, told| Entry { told: [(id.to_owned(), told)].into(), ..entry.clone() };
+    fn with_states(
+        &self,
+        id: &str,
+        earlier: DeliveryState,
+        last: DeliveryState,
+    ) -> Vec<IncidentEntry> {
+        let note = |entry: &IncidentEntry, told| IncidentEntry {
+            told: [(id.to_owned(), told)].into(),
+            ..entry.clone()
+        };
         let earlier = self.earlier.iter().map(|entry| note(entry, earlier));
         earlier.chain([note(&self.last, last)]).collect()
     }

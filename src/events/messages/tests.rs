@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use proptest::prelude::*;
 
-use super::{Addressee, Situation};
-use crate::incidents::planned::Work;
+use super::{MessageScheduler, Recipient};
+use crate::incidents::planned::PlannedWork;
 use crate::incidents::testing::status;
-use crate::incidents::{Entry, List, Observer, Voice};
+use crate::incidents::{IncidentEntry, IncidentList, ProblemObserver, ReportingScope};
 use litefs_py_base::applications::ApplicationState;
 use litefs_py_base::console::{Incident, IncidentKind};
 use litefs_py_base::engine::ProblemKind::{
@@ -18,16 +18,16 @@ use litefs_py_base::engine::ProblemKind::{
 use litefs_py_base::engine::{Safety, SafetyLevel, SafetyProblem, Status};
 
 const NAMES: [&str; 3] = ["n1", "n2", "n3"];
-const PHONE: Addressee<'_> =
-    Addressee { id: "phone", name: "ntfy", after: Duration::from_secs(30) };
+const PHONE: Recipient<'_> =
+    Recipient { id: "phone", name: "ntfy", after: Duration::from_secs(30) };
 const HEARTBEAT_SECONDS: i64 = 30;
 const NOTHING: [&str; 0] = [];
 
 #[derive(Default)]
 struct Node {
     /// It is lost with the process, and `None` while the node is down.
-    observer: Option<Observer>,
-    list: List,
+    observer: Option<ProblemObserver>,
+    list: IncidentList,
     started_second: i64,
     has_had_quorum: bool,
 }
@@ -52,7 +52,7 @@ struct Cluster {
 impl Cluster {
     fn new() -> Self {
         let node = || Node {
-            observer: Some(Observer::default()),
+            observer: Some(ProblemObserver::default()),
             started_second: -100,
             ..Node::default()
         };
@@ -92,7 +92,7 @@ impl Cluster {
         if !self.is_up(at) {
             let node = &mut self.nodes[at];
             node.list.end(IncidentKind::MemberStopped, NAMES[at], self.second * 1000);
-            node.observer = Some(Observer::default());
+            node.observer = Some(ProblemObserver::default());
             (node.started_second, node.has_had_quorum) = (self.second, false);
         }
     }
@@ -103,7 +103,7 @@ impl Cluster {
     }
 
     fn note(&mut self, incident: Incident) {
-        let entry = Entry { index: Some(self.second.cast_unsigned()), ..incident.into() };
+        let entry = IncidentEntry { index: Some(self.second.cast_unsigned()), ..incident.into() };
         self.nodes[0].list.merge([entry.for_receivers(&[PHONE.id.to_owned()])]);
     }
 
@@ -118,7 +118,7 @@ impl Cluster {
     }
 
     /// What a node that is up sees, and for whom it speaks.
-    fn view(&self, at: usize) -> (Status, Option<Voice>) {
+    fn view(&self, at: usize) -> (Status, Option<ReportingScope>) {
         let reaches = |other| other == at || (self.is_up(other) && !self.is_switch_down);
         let node = &self.nodes[at];
         let mut status = self.template.clone();
@@ -141,13 +141,13 @@ impl Cluster {
             add(NoQuorum, "");
         }
         let now_ms = self.second * 1000;
-        let work = Work { status: &status, list: &node.list, last_change: None, now_ms };
+        let work = PlannedWork { status: &status, list: &node.list, last_change: None, now_ms };
         status.safety = Safety::new(problems.into_iter().map(|it| work.explain(it)).collect());
         let leader = (0..3).map(|step| (self.leader + step) % 3).find(|node| self.is_up(*node));
         let voice = if status.quorum.ok {
-            (leader == Some(at)).then_some(Voice::Cluster)
+            (leader == Some(at)).then_some(ReportingScope::Cluster)
         } else {
-            Some(Voice::Minority)
+            Some(ReportingScope::Minority)
         };
         (status, voice)
     }
@@ -164,7 +164,7 @@ impl Cluster {
             *has_had_quorum |= status.quorum.ok;
             observer.as_mut().unwrap().observe(status, *voice, now_ms, &[PHONE.id.into()], list);
             let Some(voice) = *voice else { continue };
-            let situation = Situation { status, list, voice, now_ms };
+            let situation = MessageScheduler { status, list, scope: voice, now_ms };
             let is_due = self.heartbeats.last().is_none_or(|it| second - it >= HEARTBEAT_SECONDS);
             if is_due && situation.allows_heartbeat("monitor") {
                 self.heartbeats.push(second);
@@ -292,8 +292,9 @@ fn no_day_has_more_messages_than_ntfy_takes() {
         let kind = IncidentKind::Problem(DiskLow);
         let incident = Incident::new(kind, &now_ms.to_string(), "", now_ms - 40_000, "n1");
         let incident = Incident { level: SafetyLevel::AtRisk, until_ms: Some(now_ms), ..incident };
-        list.merge([Entry::from(incident).for_receivers(&[PHONE.id.into()])]);
-        let topics = Situation { status, list, voice: Voice::Cluster, now_ms }.due(&PHONE);
+        list.merge([IncidentEntry::from(incident).for_receivers(&[PHONE.id.into()])]);
+        let topics =
+            MessageScheduler { status, list, scope: ReportingScope::Cluster, now_ms }.due(&PHONE);
         count += usize::from(!topics.is_empty());
         list.merge(topics.iter().flat_map(|topic| topic.delivered(PHONE.id, now_ms)));
     }

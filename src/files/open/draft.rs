@@ -30,7 +30,7 @@ use super::stage::{Failure, Stage};
 use super::state::{Change, DraftState};
 use super::stored::{decode, encode};
 use crate::error::{FileError, Result};
-use crate::instance::Instance;
+use crate::instance::FileInstance;
 use crate::space::check_reserve;
 use crate::state::Start;
 use crate::tables::{Entry, HOLE, PIECE_BYTES, PieceId, block_of, check_size, is_patch, now_ns};
@@ -93,7 +93,7 @@ pub struct Draft {
     /// The threads that have changed it. 0 stands for unknown ones, such as those under the previous daemon.
     pub(crate) writers: BTreeSet<u32>,
     directory: Arc<DraftDirectory>,
-    instance: Instance,
+    instance: FileInstance,
     /// It rises with each rebase, so that the next daemon can tell the newest spool or slot of the instance.
     serial: u64,
     /// A draft has a slot until it is changed, and a spool from then on. If the disk has room for neither, programs can
@@ -107,7 +107,7 @@ impl Draft {
     /// retried commit recognises the version that this draft has made.
     pub fn new(
         directory: &Arc<DraftDirectory>,
-        instance: Instance,
+        instance: FileInstance,
         entry: Entry,
         pieces: Vec<PieceId>,
     ) -> Self {
@@ -177,7 +177,7 @@ impl Draft {
             }
         }
         for (slot, SlotContent { file, number, serial, state, pieces, .. }) in saved {
-            let instance = Instance { file, number };
+            let instance = FileInstance { file, number };
             let draft = |state| Self { slot: Some(slot), ..load(instance, serial, state, pieces) };
             drafts.extend(decode(&state).map(draft));
         }
@@ -194,7 +194,7 @@ impl Draft {
         Ok((directory, drafts))
     }
 
-    pub fn instance(&self) -> Instance {
+    pub fn instance(&self) -> FileInstance {
         self.instance
     }
 
@@ -319,7 +319,7 @@ impl Draft {
     fn save(&mut self) -> io::Result<()> {
         let state = encode(&self.state)?;
         if self.spool.is_none() && self.state.change == Change::None {
-            let Instance { file, number } = self.instance;
+            let FileInstance { file, number } = self.instance;
             let serial = self.serial;
             let state = state.clone();
             let pieces = self.pieces.clone();
@@ -692,7 +692,7 @@ mod tests {
             let directory = tempfile::tempdir().unwrap();
             let (drafts, _) = Draft::load_all(directory.path(), Start::NewMount).unwrap();
             let entry = |version| Entry { size: 1000 * PIECE_BYTES, version, ..Entry::default() };
-            let instance = Instance { file: 5, number: 0 };
+            let instance = FileInstance { file: 5, number: 0 };
             let mut draft = Draft::new(&drafts, instance, entry(1), vec![HOLE; 1000]);
             draft.state.change = Change::Rewritten;
             draft.save().unwrap();

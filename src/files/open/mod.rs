@@ -21,7 +21,7 @@ mod stored;
 
 use parking_lot::Mutex;
 
-use super::instance::Instance;
+use super::instance::FileInstance;
 use super::tables::PieceId;
 
 pub use draft::{Draft, DraftDirectory, LOCAL, NotedLocks, SplitAppend};
@@ -36,7 +36,7 @@ pub type WriterGuard<'a> = tokio::sync::MutexGuard<'a, ()>;
 
 /// One version of a file that is open on this node, shared by all its handles.
 pub struct OpenFile {
-    pub instance: Instance,
+    pub instance: FileInstance,
     /// The writer's lock. It is held while the content is changed or published, which may take long, and is taken
     /// before `draft`.
     pub(super) writer: tokio::sync::Mutex<()>,
@@ -118,7 +118,7 @@ pub fn new_open_file(directory: &std::path::Path) -> OpenFile {
     use crate::tables::Entry;
 
     let (drafts, _) = Draft::load_all(directory, Start::NewMount).unwrap();
-    let instance = Instance { file: 5, number: 0 };
+    let instance = FileInstance { file: 5, number: 0 };
     let entry = Entry { id: instance.file, ..Entry::default() };
     OpenFile::new(Draft::new(&drafts, instance, entry, Vec::new()))
 }

@@ -21,7 +21,7 @@ use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
-use crate::instance::Instance;
+use crate::instance::FileInstance;
 use crate::old_formats::draft::SMALL_SPOOL;
 use crate::tables::{FILE_BYTES_MAX, HOLE, PIECE_BYTES, PieceId, from_bytes, to_bytes};
 use litefs_py_base::durable;
@@ -38,7 +38,7 @@ pub const RANGES_MAX: usize = (PIECES_OFFSET - RANGES_OFFSET) as usize / 16;
 /// How many ids of pieces fit into one page (4 KiB) of the spool.
 pub const PIECES_A_PAGE: usize = 512;
 
-fn name_of(Instance { file, number }: Instance, serial: u64) -> String {
+fn name_of(FileInstance { file, number }: FileInstance, serial: u64) -> String {
     format!("{PREFIX}{file}-{number}-{serial}")
 }
 
@@ -53,7 +53,7 @@ pub struct Spool {
 }
 
 impl Spool {
-    pub fn create(directory: &Path, instance: Instance, serial: u64) -> io::Result<Self> {
+    pub fn create(directory: &Path, instance: FileInstance, serial: u64) -> io::Result<Self> {
         let path = directory.join(name_of(instance, serial));
         let file =
             File::options().read(true).write(true).create(true).truncate(true).open(&path)?;
@@ -61,13 +61,15 @@ impl Spool {
     }
 
     /// Opens the spools in a directory. Each comes with its instance and its serial number.
-    pub fn open_all(directory: &Path) -> io::Result<Vec<(Instance, u64, Self)>> {
+    pub fn open_all(directory: &Path) -> io::Result<Vec<(FileInstance, u64, Self)>> {
         let parse = |name: &str| {
             let mut kinds = [(PREFIX, FILE_BYTES_MAX), SMALL_SPOOL].into_iter();
             let (_, file_bytes_max) = kinds.find(|(prefix, _)| name.starts_with(prefix))?;
             let mut parts = name.split('-').skip(1);
-            let instance =
-                Instance { file: parts.next()?.parse().ok()?, number: parts.next()?.parse().ok()? };
+            let instance = FileInstance {
+                file: parts.next()?.parse().ok()?,
+                number: parts.next()?.parse().ok()?,
+            };
             Some((instance, parts.next()?.parse().ok()?, file_bytes_max))
         };
         let mut found = Vec::new();
@@ -94,7 +96,7 @@ impl Spool {
     /// Renames a reused spool for its new draft, which began with this `version`.
     pub fn name_version(
         &mut self,
-        instance: Instance,
+        instance: FileInstance,
         serial: u64,
         version: i64,
     ) -> io::Result<()> {
@@ -102,7 +104,7 @@ impl Spool {
     }
 
     /// Removes the version from the name. A killed daemon may have left that of the previous draft there.
-    pub fn forget_version(&mut self, instance: Instance, serial: u64) -> io::Result<()> {
+    pub fn forget_version(&mut self, instance: FileInstance, serial: u64) -> io::Result<()> {
         self.version().map_or(Ok(()), |_| self.rename(&name_of(instance, serial)))
     }
 

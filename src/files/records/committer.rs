@@ -46,7 +46,7 @@ impl Committer {
             queue: Arc::clone(queue),
             synced_generation: Mutex::default(),
         });
-        tree.databases.cluster().find_records_in(Arc::downgrade(&committer) as _);
+        tree.databases.cluster().set_record_store(Arc::downgrade(&committer) as _);
         committer
     }
 
@@ -152,7 +152,7 @@ impl RecordStore for Committer {
         Box::pin(async move { self.queue.fold().await.is_ok() })
     }
 
-    fn keep(&self) {
+    fn sync_to_disk(&self) {
         let mut synced = self.synced_generation.lock();
         let generation = Some(self.tree.own_records.generation());
         // A failure is logged, and the next call tries again.

@@ -60,7 +60,7 @@ impl FoldTimer {
             _ => Instant::now(),
         };
         self.0 = Some(OldestBatch { index: first.index, since });
-        let is_due = if first.node == cluster.me() {
+        let is_due = if first.node == cluster.own_id() {
             since.elapsed() >= FOLD_PERIOD / 2
         } else {
             tree.leads() && since.elapsed() >= LEADER_DELAY

@@ -84,14 +84,14 @@ impl Overlay {
         let Some(batches) = shown else {
             return Ok(false);
         };
-        connection.show(&self.pages);
+        connection.set_overlay(&self.pages);
         if position == Position::EMPTY || (is_valid && batches.is_empty()) {
             self.basis.get_or_insert_with(|| (position, Arc::clone(applications)));
             return Ok(true);
         }
         // If the replay fails halfway, the marks are ahead of the pages, so the overlay is invalid until it succeeds.
         self.basis = None;
-        let own_id = cluster.me();
+        let own_id = cluster.own_id();
         // This also runs without records, so that a tree of an old format is upgraded once, and not for each reader.
         run(connection, &mut |tables| {
             if batches.is_empty() && own.is_empty() {
@@ -104,7 +104,7 @@ impl Overlay {
                 self.has_stored_marks = true;
             }
             batches.iter().try_for_each(|batch| self.replay_batch(tables, batch))?;
-            for unshown in own.after(|directory| self.marks.of(own_id, directory)) {
+            for unshown in own.after(|directory| self.marks.get(own_id, directory)) {
                 let directory = &unshown.writer.directory;
                 let is_granted = applications.has_grant(own_id, directory, unshown.writer.epoch);
                 let logged = cluster.logged_number(directory);
@@ -114,7 +114,7 @@ impl Overlay {
             }
             Ok(())
         })?;
-        self.stamp += u64::from(connection.keep(&mut self.pages));
+        self.stamp += u64::from(connection.move_writes_into(&mut self.pages));
         self.basis = Some((position, Arc::clone(applications)));
         Ok(true)
     }
@@ -158,7 +158,7 @@ impl Overlay {
         number: i64,
     ) {
         if stamp == self.stamp {
-            connection.keep(&mut self.pages);
+            connection.move_writes_into(&mut self.pages);
             self.marks.raise(node, directory, number);
         } else {
             self.basis = None;
@@ -172,7 +172,7 @@ impl Overlay {
         cluster: ClusterView<'_>,
         own: &OwnRecords,
     ) -> FoldInput {
-        let own_id = cluster.me();
+        let own_id = cluster.own_id();
         let unlogged = own.after(|directory| cluster.logged_number(directory));
         let (uncommitted, lost) = unlogged
             .into_iter()

@@ -192,7 +192,7 @@ impl OwnRecords {
     pub fn drop_folded(&self, node: NodeId, marks: &Marks) {
         let State { by_writer, journal, .. } = &mut *self.state.lock();
         by_writer.retain(|writer, records| {
-            let mark = marks.of(node, &writer.directory);
+            let mark = marks.get(node, &writer.directory);
             records.drain(..records.partition_point(|record| record.number <= mark));
             !records.is_empty()
         });

@@ -177,7 +177,7 @@ impl Recorder {
         scope: &ChangeScope<'_>,
         work: &(impl Fn(&Tables<'_>) -> Result<T> + Sync),
     ) -> Result<Option<(T, Option<i64>)>> {
-        if !self.tree.databases.cluster().hears_majority() {
+        if !self.tree.databases.cluster().has_recent_quorum() {
             return Ok(None);
         }
         self.tree.check_writable()?;

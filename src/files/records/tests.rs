@@ -6,7 +6,7 @@ use rusqlite::Connection;
 
 use super::*;
 use crate::tables::{
-    Action, Entry, Expected, HOLE, Name, NewContent, NewPiece, Patch, Permissions, Piece, ROOT,
+    Action, Entry, ExpectedKind, HOLE, Name, NewContent, NewPiece, Patch, Permissions, Piece, ROOT,
     Tables, Transaction, in_block, patch_id,
 };
 use litefs_py_base::NodeId;
@@ -158,7 +158,7 @@ fn the_last_version_of_each_lost_file_is_set_aside() {
     let tables = tables(&sql);
     let removal = Action::Remove {
         name: Name::new(ROOT, b"g"),
-        expected: Expected::File,
+        expected: ExpectedKind::File,
         last_of: Some(200),
     };
     let patch = NewPiece::Patch { id: patch_id(103, HOLE, 1), patch: Patch::between(b"a", b"ab") };
@@ -171,7 +171,7 @@ fn the_last_version_of_each_lost_file_is_set_aside() {
     ];
     let records = (1..).zip(actions).map(|(number, action)| own(number, action).into()).collect();
     let made = set_aside_lost(&tables, &Uncommitted { writer: writer(), records }, FILE).unwrap();
-    assert_eq!((made, tables.marks().all().unwrap().of(NODE, "web")), ([ID].into(), 5));
+    assert_eq!((made, tables.marks().all().unwrap().get(NODE, "web")), ([ID].into(), 5));
     assert_eq!(tables.entries().get(ID).unwrap(), None);
     let kept = tables
         .entries()

@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 
 use super::contents::Contents;
 use super::entries::Entries;
-use super::entry::{Entry, Expected, FileId, Name, Permissions};
+use super::entry::{Entry, ExpectedKind, FileId, Name, Permissions};
 use super::layout::{HOLE, PieceId};
 use super::pieces::{Patch, Pieces};
 use super::schema::check_size;
@@ -32,7 +32,7 @@ pub enum Action {
     /// Adds a hard link to `file`. `row` is the id of the new name's row.
     Link { file: FileId, row: FileId, name: Name },
     /// Removes a name. `last_of` is the id of the entry if that has no other name.
-    Remove { name: Name, expected: Expected, last_of: Option<FileId> },
+    Remove { name: Name, expected: ExpectedKind, last_of: Option<FileId> },
     /// Renames an entry. The new name must be free.
     Rename { from: Name, to: Name },
     /// Swaps two names, and gives the entry at `one` this stamp.
@@ -144,7 +144,7 @@ impl<'a> Actions<'a> {
                 while let Some(tombstone) =
                     self.entries.any_child(entry.id)?.filter(Entry::is_tombstone)
                 {
-                    self.entries.remove(&tombstone, Expected::File)?;
+                    self.entries.remove(&tombstone, ExpectedKind::File)?;
                 }
                 self.entries.remove(&entry, *expected)
             }
@@ -224,11 +224,11 @@ mod tests {
         assert_eq!(errno(make(11, Name::new(10, b"db"), FILE, TOMBSTONE)), None);
         assert_eq!(errno(make(12, Name::new(10, b"a"), FILE, 0)), None);
         assert_eq!(
-            errno(remove(Name::new(ROOT, b"d"), Expected::Directory)),
+            errno(remove(Name::new(ROOT, b"d"), ExpectedKind::Directory)),
             Some(libc::ENOTEMPTY)
         );
-        assert_eq!(errno(remove(Name::new(10, b"a"), Expected::File)), None);
-        assert_eq!(errno(remove(Name::new(ROOT, b"d"), Expected::Directory)), None);
+        assert_eq!(errno(remove(Name::new(10, b"a"), ExpectedKind::File)), None);
+        assert_eq!(errno(remove(Name::new(ROOT, b"d"), ExpectedKind::Directory)), None);
         assert_eq!(tables.take_performed().len(), 5, "the action that failed is in no record");
     }
 }

@@ -214,7 +214,7 @@ impl<'a> VoterTable<'a> {
 mod tests {
     use super::*;
     use crate::tables::fixtures::{FILE, leader, on, tree};
-    use crate::tables::{Expected, PIECE_BYTES, ROOT, Tables, in_block};
+    use crate::tables::{ExpectedKind, PIECE_BYTES, ROOT, Tables, in_block};
 
     /// A writer that was paused must not publish a block that the nodes have removed.
     #[test]
@@ -241,7 +241,7 @@ mod tests {
         };
         assert!(is_there_at(0) && is_there_at(5000));
         assert_eq!(tables.blocks().totals().unwrap().bytes, block.bytes);
-        tables.entries().remove(&a, Expected::File).unwrap();
+        tables.entries().remove(&a, ExpectedKind::File).unwrap();
         assert!(is_there_at(9990) && is_there_at(10_000));
         assert!(is_there_at(10_119) && !is_there_at(10_120));
         assert_eq!(tables.blocks().totals().unwrap().bytes, 0);

@@ -17,7 +17,7 @@ use std::collections::btree_map::Entry as Known;
 use rusqlite::{Params, params};
 
 use super::entry::{
-    Entry, Expected, FileId, Name, Permissions, REMOVED, ROOT, Subject, TOMBSTONE, join,
+    Entry, ExpectedKind, FileId, Name, Permissions, REMOVED, ROOT, Subject, TOMBSTONE, join,
 };
 use super::layout::{PieceId, decode};
 use super::schema::FILE_BYTES_MAX;
@@ -455,8 +455,8 @@ impl<'a> Entries<'a> {
 
     /// Removes the name under which `entry` was found, which must be of the `expected` kind, and empty if it is a
     /// directory.
-    pub fn remove(&self, entry: &Entry, expected: Expected) -> Result<()> {
-        if Expected::for_entry(entry) != expected {
+    pub fn remove(&self, entry: &Entry, expected: ExpectedKind) -> Result<()> {
+        if ExpectedKind::for_entry(entry) != expected {
             return Err(Errno(if entry.is_directory() { libc::EISDIR } else { libc::ENOTDIR }));
         }
         if self.any_child(entry.id)?.is_some() {
@@ -535,11 +535,14 @@ mod tests {
         tables.entries().rename(&a, b.id, b"a").unwrap();
         assert_eq!(tables.entries().rename(&b, a.id, b"b").unwrap_err().errno(), libc::EINVAL);
         assert_eq!(
-            tables.entries().remove(&b, Expected::Directory).unwrap_err().errno(),
+            tables.entries().remove(&b, ExpectedKind::Directory).unwrap_err().errno(),
             libc::ENOTEMPTY
         );
-        assert_eq!(tables.entries().remove(&a, Expected::File).unwrap_err().errno(), libc::EISDIR);
-        tables.entries().remove(&a, Expected::Directory).unwrap();
+        assert_eq!(
+            tables.entries().remove(&a, ExpectedKind::File).unwrap_err().errno(),
+            libc::EISDIR
+        );
+        tables.entries().remove(&a, ExpectedKind::Directory).unwrap();
         assert_eq!(
             tables.entries().insert(a.id, b"new", FILE, b"").unwrap_err().errno(),
             libc::ENOENT
@@ -556,7 +559,7 @@ mod tests {
             tables.entries().insert(ROOT, b"more", FILE, b"").unwrap_err().errno(),
             libc::ENOSPC
         );
-        tables.entries().remove(&last, Expected::File).unwrap();
+        tables.entries().remove(&last, ExpectedKind::File).unwrap();
         tables.entries().insert(ROOT, b"more", FILE, b"").unwrap();
     }
 
@@ -614,7 +617,7 @@ mod tests {
             for (name, others) in order.into_iter().zip([2, 1, 0]) {
                 let found = tables.entries().child(ROOT, name).unwrap().unwrap();
                 assert_eq!((found.id, found.hard_links), (file.id, others));
-                tables.entries().remove(&found, Expected::File).unwrap();
+                tables.entries().remove(&found, ExpectedKind::File).unwrap();
                 assert_eq!(tables.entries().children(ROOT).unwrap().len(), others as usize);
                 assert_eq!(tables.entries().named(file.id).unwrap().is_some(), others > 0);
             }

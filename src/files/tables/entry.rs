@@ -118,14 +118,13 @@ impl Entry {
 /// The kind of entry that a removal is for: `unlink` expects a file, and `rmdir` a directory. The kernel's own check is
 /// not enough, because it may have cached an entry that another node has replaced.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-// RENAME Expected -> ExpectedKind
-pub enum Expected {
+pub enum ExpectedKind {
     /// Anything but a directory.
     File,
     Directory,
 }
 
-impl Expected {
+impl ExpectedKind {
     pub fn for_entry(entry: &Entry) -> Self {
         if entry.is_directory() { Self::Directory } else { Self::File }
     }

@@ -336,7 +336,7 @@ impl<'a> LeaseTable<'a> {
 mod tests {
     use super::*;
     use crate::tables::fixtures::{DIRECTORY, FILE, on, tree};
-    use crate::tables::{Entry, Expected, Locker, ROOT, Tables};
+    use crate::tables::{Entry, ExpectedKind, Locker, ROOT, Tables};
     use litefs_py_base::ports::{ByteRange, LockKind};
 
     /// A program that has closed a file must not keep the next one from locking it.
@@ -415,7 +415,7 @@ mod tests {
         assert_eq!([Some(1), Some(2), None].map(in_need), [vec![2], vec![1], vec![1, 2]]);
         lock(1, &outside);
         assert_eq!(in_need(Some(1)), [1, 2]);
-        tables.entries().remove(&inside, Expected::File).unwrap();
+        tables.entries().remove(&inside, ExpectedKind::File).unwrap();
         assert_eq!(in_need(Some(2)), [1, 2], "no epoch frees the lock of a removed file");
     }
 }

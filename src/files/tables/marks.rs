@@ -51,7 +51,7 @@ mod tests {
         let tables = on(&sql, 1, 0);
         let raise = |number| {
             tables.marks().raise(2, "web", number).unwrap();
-            tables.marks().all().unwrap().of(NodeId(2), "web")
+            tables.marks().all().unwrap().get(NodeId(2), "web")
         };
         assert_eq!([5, 3, 8].map(raise), [5, 5, 8]);
     }

@@ -32,7 +32,8 @@ mod xattrs;
 
 pub use actions::{Action, NewAttributes, NewContent, NewPiece};
 pub use entry::{
-    Entry, Expected, FileId, Name, Permissions, ROOT, Subject, TOMBSTONE, join, stamp_of_whole_file,
+    Entry, ExpectedKind, FileId, Name, Permissions, ROOT, Subject, TOMBSTONE, join,
+    stamp_of_whole_file,
 };
 pub use expiry::{ExpiryTimers, UnusedRow};
 pub use layout::{

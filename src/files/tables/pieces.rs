@@ -326,7 +326,7 @@ mod tests {
 
     use super::*;
     use crate::tables::fixtures::{FILE, leader, on, tree};
-    use crate::tables::{EXPIRY, Expected, ROOT};
+    use crate::tables::{EXPIRY, ExpectedKind, ROOT};
 
     #[test]
     fn only_a_piece_that_fills_a_page_gets_into_the_index_of_hashes_by_a_record() {
@@ -360,9 +360,9 @@ mod tests {
             tidy(seconds);
             tables.pieces().read(piece).is_ok()
         };
-        tables.entries().remove(&a, Expected::File).unwrap();
+        tables.entries().remove(&a, ExpectedKind::File).unwrap();
         assert!(is_there_at(0) && is_there_at(5000) && is_there_at(9000));
-        tables.entries().remove(&b, Expected::File).unwrap();
+        tables.entries().remove(&b, ExpectedKind::File).unwrap();
         assert!(is_there_at(9990) && is_there_at(10_000));
         assert!(is_there_at(10_119) && !is_there_at(10_120));
         assert!(matches!(tables.contents().set(&mut c, &[piece], 7), Err(FileError::PieceGone)));

@@ -22,7 +22,7 @@ use serde_json::json;
 
 use super::containers::Container;
 use super::project::Project;
-use super::started::Started;
+use super::started::ProjectContainers;
 use crate::clock::since_boot;
 use crate::health::{Condition, ConditionQuery, STEADY_TIME, Stage, first_in_use};
 use crate::observation::{Observed, Port};
@@ -42,7 +42,7 @@ fn awaits_check_result(container: &Container) -> bool {
 
 /// Whether Docker has restarted the container within the last [`STEADY_TIME`].
 fn has_just_restarted(container: &Container) -> bool {
-    let started = Stat::of(container.state.pid).map(|stat| stat.start_ticks());
+    let started = Stat::read(container.state.pid).map(|stat| stat.start_ticks());
     let started = started
         .map(|ticks| Duration::from_millis(ticks * 1000 / rustix::param::clock_ticks_per_second()));
     container.restart_count > 0
@@ -173,7 +173,7 @@ impl Project {
         if is_empty && observed.is_none() {
             return nothing();
         }
-        let mut started = match Started::find(&self.docker, &self.name).await {
+        let mut started = match ProjectContainers::find(&self.docker, &self.name).await {
             Ok(started) => started,
             Err(_) if is_empty => return nothing(),
             Err(error) => return Condition::Unknown(error.to_string()),

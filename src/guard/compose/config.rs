@@ -26,8 +26,7 @@ impl Text {
         Self(plain.replace('$', "$$"))
     }
 
-    // RENAME of_path -> from_path
-    pub fn of_path(path: &Path) -> Self {
+    pub fn from_path(path: &Path) -> Self {
         Self::new(&path.to_string_lossy())
     }
 
@@ -405,7 +404,7 @@ impl Volume {
         let bind = Some(Bind { create_host_path: Some(false), ..Bind::default() });
         Self {
             kind: VolumeKind::Bind,
-            source: Some(Text::of_path(source)),
+            source: Some(Text::from_path(source)),
             target,
             bind,
             ..Self::default()

@@ -16,7 +16,7 @@ use std::time::{Duration, SystemTime};
 use super::Container;
 use crate::confinement::directory_to_choose;
 use crate::gaps::is_database;
-use crate::places::{belongs_to_the_machine, is_of_a_run};
+use crate::places::{belongs_to_the_machine, is_runtime_file};
 use crate::survey::outermost;
 use crate::tool;
 use crate::tree::{join, walk};
@@ -86,7 +86,7 @@ impl ChangedFile {
         let says_so = |path: &&Path| {
             let name = path.file_name().unwrap_or_default().to_string_lossy().to_lowercase();
             belongs_to_the_machine(path)
-                || is_of_a_run(path)
+                || is_runtime_file(path)
                 || name.contains("cache")
                 || ["tmp", "temp", "log", "logs"].contains(&name.as_str())
         };
@@ -130,8 +130,7 @@ impl ChangedFile {
 
 impl Layer {
     /// Locates the layer of a container.
-    // RENAME of -> for_container
-    pub fn of(container: &Container) -> Self {
+    pub fn for_container(container: &Container) -> Self {
         let table = format!("/proc/{}/mountinfo", container.state.pid);
         let table = fs::read_to_string(table).unwrap_or_default();
         let mounted = parse_mounts(table.as_bytes()).into_iter().map(|mount| mount.point);

@@ -101,7 +101,7 @@ pub(super) fn add_chosen_volumes(model: &mut Model, choices: &Choices) {
         if let Some(Service { volumes, .. }) = model.config.services.get_mut(service)
             && volumes.iter().all(|entry| entry.target.path() != *path)
         {
-            volumes.push(Volume { target: Text::of_path(path), ..Volume::default() });
+            volumes.push(Volume { target: Text::from_path(path), ..Volume::default() });
         }
     }
 }
@@ -165,7 +165,7 @@ impl Layout {
         let mut file = Config::default();
         for Moved { service, entry, place, origin } in &self.moved {
             let mut entry = entry.clone();
-            let path = Text::of_path(&path_of(place));
+            let path = Text::from_path(&path_of(place));
             if let Origin::Directory(_) = origin {
                 // Without the mount, the start has to fail. The mount has no labels of SELinux.
                 let propagation = entry.bind.and_then(|bind| bind.propagation);
@@ -235,7 +235,7 @@ impl Planner<'_> {
             self.anonymous(
                 name,
                 service,
-                Volume { target: Text::of_path(target), ..Volume::default() },
+                Volume { target: Text::from_path(target), ..Volume::default() },
             )?;
         }
         if service.privileged || service.has_docker_socket() {

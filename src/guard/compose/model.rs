@@ -63,8 +63,7 @@ pub struct Model {
 
 impl Invocation {
     /// An invocation without profiles, and with the default name.
-    // RENAME of -> from_files
-    pub fn of(files: Vec<PathBuf>, env_files: Vec<PathBuf>) -> Self {
+    pub fn from_files(files: Vec<PathBuf>, env_files: Vec<PathBuf>) -> Self {
         Self { files, env_files, ..Self::default() }
     }
 
@@ -181,7 +180,7 @@ impl Model {
         let output = command.kill_on_drop(true).output().await;
         let stderr =
             output.iter().map(|it| String::from_utf8_lossy(&it.stderr)).collect::<String>();
-        let printed = match tool::judge(command.as_std(), output) {
+        let printed = match tool::check_output(command.as_std(), output) {
             Ok(printed) => printed,
             Err(error) => {
                 let mut version = Invocation::default().command();

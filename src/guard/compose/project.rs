@@ -29,7 +29,7 @@ use super::docker::Docker;
 use super::images::{self, Images};
 use super::layout::{Layout, Origin, add_chosen_volumes};
 use super::model::{Invocation, Model, OVERRIDES, override_link};
-use super::started::Started;
+use super::started::ProjectContainers;
 use crate::cgroup::{self, Cgroup};
 use crate::error::GuardError;
 use crate::isolation::SealedTree;
@@ -218,7 +218,7 @@ impl Project {
         let Config { secrets, configs, .. } = &mut self.override_file;
         for (all, changed) in [(&model.config.secrets, secrets), (&model.config.configs, configs)] {
             changed.extend(all.iter().filter_map(|(key, one)| {
-                let file = Some(Text::of_path(&sealed(one.file.as_ref()?.path())?));
+                let file = Some(Text::from_path(&sealed(one.file.as_ref()?.path())?));
                 Some((key.clone(), Resource { file, ..Resource::default() }))
             }));
         }
@@ -317,7 +317,7 @@ impl Project {
         let files = [&self.files[..], &[self.override_path()]].concat();
         Invocation {
             name: Some(self.name.clone()),
-            ..Invocation::of(files, self.env_files.clone())
+            ..Invocation::from_files(files, self.env_files.clone())
         }
         .command()
     }
@@ -427,7 +427,7 @@ impl Project {
 
     /// Removes the stopped containers whose network `docker network prune` has taken, so that Compose makes both anew.
     pub async fn remove_stranded(&self) -> Result<(), GuardError> {
-        let Started(all) = self.started().await?;
+        let ProjectContainers(all) = self.started().await?;
         for container in all.iter().filter(|one| one.is_guarded() && !one.is_running()) {
             if container.is_stranded(&self.docker).await? {
                 tracing::info!(
@@ -501,7 +501,11 @@ impl Project {
     /// there since.
     pub async fn restart_readers(&self, places: &[Place]) -> Result<(), GuardError> {
         for reader in self.neighbours().await?.iter().filter(|one| one.is_lasting()) {
-            if reader.mounts.iter().any(|mount| places.iter().any(|place| shows(mount, place))) {
+            if reader
+                .mounts
+                .iter()
+                .any(|mount| places.iter().any(|place| is_mount_of_place(mount, place)))
+            {
                 tracing::info!(
                     "restarting the container {}, so that it sees the data",
                     reader.name()
@@ -517,8 +521,8 @@ impl Project {
     }
 
     /// The project's containers, whether they are guarded and running or not.
-    pub async fn started(&self) -> Result<Started, GuardError> {
-        Started::find(&self.docker, &self.name).await
+    pub async fn started(&self) -> Result<ProjectContainers, GuardError> {
+        ProjectContainers::find(&self.docker, &self.name).await
     }
 }
 
@@ -539,8 +543,7 @@ fn client_ports(model: &Model, settings: &Settings) -> BTreeMap<String, BTreeSet
 }
 
 /// Whether a container's mount is a place, or lies in it.
-// RENAME shows -> is_mount_of_place
-pub fn shows(mount: &Mount, place: &Place) -> bool {
+pub fn is_mount_of_place(mount: &Mount, place: &Place) -> bool {
     let is_its_volume = mount.name.is_some() && mount.name == place.volume;
     is_its_volume || place.original.as_ref().is_some_and(|path| mount.source.starts_with(path))
 }

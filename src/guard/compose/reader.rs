@@ -438,7 +438,7 @@ fn volume(entry: &Value, directory: &Path) -> Option<Volume> {
         (kind, text(&entry["source"]), text(&entry["target"])?, is_true(&entry["read_only"]))
     };
     let resolved = |source: String| match kind {
-        VolumeKind::Bind => Text::of_path(&locate(directory, &source)),
+        VolumeKind::Bind => Text::from_path(&locate(directory, &source)),
         _ => Text::new(&source),
     };
     Some(Volume {
@@ -499,7 +499,7 @@ pub fn merge(service: &mut Service, part: &Value, directory: &Path) {
         let context = if is_remote {
             Text::new(&context)
         } else {
-            Text::of_path(&locate(directory, &context))
+            Text::from_path(&locate(directory, &context))
         };
         service.build = Some(Build { context, ..Build::default() });
     }
@@ -533,7 +533,7 @@ pub fn resource(declared: &Value, directory: &Path) -> Resource {
         driver_opts: options
             .filter_map(|(key, value)| Some((key.clone(), Text::new(&text(value)?))))
             .collect(),
-        file: text(&declared["file"]).map(|file| Text::of_path(&locate(directory, &file))),
+        file: text(&declared["file"]).map(|file| Text::from_path(&locate(directory, &file))),
         ..Resource::default()
     }
 }

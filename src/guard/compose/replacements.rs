@@ -21,7 +21,7 @@ use tokio::time::{Instant, sleep_until, timeout_at};
 use super::containers::Container;
 use super::images::{self, Image, Images};
 use super::project::Project;
-use super::started::Started;
+use super::started::ProjectContainers;
 use crate::blocking;
 use crate::error::GuardError;
 use crate::settings::Settings;
@@ -53,7 +53,7 @@ enum Finding {
 /// application's directory, and removes the containers of an older one.
 async fn inspect(project: &Project, settings: &Arc<Settings>) -> Result<Finding, GuardError> {
     let pinned = images::find_all(&project.docker, &project.images).await?;
-    let mut foreign = Started::find(&project.docker, &project.name).await?.0;
+    let mut foreign = ProjectContainers::find(&project.docker, &project.name).await?.0;
     foreign.retain(|one| {
         pinned
             .get(one.service())

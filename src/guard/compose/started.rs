@@ -21,8 +21,7 @@ use crate::processes::families;
 
 /// The containers of a project's services, running or not, without those of `docker compose run`.
 #[derive(Debug, Clone, Default)]
-// RENAME Started -> ProjectContainers
-pub struct Started(pub Vec<Container>);
+pub struct ProjectContainers(pub Vec<Container>);
 
 /// The settings that a successor of the container has to share, each under its description for the user.
 fn comparable_settings(container: &Container) -> BTreeMap<String, String> {
@@ -134,7 +133,7 @@ fn profiles_for(
     (profiles, left_out)
 }
 
-impl Started {
+impl ProjectContainers {
     /// Completes the invocation that the user has `given` by the files, profiles and name with which the project was
     /// started. Those are in the labels of its containers.
     pub async fn invocation(docker: &Docker, given: &Invocation) -> Result<Invocation, GuardError> {

@@ -18,7 +18,7 @@ fn model(service: Value, volumes: Value) -> Model {
     let mut json = json!({"name": "project"});
     (json["services"]["web"], json["volumes"]) = (service, volumes);
     json["volumes"] = json["volumes"].as_object().cloned().unwrap_or_default().into();
-    let invocation = Invocation::of(vec!["/project/compose.yaml".into()], Vec::new());
+    let invocation = Invocation::from_files(vec!["/project/compose.yaml".into()], Vec::new());
     Model { invocation, config: serde_json::from_value(json).unwrap(), unset_variables: [].into() }
 }
 

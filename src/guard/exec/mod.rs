@@ -20,7 +20,7 @@ use tokio::process::Command;
 use tokio::time::sleep;
 
 use super::clock::CHECK_INTERVAL;
-use super::running::Running;
+use super::running::RunningInstance;
 use super::tool::OWN_PROGRAM;
 use litefs_py_base::ShortPath;
 
@@ -29,11 +29,14 @@ pub use session::run as run_session;
 /// Opens the socket, and replaces that of an earlier watchdog. The socket's directory has to be private.
 pub(crate) fn listen(path: &Path) -> io::Result<UnixListener> {
     crate::tree::unless_removed(std::fs::remove_file(path))?;
-    UnixListener::bind(ShortPath::of(path)?.as_path())
+    UnixListener::bind(ShortPath::for_socket(path)?.as_path())
 }
 
 /// Accepts one connection, and starts a session with that as its standard input.
-async fn start_session(listener: &UnixListener, running: impl Fn() -> Running) -> io::Result<()> {
+async fn start_session(
+    listener: &UnixListener,
+    running: impl Fn() -> RunningInstance,
+) -> io::Result<()> {
     let connection = OwnedFd::from(listener.accept().await?.0.into_std()?);
     let mut session = Command::new(OWN_PROGRAM);
     session.arg0("litefs-py").arg("run-exec").arg(serde_json::to_string(&running())?);
@@ -43,7 +46,7 @@ async fn start_session(listener: &UnixListener, running: impl Fn() -> Running) -
 /// Starts a session for each connection, for ever. `running` describes the application at that moment.
 pub(crate) async fn serve(
     listener: Option<UnixListener>,
-    running: impl Fn() -> Running,
+    running: impl Fn() -> RunningInstance,
 ) -> Infallible {
     let Some(listener) = listener else { match std::future::pending::<Infallible>().await {} };
     loop {

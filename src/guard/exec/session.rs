@@ -25,7 +25,7 @@ use crate::clock::CHECK_INTERVAL;
 use crate::confinement::{IGNORED_ANCESTOR, confine_thread};
 use crate::error::GuardError;
 use crate::processes::signal_marked;
-use crate::running::{Running, container_of};
+use crate::running::{RunningInstance, container_of};
 use crate::signals::Signals;
 use crate::tool;
 
@@ -84,7 +84,7 @@ impl Client {
 /// Builds the command of a request: `docker exec` for a Compose project, and otherwise the program itself in the
 /// context of the application's main process.
 async fn prepare(
-    running: &Running,
+    running: &RunningInstance,
     request: &ExecRequest,
     marker: &str,
 ) -> Result<Command, GuardError> {
@@ -92,7 +92,7 @@ async fn prepare(
     let Some((program, arguments)) = request.command.split_first() else {
         return Err(GuardError::Usage("give a command after --".into()));
     };
-    if let Running::Project(project) = running {
+    if let RunningInstance::Project(project) = running {
         let container = container_of(project, service).await?;
         let mut docker = tool::command("docker");
         docker.args(["exec", "--interactive", &format!("--env={MARKER_VARIABLE}={marker}")]);
@@ -105,11 +105,11 @@ async fn prepare(
     let mut command = tool::command(program);
     command.args(arguments);
     match running {
-        Running::Service(unit) => {
+        RunningInstance::Service(unit) => {
             command.env_clear().envs(unit.environment().map_err(&cannot_look)?);
         }
         // This is the only thread of the runtime, so it is the one that starts the command.
-        Running::Process { writable, .. } if !writable.is_empty() => {
+        RunningInstance::Process { writable, .. } if !writable.is_empty() => {
             confine_thread(writable).map_err(GuardError::system("run the command"))?;
         }
         _ => {}
@@ -171,7 +171,7 @@ async fn stop(child: &mut Child, marker: &str) {
 }
 
 /// The main function of a session, for this running application.
-pub async fn run(running: &Running) -> io::Result<()> {
+pub async fn run(running: &RunningInstance) -> io::Result<()> {
     // When the application is stopped, the command gets the signal too. This process ignores it, to pass on the last
     // output.
     let _ignored = Signals::new()?;
@@ -191,7 +191,11 @@ pub async fn run(running: &Running) -> io::Result<()> {
 }
 
 /// Reads the request, and runs its command to the end.
-async fn serve(running: &Running, from: &mut OwnedReadHalf, client: &Client) -> io::Result<()> {
+async fn serve(
+    running: &RunningInstance,
+    from: &mut OwnedReadHalf,
+    client: &Client,
+) -> io::Result<()> {
     let Frame::Request(request) = Frame::read(from).await? else {
         return Err(io::ErrorKind::InvalidData.into());
     };

@@ -13,7 +13,7 @@ use tokio::time::sleep;
 use super::InnerPort;
 use crate::address::add_to_loopback;
 use crate::blocking;
-use crate::running::Running;
+use crate::running::RunningInstance;
 use litefs_py_mesh::client_source::{DUMMY_IPV4, DUMMY_IPV6};
 use litefs_py_mesh::relay::{Side, relay};
 
@@ -52,7 +52,7 @@ fn socket_in_network_of(pid: u32, source: IpAddr) -> io::Result<TcpSocket> {
 }
 
 /// Connects to a port of the clone in the name of `client`, over IPv4 or IPv6. Returns `None` if nothing listens there.
-async fn connect(running: &Running, port: &InnerPort, client: IpAddr) -> Option<TcpStream> {
+async fn connect(running: &RunningInstance, port: &InnerPort, client: IpAddr) -> Option<TcpStream> {
     let pid = running.main_process(port.service.as_deref()).await.ok()?;
     for (localhost, stranger) in FAMILIES {
         let source = if client.is_loopback() { localhost } else { stranger };
@@ -76,7 +76,7 @@ impl Bridge {
 
     /// Relays the connections for ever. It listens only once the clone does, because the guard takes an open port for
     /// readiness.
-    pub async fn serve(self, running: impl Fn() -> Running) -> io::Result<()> {
+    pub async fn serve(self, running: impl Fn() -> RunningInstance) -> io::Result<()> {
         let Self { socket, port } = self;
         while connect(&running(), &port, Ipv4Addr::LOCALHOST.into()).await.is_none() {
             sleep(RETRY_DELAY).await;

@@ -31,7 +31,7 @@ use rustix::thread::{UnshareFlags, unshare_unsafe};
 use serde::{Deserialize, Serialize};
 
 use super::address::raise_loopback;
-use super::running::Running;
+use super::running::RunningInstance;
 use super::settings::{Settings, Workload};
 use super::systemd::Unit;
 use bridge::Bridge;
@@ -165,7 +165,7 @@ impl Isolation {
 
 impl Bridges {
     /// Relays the connections of all bridges for ever. `running` describes the clone's processes at each moment.
-    pub(crate) async fn serve(self, running: impl Fn() -> Running) -> Infallible {
+    pub(crate) async fn serve(self, running: impl Fn() -> RunningInstance) -> Infallible {
         // A bridge that fails leaves its port closed, which the health check reports.
         join_all(self.0.into_iter().map(|bridge| bridge.serve(&running))).await;
         std::future::pending().await

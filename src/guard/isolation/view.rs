@@ -119,7 +119,7 @@ impl View {
         }
         let data = settings.data();
         for path in &settings.choices.replicate {
-            view.binds.insert(path.clone(), data.join(Place::of_host(path).directory));
+            view.binds.insert(path.clone(), data.join(Place::from_host_path(path).directory));
         }
         view.binds.insert(settings.mount.join(&origin.directory), data.clone());
         view.binds.insert(data.clone(), data);

@@ -108,7 +108,7 @@ pub fn listening_ports(pids: &[u32], named: &BTreeSet<u16>) -> BTreeSet<Port> {
     let mut namespaces = BTreeSet::new();
     let mut all = Vec::new();
     let mut sockets = BTreeSet::new();
-    for pid in pids.iter().filter(|pid| Stat::of(pid).is_some_and(|stat| !stat.is_stopped())) {
+    for pid in pids.iter().filter(|pid| Stat::read(pid).is_some_and(|stat| !stat.is_stopped())) {
         let Ok(process) = Process::new(pid.cast_signed()) else { continue };
         if fs::read_link(format!("/proc/{pid}/ns/net")).is_ok_and(|it| namespaces.insert(it)) {
             all.extend(listeners(&process));

@@ -34,7 +34,7 @@ pub fn is_interpreter(program: &Path) -> bool {
 /// When a process was started. Returns `None` if it has ended.
 pub(super) fn start_time(pid: u32) -> Option<SystemTime> {
     let after_boot =
-        Duration::from_millis(Stat::of(pid)?.start_ticks() * 1000 / procfs::ticks_per_second());
+        Duration::from_millis(Stat::read(pid)?.start_ticks() * 1000 / procfs::ticks_per_second());
     SystemTime::now().checked_sub(since_boot().saturating_sub(after_boot))
 }
 
@@ -55,8 +55,7 @@ pub struct FileId {
 }
 
 impl FileId {
-    // RENAME of -> from_metadata
-    pub fn of(metadata: &fs::Metadata) -> Self {
+    pub fn from_metadata(metadata: &fs::Metadata) -> Self {
         Self { device: metadata.dev(), inode: metadata.ino() }
     }
 
@@ -147,8 +146,7 @@ pub fn path_in(word: &[u8]) -> Option<PathBuf> {
 
 impl Process {
     /// Reads the process with this id. Returns `None` if it has ended.
-    // RENAME of -> from_pid
-    pub fn of(pid: u32) -> Option<Self> {
+    pub fn from_pid(pid: u32) -> Option<Self> {
         let directory = PathBuf::from(format!("/proc/{pid}"));
         let status = status_of(pid)?;
         let words =

@@ -217,8 +217,7 @@ impl Options {
     }
 
     /// Parses the stored form. Fails for an unknown option or a bad value.
-    // RENAME of_texts -> from_texts
-    pub fn of_texts(texts: &OptionTexts) -> Result<Self, GuardError> {
+    pub fn from_texts(texts: &OptionTexts) -> Result<Self, GuardError> {
         let options = serde_json::to_value(texts).and_then(serde_json::from_value);
         options.map_err(|error| GuardError::Usage(error.to_string()))
     }
@@ -241,7 +240,7 @@ impl Options {
                 || GuardError::Usage(format!("--unset {name}: the application has no such option"));
             texts.remove(name.trim_start_matches('-')).ok_or_else(unknown)?;
         }
-        let kept = Self::of_texts(&texts)?;
+        let kept = Self::from_texts(&texts)?;
         texts.extend(changes.texts()?);
         let is_named =
             |path: &&PathBuf| changes.replicate.contains(path) || changes.local.contains(path);
@@ -251,7 +250,7 @@ impl Options {
         Ok(Self {
             replicate: combined(&kept.replicate, &changes.replicate),
             local: combined(&kept.local, &changes.local),
-            ..Self::of_texts(&texts)?
+            ..Self::from_texts(&texts)?
         })
     }
 }
@@ -306,7 +305,7 @@ mod tests {
                 format!("--{name}={text}")
             };
             let values = if arity == Arity::Switch { Vec::new() } else { vec![text.to_owned()] };
-            assert_eq!(Options::of_texts(&[(name, values)].into()).unwrap().words(), [word]);
+            assert_eq!(Options::from_texts(&[(name, values)].into()).unwrap().words(), [word]);
         }
     }
 

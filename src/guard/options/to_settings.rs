@@ -204,7 +204,7 @@ impl Options {
     /// What is run: a Compose project, systemd units, or else `command`.
     fn workload(&self, command: &[OsString]) -> Result<Workload, OptionFault> {
         if !self.compose.is_empty() {
-            let invocation = Invocation::of(self.compose.clone(), self.env_file.clone());
+            let invocation = Invocation::from_files(self.compose.clone(), self.env_file.clone());
             return Ok(Workload::Compose { invocation, original_file: None });
         }
         if self.unit.is_empty() {

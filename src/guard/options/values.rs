@@ -36,14 +36,12 @@ pub struct Endpoint {
 
 impl Endpoint {
     /// An endpoint with the default host.
-    // RENAME of_port -> from_port
-    pub fn of_port(port: u16) -> Self {
+    pub fn from_port(port: u16) -> Self {
         Self { host: String::new(), port }
     }
 
     /// Parses an endpoint, for callers that do not see [`Value`].
-    // RENAME of_text -> from_text
-    pub fn of_text(text: &str) -> Result<Self, String> {
+    pub fn from_text(text: &str) -> Result<Self, String> {
         Self::parse(text)
     }
 

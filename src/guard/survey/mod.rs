@@ -24,7 +24,7 @@ use super::accounts::User;
 use super::gaps::is_database;
 use super::observation::Process;
 use super::payload::Payload;
-use super::places::{belongs_to_the_machine, is_of_a_run, is_system_directory};
+use super::places::{belongs_to_the_machine, is_runtime_file, is_system_directory};
 use super::settings::Settings;
 use super::usual_paths::ASIDE_SUFFIX;
 use litefs_py_base::accounts::{Accounts, FIRST_PERSON};
@@ -131,8 +131,7 @@ impl<'a> Survey<'a> {
 
     /// Looks at the whole machine. `derived` are the places that the user has not named, and `hints` the directories that
     /// the application's names suggest.
-    // RENAME of_machine -> search_machine
-    pub fn of_machine(mut self, derived: Vec<PathBuf>, hints: &[PathBuf]) -> Undecided {
+    pub fn search_machine(mut self, derived: Vec<PathBuf>, hints: &[PathBuf]) -> Undecided {
         self.derived = derived;
         self.search(&[Path::new("/")], hints, &|_| true)
     }
@@ -191,7 +190,8 @@ impl<'a> Survey<'a> {
     /// below [`LASTING`] in which they are writing.
     fn named_by_root(&self) -> impl Iterator<Item = &Path> {
         self.processes.iter().filter(|process| process.uid == 0).flat_map(|process| {
-            let written = process.written.iter().filter(|it| is_lasting(it) && !is_of_a_run(it));
+            let written =
+                process.written.iter().filter(|it| is_lasting(it) && !is_runtime_file(it));
             let named = process.named_paths.iter().chain([&process.working_directory]);
             named.map(PathBuf::as_path).chain(written.filter_map(|file| file.parent()))
         })
@@ -317,7 +317,7 @@ impl<'a> Survey<'a> {
     /// Whether this is a regular file that needs a decision, is no log or PID file, and passes `is_wanted`.
     fn counts(&self, file: &Path, is_wanted: &dyn Fn(&Path, &Metadata) -> bool) -> bool {
         self.is_undecided(file)
-            && !is_of_a_run(file)
+            && !is_runtime_file(file)
             && file
                 .symlink_metadata()
                 .is_ok_and(|metadata| metadata.is_file() && is_wanted(file, &metadata))

@@ -74,7 +74,7 @@ pub fn derive_places(
     let is_covered = |path: &Path| state.iter().any(|it| path.starts_with(it));
     writable.retain(|path| is_undecided(path) && !is_covered(path) && !choices.is_replicated(path));
     undecided(&units.main.0, writable.into_iter().collect())?;
-    Ok(state.iter().map(|path| Place::of_host(path)).collect())
+    Ok(state.iter().map(|path| Place::from_host_path(path)).collect())
 }
 
 #[cfg(test)]

@@ -11,10 +11,10 @@ use std::path::{Path, PathBuf};
 
 use crate::gaps::is_database;
 use crate::observation::Process;
-use crate::places::{Choices, belongs_to_the_machine, is_of_a_run, is_system_directory};
+use crate::places::{Choices, belongs_to_the_machine, is_runtime_file, is_system_directory};
 use crate::survey::{Identity, WRITE};
 use crate::usual_paths::{ASIDE_SUFFIX, PRIVATE_STATE};
-use litefs_py_base::accounts::{Accounts, FIRST_PERSON, OF_ONE_PACKAGE};
+use litefs_py_base::accounts::{Accounts, FIRST_PERSON, PACKAGE_ACCOUNT_NUMBERS};
 
 /// Each directory in one of these belongs to one application (`file-hierarchy(7)`).
 const DATA_ROOTS: [&str; 6] =
@@ -97,7 +97,7 @@ impl Evidence<'_> {
         let is_data = |path: &&PathBuf| {
             let is_cached_database = path.starts_with("/var/cache") && is_database(path);
             path.is_file()
-                && !is_of_a_run(path)
+                && !is_runtime_file(path)
                 && (is_cached_database || !belongs_to_the_machine(path))
         };
         self.processes.iter().flat_map(|process| &process.written).filter(is_data).collect()
@@ -117,7 +117,7 @@ impl Evidence<'_> {
         }
         found.retain(|path| !path.is_symlink() && self.owns_something_in(path));
         // What a system user of a single package owns belongs to this application, whatever its name.
-        for account in accounts.iter().filter(|it| OF_ONE_PACKAGE.contains(&it.number)) {
+        for account in accounts.iter().filter(|it| PACKAGE_ACCOUNT_NUMBERS.contains(&it.number)) {
             let is_its_own = |path: &PathBuf| {
                 path.symlink_metadata()
                     .is_ok_and(|found| found.is_dir() && found.uid() == account.number)

@@ -25,7 +25,7 @@ use crate::node::Litefs;
 use crate::timing;
 use litefs_py_base::clock::unix_ms;
 use litefs_py_base::hex;
-use litefs_py_logic::cluster::{End, Holder, LeaseChange};
+use litefs_py_logic::cluster::{Holder, LeaseChange, SessionEnd};
 
 /// How long `litefs run -promote` waits for the promotion.
 const PROMOTION_TIMEOUT: Duration = Duration::from_mins(1);
@@ -181,7 +181,7 @@ impl Litefs {
         let node = self.node_id;
         let now_ms = unix_ms();
         let change =
-            LeaseChange::End { node, session: session.clone(), end: End::Released, now_ms };
+            LeaseChange::End { node, session: session.clone(), end: SessionEnd::Released, now_ms };
         let done = self.propose(change, within).await;
         if done.is_ok() {
             self.lease.requested.lock().remove(&session);

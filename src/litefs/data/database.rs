@@ -189,7 +189,7 @@ mod tests {
         fs::write(&file, &ltx).unwrap();
         let open = || LitefsDatabase::list(place.path()).unwrap().remove(0).open();
         let opened = open().unwrap();
-        assert!(opened.is_cut() && opened.checksum().unwrap() == sum);
+        assert!(opened.has_wal_limit() && opened.checksum().unwrap() == sum);
         // With another salt, no frame of the WAL counts, and then the checksum is wrong.
         ltx[64] ^= 1;
         fs::write(&file, &ltx).unwrap();

@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use litefs_py_base::{Checksum, Position, Txid, durable};
-use litefs_py_logic::ltx::{Ends, Header, Trailer};
+use litefs_py_logic::ltx::{FileSummary, Header, Trailer};
 use litefs_py_logic::sqlite::{DatabaseHeader, header};
 use litefs_py_store::SqliteFileError;
 
@@ -89,7 +89,7 @@ pub fn litefs_checksum_at(directory: &Path, database: &str, txid: Txid) -> Optio
 }
 
 /// Reads the header and trailer of the LTX file with the highest transaction id. Returns `None` if there is no LTX file.
-pub fn last_ltx(directory: &Path) -> Result<Option<Ends>, SqliteFileError> {
+pub fn last_ltx(directory: &Path) -> Result<Option<FileSummary>, SqliteFileError> {
     let listing = match fs::read_dir(directory) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         listing => listing.map_err(SqliteFileError::io("list", directory))?,
@@ -126,7 +126,7 @@ pub fn txids(path: &Path) -> Option<(u64, u64)> {
 }
 
 /// Reads the header and the trailer of an LTX file.
-pub fn read_ends(path: &Path) -> Result<Ends, SqliteFileError> {
+pub fn read_ends(path: &Path) -> Result<FileSummary, SqliteFileError> {
     let mut file = File::open(path).map_err(SqliteFileError::io("open", path))?;
     let mut head = [0; Header::SIZE];
     let mut tail = [0; Trailer::SIZE];
@@ -137,7 +137,7 @@ pub fn read_ends(path: &Path) -> Result<Ends, SqliteFileError> {
         file.read_exact(&mut tail)
     };
     read().map_err(SqliteFileError::io("read", path))?;
-    Ends::parse(&head, &tail)
+    FileSummary::parse(&head, &tail)
         .map_err(|source| SqliteFileError::Ltx { path: path.to_owned(), source })
 }
 

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 
 use litefs_py_base::durable;
 use litefs_py_base::{DatabaseName, Position};
-use litefs_py_store::{ForeignDatabase, Stamp, play_back};
+use litefs_py_store::{FileStamp, ForeignDatabase, play_back};
 
 /// Durably copies a database from LiteFS's data `directory` into a new directory below `aside`, and returns that one.
 /// Returns `None` if a copy at this `position` (transaction id and checksum) exists already. No transaction may be
@@ -53,8 +53,11 @@ pub fn set_litefs_aside(
 
 /// Returns the [`Stamp`]s of the WAL and the journal: file metadata that shows whether they have changed. An empty file
 /// counts as missing, because readers create and remove empty WALs all the time.
-fn stamps(directory: &Path) -> io::Result<[Option<Stamp>; 2]> {
-    let stamps = [Stamp::of(&directory.join("wal"))?, Stamp::of(&directory.join("journal"))?];
+fn stamps(directory: &Path) -> io::Result<[Option<FileStamp>; 2]> {
+    let stamps = [
+        FileStamp::for_path(&directory.join("wal"))?,
+        FileStamp::for_path(&directory.join("journal"))?,
+    ];
     Ok(stamps.map(|stamp| stamp.filter(|stamp| stamp.bytes > 0)))
 }
 
@@ -94,7 +97,7 @@ mod tests {
         let listed = store.aside_groups().unwrap();
         assert_eq!(listed.len(), 2);
         assert_eq!((listed[0].why.as_str(), listed[0].since), ("n2", 1_764_300_000));
-        let record = listed[0].databases[0].record.clone().unwrap();
+        let record = listed[0].databases[0].metadata.clone().unwrap();
         assert_eq!((&record.name, record.position), (name, position));
         assert!(kept.join("ltx").read_dir().unwrap().count() > 0);
         let parts = ["database", "database-wal", "none"].map(|part| kept.join(part));

@@ -18,7 +18,7 @@ use crate::calls::{ChangeCall, RenewCall, Renewal};
 use crate::error::LeaseError;
 use crate::node::Litefs;
 use litefs_py_base::clock::unix_ms;
-use litefs_py_logic::cluster::{Change, End, LeaseChange, Refused};
+use litefs_py_logic::cluster::{Change, LeaseChange, Refused, SessionEnd};
 use litefs_py_mesh::Call;
 
 /// The delay before a request to the leader is retried.
@@ -29,7 +29,7 @@ impl Litefs {
     /// entries of earlier terms yet.
     pub(crate) fn leading_term(&self) -> Option<u64> {
         let leadership = *self.raft.leadership().borrow();
-        (leadership.me_leading && leadership.first_entry_applied).then_some(leadership.term)
+        (leadership.is_leader && leadership.first_entry_applied).then_some(leadership.term)
     }
 
     /// Changes the lease through the leader. Retries until `within` has passed. The inner result is the state machine's
@@ -135,7 +135,7 @@ impl Litefs {
 
     /// Ends this node's lease, if it has one, because LiteFS has exited or released it. `end` is the reason. Returns
     /// false if the leader did not answer in time, in which case the lease expires by itself.
-    pub(crate) async fn end_session(self: &Arc<Self>, end: End, within: Duration) -> bool {
+    pub(crate) async fn end_session(self: &Arc<Self>, end: SessionEnd, within: Duration) -> bool {
         let state = self.raft.state();
         let Some(holder) = state.lease().holder().filter(|holder| holder.node == self.node_id)
         else {

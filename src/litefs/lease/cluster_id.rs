@@ -38,7 +38,8 @@ impl Litefs {
     /// The id in the log, if this node's LiteFS has none, and no primary can pass it on.
     fn missing_cluster_id(&self) -> Option<String> {
         let state = self.raft.state();
-        let is_missing = state.lease().holder().is_none() && self.seen().cluster_id.is_empty();
+        let is_missing =
+            state.lease().holder().is_none() && self.cached_status().cluster_id.is_empty();
         if is_missing { state.lease().cluster_id().map(str::to_owned) } else { None }
     }
 }

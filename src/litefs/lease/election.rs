@@ -40,7 +40,7 @@ pub enum Choice {
 /// Chooses the next primary. `preferred` wins among the nodes that have all transactions.
 pub fn choose(election: &Election<'_>, preferred: Option<NodeId>) -> Choice {
     let Election { voters, answers, waited, .. } = *election;
-    if !QuorumSet::of(voters.iter().copied()).is_met(|id| answers.contains_key(&id)) {
+    if !QuorumSet::from_voters(voters.iter().copied()).is_met(|id| answers.contains_key(&id)) {
         return Choice::NoMajority;
     }
     // `declines` is the setting `litefs.candidate: false`.

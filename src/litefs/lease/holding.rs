@@ -21,7 +21,7 @@ use crate::consul::protocol::Reply;
 use crate::error::LeaseError;
 use crate::node::Litefs;
 use crate::timing;
-use litefs_py_logic::cluster::{End, Holder};
+use litefs_py_logic::cluster::{Holder, SessionEnd};
 
 /// How long LiteFS may take to tell whether it is still primary.
 const STATUS_TIMEOUT: Duration = Duration::from_millis(300);
@@ -47,7 +47,7 @@ impl Litefs {
                 Ok(true) => Reply::Renewed,
                 Ok(false) => Reply::SessionEnded,
                 // LiteFS has lost the lease, and must stop writing at once, not only when its own timeout is over.
-                Err(_) if self.seen().primary => Reply::SessionEnded,
+                Err(_) if self.cached_status().primary => Reply::SessionEnded,
                 Err(error) => Reply::Unavailable(error.to_string()),
             };
         }
@@ -113,7 +113,7 @@ impl Litefs {
             let stopped =
                 self.client.status(STATUS_TIMEOUT).await.is_ok_and(|status| !status.primary);
             if stopped {
-                self.end_session(End::Released, RELEASE_TIMEOUT).await;
+                self.end_session(SessionEnd::Released, RELEASE_TIMEOUT).await;
             }
             return RETRY_DELAY;
         }
@@ -121,7 +121,7 @@ impl Litefs {
         // primary, so the renewals stop, and the lease expires if nobody takes it.
         let granted_at = self.lease.confirmation.lock().granted_at;
         let may_become_primary = Instant::now().duration_since(granted_at) < ACQUIRE_TIMEOUT;
-        let status = self.seen();
+        let status = self.cached_status();
         if status.running && (status.primary || may_become_primary) {
             match self.renew_and_record(session, timing::answer(self.settings.ttl)).await {
                 Ok(true) => {}

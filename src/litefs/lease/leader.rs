@@ -21,7 +21,7 @@ use crate::positions::LitefsStatus;
 use crate::timing;
 use litefs_py_base::NodeId;
 use litefs_py_base::clock::unix_ms;
-use litefs_py_logic::cluster::{End, LeaseChange};
+use litefs_py_logic::cluster::{LeaseChange, SessionEnd};
 use litefs_py_mesh::{Call, PeerEventKind};
 
 /// The interval between checks while no log entry arrives.
@@ -103,7 +103,8 @@ impl Litefs {
             tracing::warn!("{name} has not renewed its lease for {lost:?}; the lease ends");
             let node = holder.node;
             let session = holder.session.clone();
-            let change = LeaseChange::End { node, session, end: End::Expired, now_ms: unix_ms() };
+            let change =
+                LeaseChange::End { node, session, end: SessionEnd::Expired, now_ms: unix_ms() };
             if let Err(error) = self.propose(change, COMMIT_TIMEOUT).await {
                 tracing::warn!(why = error.to_string(), "cannot end the lease yet");
             }
@@ -119,7 +120,7 @@ impl Litefs {
         let waited = vacancy.since.is_some_and(|since| since.elapsed() > RETURN_TIMEOUT);
         // Before the first primary of a cluster, wait for all voters: the one that has the data may start last.
         let all = membership.voters.iter().all(|voter| answers.contains_key(voter));
-        if lease.tenures() == 0 && !all && !waited {
+        if lease.primary_count() == 0 && !all && !waited {
             return;
         }
         let election = Election {

@@ -52,7 +52,7 @@ impl Application {
     #[must_use]
     pub fn new(litefs: &Arc<Litefs>) -> Self {
         let program: MakeProgram = |name, words| {
-            Ok(Program::new(name, child_command(words).map_err(StartError::of(name))?))
+            Ok(Program::new(name, child_command(words).map_err(StartError::for_program(name))?))
         };
         Self { litefs: Arc::clone(litefs), processes: supervision::Application::new(program) }
     }
@@ -125,7 +125,7 @@ async fn wait_until_current(litefs: &Litefs) {
         {
             match &wanted {
                 Some((tenure, positions)) if *tenure == holder.tenure => {
-                    if holds_all_of(&litefs.seen().positions, positions) {
+                    if holds_all_of(&litefs.cached_status().positions, positions) {
                         return;
                     }
                 }

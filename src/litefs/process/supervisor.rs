@@ -35,7 +35,7 @@ use crate::positions::LitefsStatus;
 use crate::{sockets, timing};
 use litefs_py_base::clock::unix_seconds;
 use litefs_py_base::{Backoff, DatabaseName, Position, durable, procfs};
-use litefs_py_logic::cluster::End;
+use litefs_py_logic::cluster::SessionEnd;
 use litefs_py_supervision::exit_code;
 
 /// The interval between requests for LiteFS's status.
@@ -215,7 +215,7 @@ impl Litefs {
         let prepared = prepared.await??;
         // If the previous daemon died together with LiteFS, nobody has done these two steps yet.
         self.finish_commits().await;
-        self.end_session(End::Died, RELEASE_TIMEOUT).await;
+        self.end_session(SessionEnd::Died, RELEASE_TIMEOUT).await;
         self.set_unopenable_aside().await?;
         Ok(prepared)
     }
@@ -329,7 +329,7 @@ impl Litefs {
         self: &Arc<Self>,
         process: &mut WatchedProcess,
         mount_point: PreparedMountPoint,
-    ) -> End {
+    ) -> SessionEnd {
         let mut beat = interval(HEARTBEAT_INTERVAL);
         let health = watch_health(Arc::clone(self), mount_point);
         tokio::pin!(health);
@@ -341,15 +341,15 @@ impl Litefs {
         let mut stop_sent: Option<Instant> = None;
         loop {
             tokio::select! {
-                _ = process.watchdog.wait() => return End::Died,
+                _ = process.watchdog.wait() => return SessionEnd::Died,
                 _ = beat.tick() => {
                     if process.stdin.write_all(&[ALIVE]).await.is_err() {
-                        return End::Died;
+                        return SessionEnd::Died;
                     }
                     if stop_sent.is_some_and(|at| at.elapsed() > STOP_TIMEOUT) {
                         tracing::warn!("LiteFS has not stopped in time; killing it");
                         drop(process.stdin.write_all(&[KILL]).await);
-                        return End::Died;
+                        return SessionEnd::Died;
                     }
                 }
                 () = &mut may_stop, if stop_sent.is_none() => {
@@ -359,7 +359,7 @@ impl Litefs {
                 why = &mut health, if stop_sent.is_none() => {
                     tracing::error!(why, "killing LiteFS");
                     drop(process.stdin.write_all(&[KILL]).await);
-                    return End::Hung;
+                    return SessionEnd::Hung;
                 }
             }
         }

@@ -102,7 +102,7 @@ fn watch(child: &mut Child, pid_file: &Path, silence: Duration) -> io::Result<bo
 
 /// Identifies a process by its id and its start time, because ids are reused. Returns `None` if it has exited.
 pub fn identity(pid: u32) -> Option<String> {
-    let stat = Stat::of(pid)?;
+    let stat = Stat::read(pid)?;
     let started = stat.start_ticks();
     // A zombie holds no resources.
     (!stat.is_zombie()).then(|| format!("{pid} {started}"))

@@ -110,8 +110,7 @@ impl WalCapture {
     /// Declares that the writer has exclusive use of the database. No lock announces its transactions, and only its own
     /// memory has the checksum that they continue. So every commit frame that it completes counts, whatever its
     /// checksum is.
-    // RENAME writer_is_alone -> set_exclusive_writer
-    pub fn writer_is_alone(&mut self) {
+    pub fn set_exclusive_writer(&mut self) {
         self.is_alone = true;
     }
 
@@ -122,8 +121,7 @@ impl WalCapture {
 
     /// Whether the wal-index, which says that the WAL ends at `live`, has frames that this capture did not see
     /// committed. Then a transaction was missed, and its writer believes that it is committed.
-    // RENAME missed -> has_missed_commit
-    pub fn missed(&self, live: Option<WalTip>) -> bool {
+    pub fn has_missed_commit(&self, live: Option<WalTip>) -> bool {
         let Some(live) = live else { return false };
         let known = self.base.filter(|base| base.salts == live.salts);
         live.frame > known.map_or(0, |base| base.frame)

@@ -11,14 +11,13 @@ use serde::{Deserialize, Serialize};
 
 /// A CA's certificate and its key, both PEM.
 #[derive(Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
-// RENAME Root -> RootCertificate
-pub struct Root {
+pub struct RootCertificate {
     pub certificate_pem: String,
     pub key_pem: String,
 }
 
 /// Omits the key, so that it is never logged.
-impl std::fmt::Debug for Root {
+impl std::fmt::Debug for RootCertificate {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Root")
             .field("certificate_pem", &self.certificate_pem)
@@ -30,7 +29,7 @@ impl std::fmt::Debug for Root {
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Rotation {
     /// `next` will sign as soon as every member trusts it.
-    Spreading { next: Root },
+    Spreading { next: RootCertificate },
     /// The new CA signs, and the certificate of the previous CA is still trusted.
     Renewing { old_pem: String },
 }
@@ -38,7 +37,7 @@ pub enum Rotation {
 /// The CA that signs, and any other CA that is trusted during a rotation.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Authority {
-    pub signs: Root,
+    pub signs: RootCertificate,
     pub rotation: Option<Rotation>,
 }
 

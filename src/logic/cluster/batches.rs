@@ -83,8 +83,7 @@ pub struct Marks(BTreeMap<NodeId, BTreeMap<String, i64>>);
 
 impl Marks {
     /// Returns the mark of this node and directory, which is 0 before the first record.
-    // RENAME of -> get
-    pub fn of(&self, node: NodeId, directory: &str) -> i64 {
+    pub fn get(&self, node: NodeId, directory: &str) -> i64 {
         self.0.get(&node).and_then(|marks| marks.get(directory)).copied().unwrap_or(0)
     }
 
@@ -98,7 +97,7 @@ impl Marks {
     /// Raises the mark to this record, and returns whether the record takes effect now. One that a batch repeats must
     /// not do so twice.
     pub fn raise(&mut self, node: NodeId, directory: &str, number: i64) -> bool {
-        let is_higher = number > self.of(node, directory);
+        let is_higher = number > self.get(node, directory);
         if is_higher {
             self.0.entry(node).or_default().insert(directory.to_owned(), number);
         }
@@ -112,7 +111,7 @@ impl Marks {
 
     /// Whether the marks cover all records of this batch.
     pub fn has(&self, logged: &LoggedBatch) -> bool {
-        logged.batch.last_number <= self.of(logged.node, &logged.batch.directory)
+        logged.batch.last_number <= self.get(logged.node, &logged.batch.directory)
     }
 
     /// Returns the log index of the first of these batches that the tree lacks.

@@ -13,7 +13,10 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use super::applications::{ApplicationChange, OperationStep, Step};
-use super::{Authority, Claims, Cursors, Imported, LeaseChange, Node, Part, Registration};
+use super::{
+    Authority, BackupClaims, Cursors, Imported, IntendedRole, LeaseChange, Node,
+    WitnessRegistration,
+};
 use litefs_py_base::approvals::Approval;
 use litefs_py_base::releases::OperationAction;
 use litefs_py_base::{ClusterVersion, DatabaseName, EngineKind, Incarnation, NodeId, Position};
@@ -27,7 +30,7 @@ pub enum Change {
         secret_sha256: [u8; 32],
         /// When the token expires, in seconds since 1970.
         expires: u64,
-        part: Part,
+        part: IntendedRole,
         /// The proposer's time, in seconds since 1970.
         now: u64,
     },
@@ -58,7 +61,7 @@ pub enum Change {
     /// Changes an application.
     Application(ApplicationChange),
     /// Adds, moves or removes the witness, which decides which of two nodes may continue alone.
-    Witness(Option<Registration>),
+    Witness(Option<WitnessRegistration>),
     /// Raises the cluster's version. It is proposed only while every member runs a release that knows that version.
     Raise {
         version: ClusterVersion,
@@ -70,7 +73,7 @@ pub enum Change {
     /// Records the last event that each of these webhooks has acknowledged.
     Cursors(Cursors),
     /// Adds to the marks by which the cluster recognises its own backup.
-    Claims(Claims),
+    Claims(BackupClaims),
     /// Replaces the approval of an application, which names the definition that the machines may run. It is refused
     /// unless its revision follows the present one. Only a request by root leads to it.
     Approve {

@@ -15,59 +15,54 @@ const CLAIMS_MAX: usize = 256;
 #[derive(
     Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
-// RENAME Claim -> BackupClaim
-pub struct Claim {
+pub struct BackupClaim {
     pub term: u64,
     pub random: u64,
 }
 
 /// The claims of this cluster's leaders.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
-// RENAME Claims -> BackupClaims
-pub struct Claims {
-    known: BTreeSet<Claim>,
+pub struct BackupClaims {
+    known: BTreeSet<BackupClaim>,
     /// The claims from before `litefs-py recover`. Their backup may have transactions that the operator gave up.
-    abandoned: BTreeSet<Claim>,
+    abandoned: BTreeSet<BackupClaim>,
     /// The claims whose backup was found ahead of this cluster. With enough transactions of its own, a clone would no
     /// longer look like one.
-    forked: BTreeSet<Claim>,
+    forked: BTreeSet<BackupClaim>,
     /// The claim of the cluster whose backup `litefs-py init --restore` read, and when it did so.
-    inherited: Option<(Claim, i64)>,
+    inherited: Option<(BackupClaim, i64)>,
 }
 
-impl Claims {
+impl BackupClaims {
     /// Creates the set with one new claim of this cluster, which a log entry then merges into the state.
-    // RENAME of -> from_claim
-    pub fn of(claim: Claim) -> Self {
+    pub fn from_claim(claim: BackupClaim) -> Self {
         Self { known: [claim].into(), ..Self::default() }
     }
 
     /// Creates the set which records that the backup with this claim was found ahead of this cluster.
-    // RENAME of_fork -> from_fork
-    pub fn of_fork(claim: Claim) -> Self {
-        Self { forked: [claim].into(), ..Self::of(claim) }
+    pub fn from_fork(claim: BackupClaim) -> Self {
+        Self { forked: [claim].into(), ..Self::from_claim(claim) }
     }
 
     /// Creates the set of a new cluster that was restored at `restored_ms` from the backup with this claim.
-    // RENAME of_original -> from_restore
-    pub fn of_original(claim: Claim, restored_ms: i64) -> Self {
-        Self { inherited: Some((claim, restored_ms)), ..Self::of(claim) }
+    pub fn from_restore(claim: BackupClaim, restored_ms: i64) -> Self {
+        Self { inherited: Some((claim, restored_ms)), ..Self::from_claim(claim) }
     }
 
     /// Returns when this cluster was restored from the backup with this claim, if it was.
-    pub fn restored_ms(&self, claim: Claim) -> Option<i64> {
+    pub fn restored_ms(&self, claim: BackupClaim) -> Option<i64> {
         self.inherited.filter(|(inherited, _)| *inherited == claim).map(|(_, ms)| ms)
     }
 
-    pub fn is_forked(&self, claim: Claim) -> bool {
+    pub fn is_forked(&self, claim: BackupClaim) -> bool {
         self.forked.contains(&claim)
     }
 
-    pub fn knows(&self, claim: Claim) -> bool {
+    pub fn knows(&self, claim: BackupClaim) -> bool {
         self.known.contains(&claim)
     }
 
-    pub fn is_abandoned(&self, claim: Claim) -> bool {
+    pub fn is_abandoned(&self, claim: BackupClaim) -> bool {
         self.abandoned.contains(&claim)
     }
 

@@ -174,7 +174,8 @@ mod tests {
 
     use super::*;
     use crate::cluster::{
-        Authority, Change, Command, Commit, End, LeaseChange, Node, Part, Payload, Root, Rotation,
+        Authority, Change, Command, Commit, IntendedRole, LeaseChange, Node, Payload,
+        RootCertificate, Rotation, SessionEnd,
     };
     use litefs_py_base::{
         Boot, Checksum, ClusterVersion, DatabaseName, EntryId, NodeId, Position, TransactionId,
@@ -234,7 +235,7 @@ mod tests {
             id: "ab".into(),
             secret_sha256: [1; 32],
             expires: 300,
-            part: Part::Learner,
+            part: IntendedRole::Learner,
             now: 1,
         };
         state.change(EntryId { term: 4, index: 302 }, &token).unwrap();
@@ -247,7 +248,8 @@ mod tests {
             now: 2,
         };
         state.change(EntryId { term: 4, index: 303 }, &admit).unwrap();
-        let root = |name: &str| Root { certificate_pem: name.into(), key_pem: "k".into() };
+        let root =
+            |name: &str| RootCertificate { certificate_pem: name.into(), key_pem: "k".into() };
         let rotation = Some(Rotation::Spreading { next: root("b") });
         let authority = Authority { signs: root("a"), rotation };
         state.change(EntryId { term: 4, index: 304 }, &Change::Certify(authority)).unwrap();
@@ -281,7 +283,12 @@ mod tests {
             LeaseChange::Identify { cluster_id: "LFSC".into() },
             LeaseChange::Choose { node: NodeId(1), asked: None },
             LeaseChange::Acquire { node: NodeId(1), session: session(), ttl_ms: 3000, now_ms: 5 },
-            LeaseChange::End { node: NodeId(1), session: session(), end: End::Died, now_ms: 6 },
+            LeaseChange::End {
+                node: NodeId(1),
+                session: session(),
+                end: SessionEnd::Died,
+                now_ms: 6,
+            },
             LeaseChange::Choose { node: NodeId(2), asked: Some("n".into()) },
             LeaseChange::Acquire { node: NodeId(2), session: session(), ttl_ms: 3000, now_ms: 7 },
             LeaseChange::Choose { node: NodeId(1), asked: Some("m".into()) },
@@ -300,7 +307,7 @@ mod tests {
                 &Change::Lease(LeaseChange::End {
                     node: NodeId(2),
                     session: session(),
-                    end: End::Hung,
+                    end: SessionEnd::Hung,
                     now_ms: 9,
                 }),
             )
@@ -322,7 +329,7 @@ mod tests {
     fn the_formats_4_to_6_each_have_one_more_part() {
         let mut state = state();
         let witness =
-            crate::cluster::Registration { id: 7, address: "w:1".into(), token: "t".into() };
+            crate::cluster::WitnessRegistration { id: 7, address: "w:1".into(), token: "t".into() };
         let without = state.clone();
         state.change(state.applied(), &Change::Witness(Some(witness))).unwrap();
         let State { databases, verdicts, applied, registry, lease, applications, .. } = &state;

@@ -37,8 +37,7 @@ pub struct Digests {
 
 impl Digests {
     /// Computes the digest of a state. No earlier digests are known then.
-    // RENAME of -> from_state
-    pub fn of(state: &State) -> Self {
+    pub fn from_state(state: &State) -> Self {
         let digest = state.databases().fold(0, |all, (name, one)| all ^ digest_of(name, one));
         Self { entry: state.applied(), digest, recent: [digest].into() }
     }
@@ -58,8 +57,7 @@ impl Digests {
     }
 
     /// Records the digest after an entry that was applied. If entries were skipped, the earlier digests are dropped.
-    // RENAME pass -> note_applied
-    pub fn pass(&mut self, entry: EntryId) {
+    pub fn note_applied(&mut self, entry: EntryId) {
         let is_next = self.entry.index.checked_add(1) == Some(entry.index);
         self.recent.truncate(if is_next { ENTRIES_MAX - 1 } else { 0 });
         self.recent.push_front(self.digest);
@@ -102,8 +100,7 @@ pub struct Positions {
 }
 
 impl Positions {
-    // RENAME of -> from_state
-    pub fn of(state: &State) -> Self {
+    pub fn from_state(state: &State) -> Self {
         Self { index: state.applied().index, databases: state.databases.clone() }
     }
 
@@ -159,7 +156,7 @@ mod tests {
         /// Each step writes its number into a database, or deletes it if the number is 0.
         fn after(steps: &[(char, u64)]) -> Self {
             let mut state = State::default();
-            let mut digests = Digests::of(&state);
+            let mut digests = Digests::from_state(&state);
             for (index, (letter, content)) in (1..).zip(steps) {
                 let id = TransactionId { node: NodeId(1), boot: Boot(1), sequence: index };
                 let database = name(*letter);
@@ -183,7 +180,7 @@ mod tests {
                 let entry = EntryId { term: 1, index };
                 let effect = digests.apply(&mut state, entry, &command);
                 assert!(matches!(effect, Effect::Accepted { .. }));
-                digests.pass(entry);
+                digests.note_applied(entry);
             }
             Self { state, digests }
         }
@@ -193,7 +190,8 @@ mod tests {
         }
 
         fn differences(&self, other: &Self) -> String {
-            let names = Positions::of(&self.state).differences(&Positions::of(&other.state));
+            let names = Positions::from_state(&self.state)
+                .differences(&Positions::from_state(&other.state));
             names.iter().map(DatabaseName::as_str).collect()
         }
     }
@@ -214,7 +212,7 @@ mod tests {
 
     #[test]
     fn a_later_term_at_an_earlier_entry_is_another_log() {
-        let restarted = Digests::of(&Node::after(&[('a', 1), ('a', 2), ('a', 3)]).state);
+        let restarted = Digests::from_state(&Node::after(&[('a', 1), ('a', 2), ('a', 3)]).state);
         let at = |term| Fingerprint { entry: EntryId { term, index: 2 }, digest: 0 };
         assert_eq!(restarted.agrees_with(at(1)), None);
         assert_eq!(restarted.agrees_with(at(2)), Some(false));
@@ -236,7 +234,7 @@ mod tests {
             prop_assert_eq!(ahead.agrees_with(&behind), Some(true));
             prop_assert_ne!(behind.agrees_with(&ahead), Some(false));
             // A node that has restarted, or has got a snapshot, computes the digest anew.
-            prop_assert_eq!(Digests::of(&ahead.state).fingerprint(), ahead.digests.fingerprint());
+            prop_assert_eq!(Digests::from_state(&ahead.state).fingerprint(), ahead.digests.fingerprint());
         }
     }
 }

@@ -4,7 +4,7 @@
 
 use bytes::Bytes;
 
-use super::{Change, Command, Commit, End, LeaseChange, Part, Payload, State};
+use super::{Change, Command, Commit, IntendedRole, LeaseChange, Payload, SessionEnd, State};
 use litefs_py_base::{
     Boot, Checksum, DatabaseName, EntryId, Incarnation, NodeId, Position, TransactionId, Txid,
 };
@@ -72,7 +72,7 @@ pub fn states() -> Vec<Vec<u8>> {
         id: "ab".into(),
         secret_sha256: [1; 32],
         expires: 9,
-        part: Part::Learner,
+        part: IntendedRole::Learner,
         now: 1,
     };
     // The state is a useful seed even if the change is refused.
@@ -83,7 +83,7 @@ pub fn states() -> Vec<Vec<u8>> {
         LeaseChange::Identify { cluster_id: "LFSC".into() },
         LeaseChange::Choose { node, asked: Some("n2".into()) },
         LeaseChange::Acquire { node, session: "s".into(), ttl_ms: 3000, now_ms: 7 },
-        LeaseChange::End { node: NodeId(2), session: "s".into(), end: End::Died, now_ms: 8 },
+        LeaseChange::End { node: NodeId(2), session: "s".into(), end: SessionEnd::Died, now_ms: 8 },
     ];
     for (index, change) in (71..).zip(lease) {
         let _ = state.change(EntryId { term: 1, index }, &Change::Lease(change));

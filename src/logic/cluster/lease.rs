@@ -47,13 +47,12 @@ pub enum LeaseChange {
     },
     /// Ends the session and frees the lease, after which a node has to be chosen again. It names the holder, because
     /// after a handover another node holds the same session.
-    End { node: NodeId, session: String, end: End, now_ms: u64 },
+    End { node: NodeId, session: String, end: SessionEnd, now_ms: u64 },
 }
 
 /// Why a session ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
-// RENAME End -> SessionEnd
-pub enum End {
+pub enum SessionEnd {
     /// The node reports that its LiteFS process has died.
     Died,
     /// The session was not renewed in time.
@@ -88,28 +87,27 @@ pub struct Chosen {
 pub struct Vacancy {
     /// The node that held the lease last.
     pub before: NodeId,
-    pub end: End,
+    pub end: SessionEnd,
     pub since_ms: u64,
 }
 
 /// An item of the lease's history: the beginning of one node's time as the primary.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
-// RENAME Tenure -> PrimaryPeriod
-pub struct Tenure {
+pub struct PrimaryPeriod {
     pub number: u64,
     pub node: NodeId,
     pub since_ms: u64,
     /// The previous primary, if there was one.
     pub before: Option<NodeId>,
     /// How the previous primary's session ended. It is `None` after a handover, and for the first primary.
-    pub end: Option<End>,
+    pub end: Option<SessionEnd>,
     /// The name of whoever requested this node, if anybody did.
     pub asked: Option<String>,
     /// How long the lease had been free.
     pub vacant_ms: u64,
 }
 
-impl Tenure {
+impl PrimaryPeriod {
     /// Returns why this node became the primary, as the history reports it.
     #[must_use]
     pub fn cause(&self) -> Cause {
@@ -117,9 +115,9 @@ impl Tenure {
             (None, _) => Cause::First,
             (Some(_), None) => Cause::Switchover,
             (Some(_), Some(_)) if self.asked.is_some() => Cause::Switchover,
-            (Some(_), Some(End::Died)) => Cause::Died,
-            (Some(_), Some(End::Expired | End::Hung)) => Cause::Silent,
-            (Some(_), Some(End::Released)) => Cause::Stopped,
+            (Some(_), Some(SessionEnd::Died)) => Cause::Died,
+            (Some(_), Some(SessionEnd::Expired | SessionEnd::Hung)) => Cause::Silent,
+            (Some(_), Some(SessionEnd::Released)) => Cause::Stopped,
         }
     }
 }
@@ -133,7 +131,7 @@ pub struct Lease {
     vacancy: Option<Vacancy>,
     /// How often a node has taken the lease.
     tenures: u64,
-    history: VecDeque<Tenure>,
+    history: VecDeque<PrimaryPeriod>,
 }
 
 impl Lease {
@@ -154,14 +152,13 @@ impl Lease {
 
     /// Returns the latest primaries, oldest first.
     #[must_use]
-    pub fn history(&self) -> &VecDeque<Tenure> {
+    pub fn history(&self) -> &VecDeque<PrimaryPeriod> {
         &self.history
     }
 
     /// Returns how often a node has taken the lease.
     #[must_use]
-    // RENAME tenures -> primary_count
-    pub fn tenures(&self) -> u64 {
+    pub fn primary_count(&self) -> u64 {
         self.tenures
     }
 
@@ -229,7 +226,7 @@ impl Lease {
         let vacancy = self.vacancy.take();
         let asked = self.chosen.take().filter(|chosen| chosen.node == node);
         let vacant = vacancy.as_ref().map_or(0, |free| now_ms.saturating_sub(free.since_ms));
-        self.history.push_back(Tenure {
+        self.history.push_back(PrimaryPeriod {
             number: self.tenures,
             node,
             since_ms: now_ms,

@@ -38,17 +38,17 @@ mod state;
 mod verdicts;
 mod write_locks;
 
-pub use authority::{Authority, Root, Rotation};
+pub use authority::{Authority, RootCertificate, Rotation};
 pub use batches::{Batch, LastRecord, LoggedBatch, Marks, ReceivedBatches};
 pub use change::{Change, Refused, Resize};
-pub use claims::{Claim, Claims};
+pub use claims::{BackupClaim, BackupClaims};
 pub use command::{Command, Commit, Payload, Refusal, Verdict};
 pub use engine::ClusterEngine;
 pub use fingerprint::{Digests, Fingerprint, Positions};
-pub use lease::{End, Holder, Lease, LeaseChange, Tenure};
+pub use lease::{Holder, Lease, LeaseChange, PrimaryPeriod, SessionEnd};
 pub(crate) use registry::Registry;
-pub use registry::{Node, Part, TokenState};
-pub use settings::{Cursors, Imported, Registration, Setting, Settings};
+pub use registry::{IntendedRole, Node, TokenState};
+pub use settings::{Cursors, Imported, Setting, Settings, WitnessRegistration};
 pub use state::{DatabaseState, Effect, State};
 pub use verdicts::KEPT_VERDICTS;
 pub use write_locks::{

@@ -23,8 +23,7 @@ const TOKENS_MAX: usize = 1000;
 /// The role that a node should have.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-// RENAME Part -> IntendedRole
-pub enum Part {
+pub enum IntendedRole {
     /// The node votes, and may write.
     Voter,
     /// The node only replicates, and its mount is read-only.
@@ -43,29 +42,29 @@ pub struct Node {
     pub name: String,
     /// The `host:port` at which other nodes reach it. It is empty for a node that is leaving.
     pub address: String,
-    pub part: Part,
+    pub part: IntendedRole,
 }
 
 impl Node {
     #[must_use]
     pub fn leaving(name: String) -> Self {
-        Self { name, address: String::new(), part: Part::Leaving }
+        Self { name, address: String::new(), part: IntendedRole::Leaving }
     }
 
     /// Whether the node is neither leaving nor removed.
     #[must_use]
     pub fn stays(&self) -> bool {
-        matches!(self.part, Part::Voter | Part::Learner)
+        matches!(self.part, IntendedRole::Voter | IntendedRole::Learner)
     }
 }
 
 /// The stored form of a [`Node`], in the log and in the state. It has a leaving node as a voter without an address.
 #[derive(Serialize, Deserialize)]
-struct StoredNode(String, String, Part);
+struct StoredNode(String, String, IntendedRole);
 
 impl From<StoredNode> for Node {
     fn from(StoredNode(name, address, part): StoredNode) -> Self {
-        if address.is_empty() && part != Part::Removed {
+        if address.is_empty() && part != IntendedRole::Removed {
             return Self::leaving(name);
         }
         Self { name, address, part }
@@ -74,7 +73,7 @@ impl From<StoredNode> for Node {
 
 impl From<Node> for StoredNode {
     fn from(Node { name, address, part }: Node) -> Self {
-        Self(name, address, if part == Part::Leaving { Part::Voter } else { part })
+        Self(name, address, if part == IntendedRole::Leaving { IntendedRole::Voter } else { part })
     }
 }
 
@@ -85,7 +84,7 @@ pub struct Token {
     /// When the token expires, in seconds since 1970.
     pub expires: u64,
     /// The role that the new node gets.
-    pub part: Part,
+    pub part: IntendedRole,
     pub state: TokenState,
 }
 
@@ -128,8 +127,7 @@ impl Registry {
 
     /// Returns the role that a node should have, if one was ever recorded.
     #[must_use]
-    // RENAME part -> intended_role
-    pub fn part(&self, node: NodeId) -> Option<Part> {
+    pub fn intended_role(&self, node: NodeId) -> Option<IntendedRole> {
         self.nodes.get(&node).map(|node| node.part)
     }
 
@@ -138,7 +136,7 @@ impl Registry {
     pub fn learners(&self) -> BTreeSet<NodeId> {
         self.nodes
             .iter()
-            .filter(|(_, node)| node.part == Part::Learner)
+            .filter(|(_, node)| node.part == IntendedRole::Learner)
             .map(|(id, _)| *id)
             .collect()
     }
@@ -188,7 +186,9 @@ impl Registry {
                 if self.is_name_taken(*node, &record.name) {
                     return Err(Refused::NameTaken);
                 }
-                if self.part(*node) == Some(Part::Removed) && record.part != Part::Removed {
+                if self.intended_role(*node) == Some(IntendedRole::Removed)
+                    && record.part != IntendedRole::Removed
+                {
                     return Err(Refused::NumberTaken);
                 }
                 self.nodes.insert(*node, record.clone());
@@ -237,7 +237,9 @@ impl Registry {
     /// Whether another node has this name. The comparison ignores case, as certificates do.
     fn is_name_taken(&self, node: NodeId, name: &str) -> bool {
         self.nodes.iter().any(|(id, other)| {
-            *id != node && other.part != Part::Removed && other.name.eq_ignore_ascii_case(name)
+            *id != node
+                && other.part != IntendedRole::Removed
+                && other.name.eq_ignore_ascii_case(name)
         })
     }
 }

@@ -6,7 +6,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use super::Claims;
+use super::BackupClaims;
 use litefs_py_base::approvals::Approvals;
 
 /// The settings that were changed for all nodes, by their keys, such as `backup.keep`.
@@ -35,8 +35,7 @@ pub type Cursors = BTreeMap<String, u64>;
 
 /// The witness that an operator has added: a service without data that decides which of two nodes may continue alone.
 #[derive(Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
-// RENAME Registration -> WitnessRegistration
-pub struct Registration {
+pub struct WitnessRegistration {
     /// A random number, by which the cluster recognises what the witness stores for it. Clusters may have the same
     /// name.
     pub id: u64,
@@ -46,7 +45,7 @@ pub struct Registration {
 }
 
 /// Leaves the token out.
-impl fmt::Debug for Registration {
+impl fmt::Debug for WitnessRegistration {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Registration({})", self.address)
     }
@@ -58,6 +57,6 @@ impl fmt::Debug for Registration {
 pub struct Imported {
     pub settings: Settings,
     pub cursors: Cursors,
-    pub claims: Claims,
+    pub claims: BackupClaims,
     pub approvals: Approvals,
 }

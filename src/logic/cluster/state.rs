@@ -33,8 +33,8 @@ use super::applications::{ApplicationChange, Applications, with_histories};
 use super::batches::{Batches, LoggedBatch};
 use super::verdicts::NodeVerdicts;
 use super::{
-    Batch, Change, Claims, Command, Commit, Cursors, Lease, Payload, Refusal, Refused,
-    Registration, Registry, Resize, Setting, Settings, Verdict,
+    BackupClaims, Batch, Change, Command, Commit, Cursors, Lease, Payload, Refusal, Refused,
+    Registry, Resize, Setting, Settings, Verdict, WitnessRegistration,
 };
 use litefs_py_base::EngineKind;
 use litefs_py_base::approvals::{Approval, Approvals};
@@ -117,7 +117,7 @@ pub struct State {
     #[serde(with = "with_histories")]
     pub(super) applications: Arc<Applications>,
     /// The service without data that decides which of two nodes may continue alone, if there is one.
-    pub(super) witness: Option<Registration>,
+    pub(super) witness: Option<WitnessRegistration>,
     /// The records that the tree may not have yet.
     pub(super) batches: Batches,
     /// The version of the formats that all members understand.
@@ -126,7 +126,7 @@ pub struct State {
     /// The last event that each webhook has acknowledged.
     pub(super) cursors: Arc<Cursors>,
     /// The marks by which the cluster recognises its own backup.
-    pub(super) claims: Arc<Claims>,
+    pub(super) claims: Arc<BackupClaims>,
     /// The approved definition of each application.
     pub(super) approvals: Arc<Approvals>,
     /// Whether the built-in engine or LiteFS replicates the databases, once an entry has recorded that.
@@ -137,8 +137,7 @@ impl State {
     /// Creates the initial state of a cluster whose databases are older than its log (`litefs-py convert`). The log
     /// begins after `applied`. Returns `None` if the state would be inconsistent.
     #[must_use]
-    // RENAME founded -> with_databases
-    pub fn founded(
+    pub fn with_databases(
         applied: EntryId,
         databases: BTreeMap<DatabaseName, DatabaseState>,
     ) -> Option<Self> {
@@ -200,7 +199,7 @@ impl State {
     }
 
     #[must_use]
-    pub fn witness(&self) -> Option<&Registration> {
+    pub fn witness(&self) -> Option<&WitnessRegistration> {
         self.witness.as_ref()
     }
 
@@ -215,7 +214,7 @@ impl State {
     }
 
     #[must_use]
-    pub fn claims(&self) -> &Arc<Claims> {
+    pub fn claims(&self) -> &Arc<BackupClaims> {
         &self.claims
     }
 
@@ -316,8 +315,7 @@ impl State {
     }
 
     /// Advances past an entry without a command, which is a blank entry or a membership change.
-    // RENAME pass -> skip
-    pub fn pass(&mut self, entry: EntryId) {
+    pub fn skip(&mut self, entry: EntryId) {
         self.applied = entry;
     }
 

@@ -385,8 +385,7 @@ impl WriteLocks {
 
     /// Whether this node's next daemon should be asked for its locks.
     #[must_use]
-    // RENAME awaits -> awaits_return_of
-    pub fn awaits(&self, node: NodeId) -> bool {
+    pub fn awaits_return_of(&self, node: NodeId) -> bool {
         let mut holders = self.locks.values().filter_map(|lock| lock.holder);
         self.returning.contains_key(&node)
             || holders.any(|hold| hold.node == node && hold.free_at.is_some())
@@ -430,8 +429,7 @@ impl WriteLocks {
 
     /// Stops waiting for a node's report of its locks. The node keeps its requests to this leader and the grants for
     /// them.
-    // RENAME not_heard -> stop_awaiting_report
-    pub fn not_heard(&mut self, now: Duration, node: NodeId) -> Vec<Action> {
+    pub fn stop_awaiting_report(&mut self, now: Duration, node: NodeId) -> Vec<Action> {
         self.unreported.remove(&node);
         self.settle_all(now)
     }

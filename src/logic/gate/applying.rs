@@ -25,7 +25,7 @@ use super::event::{Answer, Conditions, Effect, Mode, Step};
 use super::file_locks::FileLocks;
 use super::hold::Hold;
 use super::request::{CHECKPOINTER, LockOwner};
-use super::state::{Applying, Gate, Life, Queued, SnapshotLock, Tail};
+use super::state::{Applying, Gate, LifeStage, Queued, SnapshotLock, Tail};
 use crate::locks::Lock;
 use litefs_py_base::Incarnation;
 use litefs_py_base::ports::{ByteRange, LockFile, LockKind};
@@ -55,9 +55,8 @@ impl Gate {
 
     /// Fixes the end of the replay at the last entry that is queued now, unless it is fixed already. Returns whether
     /// the replay has reached its end.
-    // RENAME ends_replay -> fix_replay_end
-    pub fn ends_replay(&mut self) -> bool {
-        if let Life::Replaying { until } = &mut self.life {
+    pub fn fix_replay_end(&mut self) -> bool {
+        if let LifeStage::Replaying { until } = &mut self.life {
             until.get_or_insert(self.queue.back().map_or(0, |last| last.entry.index));
         }
         self.is_replayed()
@@ -66,7 +65,7 @@ impl Gate {
     /// Ends the replay and gives applications access to the database.
     pub fn serve(&mut self, mode: Mode) {
         self.keep_wal(mode);
-        self.life = Life::Serving;
+        self.life = LifeStage::Serving;
     }
 
     /// Takes over from the previous daemon, whose applications keep running across a restart.
@@ -88,7 +87,7 @@ impl Gate {
             // The recorded time is on the previous daemon's clock.
             self.cluster = ClusterLock::Held(Held { reserved_until: Duration::ZERO, ..held });
         }
-        self.locks = locks.of_applications();
+        self.locks = locks.without_daemon_locks();
         self.hold = hold;
         self.serve(mode);
         if let Some(last_frame) = tail_frame {
@@ -107,7 +106,7 @@ impl Gate {
     /// current one. Returns `None` if there is nothing to apply at this stage, or if a lock is in the way.
     /// [`Effect::Apply`] follows when that lock is released.
     pub fn begin_to_apply(&mut self, mode: Mode, page_size: u32) -> Option<Queued> {
-        let applies = matches!(self.life, Life::Replaying { .. } | Life::Serving);
+        let applies = matches!(self.life, LifeStage::Replaying { .. } | LifeStage::Serving);
         if !applies || self.queue.is_empty() {
             if self.applying.is_none() {
                 // The applier's locks may have been kept for entries that were queued.
@@ -119,7 +118,7 @@ impl Gate {
             return None;
         }
         let replay_has_ended =
-            matches!(self.life, Life::Replaying { until: Some(_) }) && self.is_replayed();
+            matches!(self.life, LifeStage::Replaying { until: Some(_) }) && self.is_replayed();
         let next = if replay_has_ended { None } else { self.queue.pop_front() };
         match &next {
             Some(next) => {
@@ -164,8 +163,8 @@ impl Gate {
 
     /// Handles [`super::Event::Installed`]: the files hold a snapshot as of entry `index`.
     pub(super) fn installed(&mut self, incarnation: Incarnation, index: u64, step: &mut Step<'_>) {
-        if matches!(self.life, Life::Lost { .. }) {
-            self.life = Life::Replaying { until: None };
+        if matches!(self.life, LifeStage::Lost { .. }) {
+            self.life = LifeStage::Replaying { until: None };
         }
         self.incarnation = Some(incarnation);
         self.visible = self.visible.max(index);
@@ -193,8 +192,8 @@ impl Gate {
         mode: Mode,
         resizes: bool,
     ) -> SnapshotLock {
-        let is_another = self.incarnation.is_some_and(|local| local.is_another_than(incarnation));
-        if self.life == Life::Deleted || (is_another && self.applying.is_none()) {
+        let is_another = self.incarnation.is_some_and(|local| local.conflicts_with(incarnation));
+        if self.life == LifeStage::Deleted || (is_another && self.applying.is_none()) {
             return SnapshotLock::Gone;
         }
         if self.lock_to_apply(mode, resizes) {
@@ -223,9 +222,8 @@ impl Gate {
     }
 
     /// Marks the database as lost, because its files are damaged or do not match an entry. `bytes` is their size.
-    // RENAME lose -> mark_lost
-    pub fn lose(&mut self, bytes: u64) {
-        self.life = Life::Lost { bytes };
+    pub fn mark_lost(&mut self, bytes: u64) {
+        self.life = LifeStage::Lost { bytes };
         self.queue.clear();
         self.stop_applying();
     }
@@ -252,14 +250,14 @@ impl Gate {
         let has_cluster_lock =
             matches!(self.cluster, ClusterLock::Held(held) if held.term == conditions.term);
         let may_convert = conditions.mode == Mode::New
-            && !conditions.closed
-            && conditions.in_touch
+            && !conditions.is_closed_to_writers
+            && conditions.reaches_quorum
             && has_cluster_lock
             && self.wrote_here
-            && self.life != Life::Deleted
+            && self.life != LifeStage::Deleted
             && self.incarnation.is_some()
             && !self.converting
-            && !self.is_written()
+            && !self.has_writer()
             && self.queue.is_empty()
             && self.applying.is_none()
             && !self.locks.is_database_locked();
@@ -304,7 +302,7 @@ impl Gate {
 
     /// Handles the deletion of the database: releases the cluster lock, drops the queue and fails the waiting writer.
     pub(super) fn delete(&mut self, step: &mut Step<'_>) {
-        self.life = Life::Deleted;
+        self.life = LifeStage::Deleted;
         self.release_cluster_lock(step);
         self.cluster = ClusterLock::None;
         self.queue.clear();
@@ -316,11 +314,10 @@ impl Gate {
     }
 
     /// Marks the database as deleted if no other node knows of it. Returns whether it did.
-    // RENAME delete_if_only_here -> delete_if_local_only
-    pub fn delete_if_only_here(&mut self) -> bool {
-        let is_only_here = self.is_only_here();
+    pub fn delete_if_local_only(&mut self) -> bool {
+        let is_only_here = self.is_local_only();
         if is_only_here {
-            self.life = Life::Deleted;
+            self.life = LifeStage::Deleted;
         }
         is_only_here
     }

@@ -185,8 +185,7 @@ impl Gate {
 
     /// Answers the new leader of `term`, which collects the held locks so that it grants none twice. Returns the ticket
     /// if this node holds the lock, which then belongs to the new term.
-    // RENAME held_from -> report_to_new_leader
-    pub fn held_from(&mut self, term: u64) -> Option<Ticket> {
+    pub fn report_to_new_leader(&mut self, term: u64) -> Option<Ticket> {
         match &mut self.cluster {
             ClusterLock::Held(held) if held.term <= term => {
                 held.term = term;

@@ -44,17 +44,14 @@ pub struct Conditions {
     /// The term of the leader that this node follows.
     pub term: u64,
     /// Whether this node hears from its leader, or leads with a quorum, so that a COMMIT would get its verdict soon.
-    // RENAME in_touch -> reaches_quorum
-    pub in_touch: bool,
+    pub reaches_quorum: bool,
     /// Whether no write transaction may begin: the node is stopping, is a learner, or the database belongs to an
     /// application that this node has no grant (no right) to run.
-    // RENAME closed -> is_closed_to_writers
-    pub closed: bool,
+    pub is_closed_to_writers: bool,
     /// The last entry of the log that was applied on this node.
     pub applied: u64,
     /// Whether the writer with a rollback journal has left changes that are not committed.
-    // RENAME has_leftovers -> has_uncommitted_changes
-    pub has_leftovers: bool,
+    pub has_uncommitted_changes: bool,
     /// The next ticket that this node has not used.
     pub ticket: Ticket,
     /// How long a lock request of the kernel may wait for its answer.

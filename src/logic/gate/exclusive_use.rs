@@ -21,7 +21,7 @@ use super::event::{Answer, Effect, Mode, Step};
 use super::file_locks::ExclusiveUse;
 use super::hold::{Hold, Phase};
 use super::request::{CHECKPOINTER, LockOwner, LockRequest, Owner, RequestId, TAIL_KEEPER};
-use super::state::{Gate, Life};
+use super::state::{Gate, LifeStage};
 use litefs_py_base::ports::LockFile;
 
 /// How long an application that ends the WAL waits for the daemon's checkpoint, which syncs the disk. On a local disk
@@ -51,7 +51,7 @@ impl Gate {
         if self.locks.purpose(request) == ExclusiveUse::ToWrite {
             return self.ask_to_write(id, request, step);
         }
-        if self.life == Life::Deleted || self.is_written() {
+        if self.life == LifeStage::Deleted || self.has_writer() {
             return step.answer(id, Answer::Busy);
         }
         // SQLite asks only once, whatever its busy timeout (`sqlite3PagerCloseWal`, pager.c). So the request waits for

@@ -20,7 +20,7 @@ use super::request::{
     APPLIER, CONVERTER, Conflict, LockOwner, LockRequest, ORPHAN_HOLDER, Owner, TAIL_KEEPER,
     WAL_HOLDER, covers, write_byte,
 };
-use crate::locks::{Lock, LockTable, common};
+use crate::locks::{Lock, LockTable, intersection};
 use crate::sqlite::locks;
 use litefs_py_base::ports::{ByteRange, LockFile, LockKind};
 
@@ -124,8 +124,7 @@ impl FileLocks {
     }
 
     /// Whether an application holds the checkpoint lock. Its writes to the database file are then not a transaction.
-    // RENAME app_checkpoints -> is_app_checkpointing
-    pub fn app_checkpoints(&self) -> bool {
+    pub fn is_app_checkpointing(&self) -> bool {
         let holder = self.shm.holder_of(byte(locks::CKPT));
         holder.is_some_and(|held| matches!(held.owner, LockOwner::App(_)))
     }
@@ -177,12 +176,11 @@ impl FileLocks {
     /// Returns the processes that hold a lock on the database file. With a rollback journal, they keep the transactions
     /// of other nodes from being applied.
     pub fn database_pids(&self) -> BTreeSet<u32> {
-        self.of_database_file().map(|held| held.pid).collect()
+        self.application_locks_on_database().map(|held| held.pid).collect()
     }
 
     /// Returns the locks that applications hold on the database file.
-    // RENAME of_database_file -> application_locks_on_database
-    pub fn of_database_file(&self) -> impl Iterator<Item = Lock<Owner>> {
+    pub fn application_locks_on_database(&self) -> impl Iterator<Item = Lock<Owner>> {
         self.database.locks().filter_map(|&Lock { owner, pid, range, kind }| match owner {
             LockOwner::App(owner) => Some(Lock { owner, pid, range, kind }),
             LockOwner::Daemon(_) => None,
@@ -262,7 +260,7 @@ impl FileLocks {
         request.file == LockFile::Shm
             && request.kind == LockKind::Exclusive
             && (request.range.start, request.range.end) == (first, last)
-            && self.app_checkpoints()
+            && self.is_app_checkpointing()
             && self.shm.locks_of(owner).any(|held| covers(held.range, locks::READ0))
     }
 
@@ -292,8 +290,7 @@ impl FileLocks {
 
     /// Returns a copy that has only the locks of these applications.
     #[must_use]
-    // RENAME of_owners -> restricted_to
-    pub fn of_owners(&self, owners: &BTreeSet<Owner>) -> Self {
+    pub fn restricted_to(&self, owners: &BTreeSet<Owner>) -> Self {
         let part = |table: &LockTable<LockOwner>| {
             let locks = owners.iter().flat_map(|owner| table.locks_of(LockOwner::App(*owner)));
             locks.copied().collect()
@@ -317,8 +314,7 @@ impl FileLocks {
 
     /// Removes the locks of the previous daemon.
     #[must_use]
-    // RENAME of_applications -> without_daemon_locks
-    pub fn of_applications(mut self) -> Self {
+    pub fn without_daemon_locks(mut self) -> Self {
         for table in [&mut self.database, &mut self.shm] {
             let owners: BTreeSet<_> = table.locks().map(|held| held.owner).collect();
             for owner in owners.iter().filter(|owner| matches!(owner, LockOwner::Daemon(_))) {
@@ -362,7 +358,7 @@ impl FileLocks {
             // SQLite releases its read mark, or closes the wal-index, but goes on using the WAL. So it keeps INDEX.
             let before = ByteRange { start: 0, end: INDEX.start - 1 };
             let after = ByteRange { start: INDEX.end + 1, end: u64::MAX };
-            for rest in [before, after].into_iter().filter_map(|rest| common(rest, range)) {
+            for rest in [before, after].into_iter().filter_map(|rest| intersection(rest, range)) {
                 self.shm.unlock(owner, rest);
             }
             return;

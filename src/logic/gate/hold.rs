@@ -199,7 +199,7 @@ impl Gate {
             self.visible = index;
         }
         let committed = hold.has_committed();
-        if hold.has_journal() && !committed && step.conditions.has_leftovers {
+        if hold.has_journal() && !committed && step.conditions.has_uncommitted_changes {
             // The writer was killed, was refused or has rolled back half-way. Its journal must go before a reader can
             // play it back over a later commit.
             hold.owner = ORPHAN_HOLDER;

@@ -54,4 +54,4 @@ pub use hold::{Hold, Phase};
 pub use request::{
     CHECKPOINT_SLOT, Conflict, Handle, LockOwner, LockRequest, Owner, RequestId, covers,
 };
-pub use state::{Gate, Life, Queued, SnapshotLock, Tail};
+pub use state::{Gate, LifeStage, Queued, SnapshotLock, Tail};

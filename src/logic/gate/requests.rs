@@ -20,7 +20,7 @@ use super::event::{Answer, Effect, Event, Mode, Step};
 use super::exclusive_use::is_for_exclusive_use;
 use super::hold::Hold;
 use super::request::{LockOwner, LockRequest, RequestId, TAIL_KEEPER, covers, write_byte};
-use super::state::{Gate, Life, WaitingRequest};
+use super::state::{Gate, LifeStage, WaitingRequest};
 use crate::sqlite::locks;
 use litefs_py_base::ports::{LockFile, LockKind};
 
@@ -113,12 +113,12 @@ impl Gate {
         request: LockRequest,
         step: &mut Step<'_>,
     ) {
-        if self.life == Life::Deleted {
+        if self.life == LifeStage::Deleted {
             return step.answer(id, Answer::Deleted);
         }
         let own = self.hold.filter(|hold| hold.owner == LockOwner::App(request.owner));
         if own.is_some_and(|hold| hold.has_journal() && request.file == LockFile::Shm)
-            && !step.conditions.has_leftovers
+            && !step.conditions.has_uncommitted_changes
         {
             // Two connections of one process: the one that holds RESERVED has changed nothing yet, and waits for the
             // other, which has opened the WAL. So the first one's hold ends.
@@ -131,14 +131,14 @@ impl Gate {
         // Fairness does not apply in a new database, where the program has already waited before it could read.
         let may_take_lock = step.conditions.mode.is_new()
             || self.fairness.may_take_lock(request.owner, step.conditions.now);
-        if self.is_written() || !may_take_lock {
+        if self.has_writer() || !may_take_lock {
             self.fairness.refuse(request.owner, step.conditions.now);
             if request.file == LockFile::Shm {
                 self.deferred_transactions.note_refusal(request.owner, step.conditions.now);
             }
             return step.answer(id, Answer::Taken);
         }
-        if step.conditions.closed || self.tail.is_refused() {
+        if step.conditions.is_closed_to_writers || self.tail.is_refused() {
             return step.answer(id, Answer::Busy);
         }
         match self.blocker(request, step.conditions.mode) {
@@ -156,10 +156,12 @@ impl Gate {
     /// statement is usually `PRAGMA journal_mode = wal`, which cannot wait ([`super::new_readers`]).
     fn ask_to_read_new(&mut self, id: RequestId, request: LockRequest, step: &mut Step<'_>) {
         let conditions = step.conditions;
-        let nobody_writes = self.life == Life::Deleted || conditions.closed || !conditions.in_touch;
+        let nobody_writes = self.life == LifeStage::Deleted
+            || conditions.is_closed_to_writers
+            || !conditions.reaches_quorum;
         if nobody_writes || !self.new_readers.may_wait(request.owner, conditions.now) {
             self.try_or_wait(id, request, step);
-        } else if self.locks.others_use_database(request.owner) || self.is_written() {
+        } else if self.locks.others_use_database(request.owner) || self.has_writer() {
             self.wait(id, request, step);
         } else {
             self.wait_for_cluster_lock(id, request, step);
@@ -189,7 +191,7 @@ impl Gate {
         let Some(WaitingRequest { id, request, .. }) = self.asking else { return true };
         // Without a quorum the request is left to time out. A refused lock can be retried, here or on another node,
         // whereas a COMMIT would end with an unknown outcome.
-        if !conditions.in_touch {
+        if !conditions.reaches_quorum {
             return false;
         }
         let Some(held) = self.cluster.usable(conditions.term, conditions.now) else { return false };
@@ -280,7 +282,7 @@ impl Gate {
 
     /// Requests the cluster lock ahead of the retry that [`Self::refuse_for_now`] expects.
     pub(super) fn ask_ahead(&mut self, step: &mut Step<'_>) {
-        if !self.is_written() {
+        if !self.has_writer() {
             self.wanted = Some(step.conditions.now);
             self.request_cluster_lock(step);
         }

@@ -47,8 +47,7 @@ impl Tail {
 
 /// The stage of a database's life cycle on this node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
-// RENAME Life -> LifeStage
-pub enum Life {
+pub enum LifeStage {
     /// The log is being replayed into the files, and no application may open them. Once the node wants to serve, only
     /// the entries up to `until` are replayed. Later ones are applied beneath the applications.
     Replaying {
@@ -133,7 +132,7 @@ pub enum SnapshotLock {
 /// - The queue is in the order of the log.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Gate {
-    pub life: Life,
+    pub life: LifeStage,
     /// The incarnation of the last commit. It is `None` while the database is only a file on this node.
     pub incarnation: Option<Incarnation>,
     /// The index of the last log entry of this database that a new reader sees. Only that counts as applied, so that no
@@ -172,7 +171,7 @@ impl Gate {
     /// Creates the gate of a database whose files hold the log up to the entry `visible`.
     pub fn new(incarnation: Option<Incarnation>, visible: u64) -> Self {
         Self {
-            life: Life::Replaying { until: None },
+            life: LifeStage::Replaying { until: None },
             incarnation,
             visible,
             hold: None,
@@ -211,20 +210,19 @@ impl Gate {
     }
 
     /// Whether there is a hold, or a request that waits for the cluster lock.
-    // RENAME is_written -> has_writer
-    pub fn is_written(&self) -> bool {
+    pub fn has_writer(&self) -> bool {
         self.hold.is_some() || self.asking.is_some()
     }
 
     /// Whether applications may have the database open. A deletion does not close their files.
     pub fn is_open_to_applications(&self) -> bool {
-        matches!(self.life, Life::Serving | Life::Deleted)
+        matches!(self.life, LifeStage::Serving | LifeStage::Deleted)
     }
 
     /// Whether nothing is in progress. That can also be true during the replay, which may touch thousands of databases.
     pub fn is_idle(&self) -> bool {
-        matches!(self.life, Life::Replaying { .. } | Life::Serving)
-            && !self.is_written()
+        matches!(self.life, LifeStage::Replaying { .. } | LifeStage::Serving)
+            && !self.has_writer()
             && self.tail == Tail::Empty
             && self.waiting.is_empty()
             && self.queue.is_empty()
@@ -233,8 +231,7 @@ impl Gate {
     }
 
     /// Whether this is an empty file that this node created, with no commit finished or in progress.
-    // RENAME is_only_here -> is_local_only
-    pub fn is_only_here(&self) -> bool {
+    pub fn is_local_only(&self) -> bool {
         self.incarnation.is_none()
             && self.queue.is_empty()
             && self.applying.is_none()
@@ -243,9 +240,8 @@ impl Gate {
 
     /// Whether a new reader sees everything up to the entry `index`, so that a barrier may return. That is always true
     /// of a deleted or lost database, which no new reader can open.
-    // RENAME shows -> is_visible_up_to
-    pub fn shows(&self, index: u64) -> bool {
-        if matches!(self.life, Life::Deleted | Life::Lost { .. }) {
+    pub fn is_visible_up_to(&self, index: u64) -> bool {
+        if matches!(self.life, LifeStage::Deleted | LifeStage::Lost { .. }) {
             return true;
         }
         let is_queued = self.queue.front().is_some_and(|next| next.entry.index <= index);
@@ -275,7 +271,7 @@ impl Gate {
     /// Whether the queue is applied up to the end of the replay, or completely if no end is set.
     pub fn is_replayed(&self) -> bool {
         let until = match self.life {
-            Life::Replaying { until } => until.unwrap_or(u64::MAX),
+            LifeStage::Replaying { until } => until.unwrap_or(u64::MAX),
             _ => u64::MAX,
         };
         self.applying.is_none() && self.queue.front().is_none_or(|next| next.entry.index > until)

@@ -7,17 +7,16 @@
 
 use super::event::{Effect, Step};
 use super::hold::Phase;
-use super::state::{Gate, Life, Tail};
+use super::state::{Gate, LifeStage, Tail};
 
 impl Gate {
     /// Whether the writer's transaction may become pending, as far as this database is concerned.
-    // RENAME may_pend -> may_become_pending
-    pub fn may_pend(&self) -> bool {
+    pub fn may_become_pending(&self) -> bool {
         let shares_wal = self.hold.is_some_and(|hold| {
             hold.phase == Phase::Writing && !hold.has_journal() && !self.writes_alone(&hold)
         });
         shares_wal
-            && self.life == Life::Serving
+            && self.life == LifeStage::Serving
             && self.incarnation.is_some()
             && !self.tail.is_refused()
             && self.locks.may_keep_tail()
@@ -74,7 +73,7 @@ impl Gate {
     /// Starts to undo a refused tail if nobody is writing.
     pub(super) fn undo_if_free(&mut self, step: &mut Step<'_>) {
         let is_due = self.tail == Tail::Refused && self.hold.is_none() && self.applying.is_none();
-        if is_due && self.life != Life::Deleted && self.locks.lock_to_undo() {
+        if is_due && self.life != LifeStage::Deleted && self.locks.lock_to_undo() {
             self.tail = Tail::Undoing;
             step.effects.push(Effect::UndoTail);
         }

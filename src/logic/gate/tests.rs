@@ -6,7 +6,7 @@ use super::cluster_lock::RESERVATION;
 use super::event::{Answer, Conditions, Effect, Event, Mode};
 use super::hold::Phase;
 use super::request::{CHECKPOINT_SLOT, Handle, LockRequest, Owner, RequestId};
-use super::state::{Gate, Life, Queued, Tail};
+use super::state::{Gate, LifeStage, Queued, Tail};
 use crate::cluster::{Payload, Ticket};
 use crate::sqlite::locks;
 use litefs_py_base::ports::{ByteRange, LockFile, LockKind};
@@ -22,10 +22,10 @@ fn at(mode: Mode) -> Conditions {
         now: Duration::ZERO,
         mode,
         term: 1,
-        in_touch: true,
-        closed: false,
+        reaches_quorum: true,
+        is_closed_to_writers: false,
         applied: 1,
-        has_leftovers: false,
+        has_uncommitted_changes: false,
         ticket: TICKET,
         lock_wait: Duration::from_millis(50),
         turn: Duration::ZERO,
@@ -120,7 +120,7 @@ fn the_lock_of_a_killed_application_is_free_when_its_transaction_is_refused() {
 fn what_a_killed_writer_left_is_removed_first() {
     let mode = Mode::Rollback;
     let mut gate = written(mode);
-    let left = Conditions { has_leftovers: true, ..at(mode) };
+    let left = Conditions { has_uncommitted_changes: true, ..at(mode) };
     let effects = gate.step(&left, Event::Unlock(write_lock(1, mode, LockKind::Unlock)));
     assert!(effects.contains(&Effect::RemoveChanges), "{effects:?}");
     let request = write_lock(2, mode, LockKind::Exclusive);
@@ -141,9 +141,9 @@ fn a_writer_is_doomed_by_another_nodes_commit_and_nothing_is_applied_beneath_it(
     let unlock = write_lock(1, Mode::Wal, LockKind::Unlock);
     let effects = gate.step(&at(Mode::Wal), Event::Unlock(unlock));
     assert!(effects.contains(&Effect::Apply), "{effects:?}");
-    assert!(gate.begin_to_apply(Mode::Wal, PAGE_SIZE).is_some() && !gate.shows(2));
+    assert!(gate.begin_to_apply(Mode::Wal, PAGE_SIZE).is_some() && !gate.is_visible_up_to(2));
     gate.step(&at(Mode::Wal), Event::Applied { incarnation: LIFE, index: 2 });
-    assert!(gate.shows(2) && gate.visible == 2);
+    assert!(gate.is_visible_up_to(2) && gate.visible == 2);
 }
 
 /// Two busy nodes must not take the lock from each other before either has written.
@@ -210,7 +210,7 @@ fn a_program_that_waits_for_another_node_keeps_its_turn() {
 fn a_deleted_database_refuses_writers() {
     let mut gate = written(Mode::Wal);
     gate.step(&at(Mode::Wal), Event::Deleted);
-    assert_eq!(gate.life, Life::Deleted);
+    assert_eq!(gate.life, LifeStage::Deleted);
     let request = write_lock(2, Mode::Wal, LockKind::Exclusive);
     let refused = gate.step(&at(Mode::Wal), Event::Lock { id: ID, request });
     assert_eq!(answers(&refused), [Answer::Deleted]);
@@ -312,7 +312,7 @@ fn exclusive_use_is_doomed_by_another_nodes_commit_between_two_transactions() {
     assert!(gate.hold.is_some_and(|hold| hold.phase == Phase::Writing), "it writes over it");
     gate.step(&at(Mode::Wal), Event::CommitPoint);
     gate.step(&at(Mode::Wal), Event::Committed { incarnation: LIFE, index: 2 });
-    assert!(gate.shows(2), "nobody else reads here");
+    assert!(gate.is_visible_up_to(2), "nobody else reads here");
     gate.next_transaction(LockFile::Shm);
     assert!(gate.hold.is_some_and(|hold| hold.phase == Phase::Writing));
     gate.step(&at(Mode::Wal), Event::CommitPoint);
@@ -463,7 +463,7 @@ fn readers_that_a_rollback_journal_keeps_out_join_the_queue() {
 /// A database whose writer has got its answer for a commit that ends with the frame 3.
 fn with_tail() -> Gate {
     let mut gate = written(Mode::Wal);
-    assert!(gate.may_pend());
+    assert!(gate.may_become_pending());
     gate.step(&at(Mode::Wal), Event::Pending { last_frame: 3 });
     gate
 }
@@ -484,10 +484,10 @@ fn a_checkpoint_and_a_tail_exclude_each_other() {
     gate.step(&at(Mode::Wal), Event::TailCommitted { last_frame: 2, index: 2 });
     assert!(!lock_to_checkpoint(&mut gate) && !gate.is_idle());
     gate.step(&at(Mode::Wal), Event::TailCommitted { last_frame: 3, index: 3 });
-    assert!(lock_to_checkpoint(&mut gate) && gate.shows(3));
+    assert!(lock_to_checkpoint(&mut gate) && gate.is_visible_up_to(3));
     let request = write_lock(1, Mode::Wal, LockKind::Exclusive);
     let effects = gate.step(&at(Mode::Wal), Event::Lock { id: ID, request });
-    assert_eq!((effects, gate.may_pend()), (vec![Effect::BeginWrite { id: ID }], false));
+    assert_eq!((effects, gate.may_become_pending()), (vec![Effect::BeginWrite { id: ID }], false));
 }
 
 #[test]
@@ -497,7 +497,7 @@ fn a_refused_tail_is_undone_before_anything_else_is_applied() {
     gate.step(&at(Mode::Wal), queued(2));
     assert!(!gate.step(&at(Mode::Wal), Event::TailRefused).contains(&Effect::UndoTail));
     assert!(unlock_writer(&mut gate).contains(&Effect::UndoTail));
-    assert!(gate.begin_to_apply(Mode::Wal, PAGE_SIZE).is_none() && !gate.shows(1));
+    assert!(gate.begin_to_apply(Mode::Wal, PAGE_SIZE).is_none() && !gate.is_visible_up_to(1));
     assert!(gate.step(&at(Mode::Wal), Event::TailUndone).contains(&Effect::Apply));
     assert!(gate.begin_to_apply(Mode::Wal, PAGE_SIZE).is_some());
 }
@@ -528,9 +528,11 @@ fn the_next_transaction_under_a_kept_lock_ends_the_last_one() {
     cov_mark::check!(kept_lock_begins_a_new_hold);
     let mut gate = written(Mode::Wal);
     gate.step(&at(Mode::Wal), Event::Committed { incarnation: LIFE, index: 2 });
-    assert!(!gate.shows(2));
+    assert!(!gate.is_visible_up_to(2));
     let effects = gate.step(&at(Mode::Wal), Event::WritesAgain);
-    assert!(effects.contains(&Effect::EndWrite { pid: 7, committed: true }) && gate.shows(2));
+    assert!(
+        effects.contains(&Effect::EndWrite { pid: 7, committed: true }) && gate.is_visible_up_to(2)
+    );
     assert_eq!(gate.hold.unwrap().phase, Phase::Writing);
 }
 

@@ -12,4 +12,4 @@ mod cached;
 mod table;
 
 pub use cached::CachedLock;
-pub use table::{Conflict, Lock, LockTable, common};
+pub use table::{Conflict, Lock, LockTable, intersection};

@@ -134,7 +134,7 @@ impl<O: Copy + Eq + Ord> LockTable<O> {
             for rest in without(held.range, range) {
                 self.add(Lock { range: rest, ..*held });
             }
-            held.range = common(held.range, range).unwrap_or(held.range);
+            held.range = intersection(held.range, range).unwrap_or(held.range);
             self.note_change(owner);
         }
         released
@@ -260,8 +260,7 @@ fn hull(a: ByteRange, b: ByteRange) -> ByteRange {
 }
 
 /// Returns the intersection of the ranges, or `None` if they do not overlap.
-// RENAME common -> intersection
-pub fn common(a: ByteRange, b: ByteRange) -> Option<ByteRange> {
+pub fn intersection(a: ByteRange, b: ByteRange) -> Option<ByteRange> {
     overlap(a, b).then(|| ByteRange { start: a.start.max(b.start), end: a.end.min(b.end) })
 }
 

@@ -263,8 +263,7 @@ impl WalSpan {
 /// offsets. They tell where a file belongs without reading its pages. Only the magic number is checked, so the caller
 /// has to compare them with the database.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-// RENAME Ends -> FileSummary
-pub struct Ends {
+pub struct FileSummary {
     /// The size of the database after the file, in pages. It is 0 if the database is deleted.
     pub commit: u32,
     pub min_txid: Txid,
@@ -276,7 +275,7 @@ pub struct Ends {
     pub wal: WalSpan,
 }
 
-impl Ends {
+impl FileSummary {
     /// Parses the first [`Header::SIZE`] and the last [`Trailer::SIZE`] bytes of a file.
     ///
     /// # Errors
@@ -330,9 +329,10 @@ mod tests {
         let (mut bytes, _) = encoder.finish(after).unwrap();
         let position = Position { txid: Txid(9), checksum: after };
         let base = Checksum(Checksum::FLAG | 3);
-        let said = Ends { commit: 7, min_txid: Txid(5), base, position, wal };
-        let ends =
-            |bytes: &[u8]| Ends::parse(bytes.first_chunk().unwrap(), bytes.last_chunk().unwrap());
+        let said = FileSummary { commit: 7, min_txid: Txid(5), base, position, wal };
+        let ends = |bytes: &[u8]| {
+            FileSummary::parse(bytes.first_chunk().unwrap(), bytes.last_chunk().unwrap())
+        };
         assert_eq!(ends(&bytes).unwrap(), said);
         // Version 1 has a flag that version 3 does not know.
         bytes[7] = 1;

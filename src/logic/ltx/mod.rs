@@ -51,7 +51,7 @@ pub use checksum::{lock_page, page_checksum};
 pub use decoder::Decoder;
 pub use encoder::Encoder;
 pub use error::LtxError;
-pub use header::{Ends, Header, Trailer, WalSpan};
+pub use header::{FileSummary, Header, Trailer, WalSpan};
 pub use litestream::{LitestreamDecoder, LitestreamEncoder};
 pub use pages::{pack, unpack};
 pub use version_one::EncoderV1;

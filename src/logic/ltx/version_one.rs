@@ -83,7 +83,7 @@ impl<W: Write> EncoderV1<W> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::ltx::{Ends, WalSpan};
+    use crate::ltx::{FileSummary, WalSpan};
     use litefs_py_base::Txid;
 
     fn header(min: u64) -> Header {
@@ -119,7 +119,8 @@ mod tests {
         assert_eq!(bytes[616..621], [0, 0, 0, 2, 2]);
         assert_eq!(bytes[1132..1136], [0; 4]);
         assert_eq!(bytes[1144..], trailer.file.0.to_be_bytes());
-        let ends = Ends::parse(bytes.first_chunk().unwrap(), bytes.last_chunk().unwrap()).unwrap();
+        let ends =
+            FileSummary::parse(bytes.first_chunk().unwrap(), bytes.last_chunk().unwrap()).unwrap();
         assert_eq!((ends.min_txid, ends.position.txid, ends.commit), (Txid(1), Txid(9), 2));
         assert_eq!(ends.position.checksum, sum());
     }
@@ -132,7 +133,8 @@ mod tests {
         file.page(2, &[3; 512]).unwrap();
         let after = Checksum(sum().0 ^ 5);
         let (bytes, _) = file.finish(after).unwrap();
-        let ends = Ends::parse(bytes.first_chunk().unwrap(), bytes.last_chunk().unwrap()).unwrap();
+        let ends =
+            FileSummary::parse(bytes.first_chunk().unwrap(), bytes.last_chunk().unwrap()).unwrap();
         assert_eq!((ends.min_txid, ends.base, ends.position.checksum), (Txid(2), sum(), after));
     }
 

@@ -59,8 +59,7 @@ pub enum HeaderCopy {
 
 impl IndexHeader {
     /// Creates the header of a wal-index whose WAL ends at `tip`.
-    // RENAME of_tip -> from_tip
-    pub fn of_tip(tip: &WalTip, change: u32) -> Self {
+    pub fn from_tip(tip: &WalTip, change: u32) -> Self {
         Self {
             change,
             big_endian: tip.big_endian,

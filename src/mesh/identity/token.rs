@@ -92,8 +92,7 @@ pub fn der_sha256(der: &[u8]) -> [u8; 32] {
 /// Removes what mail programs, chats and shells add to a pasted token, even in its middle: spaces, quotes and invisible
 /// characters.
 #[must_use]
-// RENAME as_typed -> clean_pasted_token
-pub fn as_typed(text: &str) -> String {
+pub fn clean_pasted_token(text: &str) -> String {
     let is_added = |one: &char| one.is_whitespace() || !one.is_ascii() || "\"'`<>".contains(*one);
     text.chars().filter(|one| !is_added(one)).collect()
 }
@@ -123,7 +122,7 @@ impl FromStr for JoinToken {
     type Err = TokenError;
 
     fn from_str(text: &str) -> Result<Self, TokenError> {
-        let text = as_typed(text);
+        let text = clean_pasted_token(text);
         let rest = text.strip_prefix(PREFIX).and_then(|rest| rest.strip_prefix('.'));
         let rest = rest.ok_or(TokenError::Prefix)?;
         let parts: Vec<&str> = rest.split('.').collect();

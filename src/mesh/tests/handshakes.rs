@@ -90,7 +90,7 @@ async fn the_dialer_learns_why_it_was_rejected() {
     let stranger = config(&ca, 3, vec![two.peer()]);
     assert_eq!(rejection(stranger).await, Rejection::UnknownMember);
     let mut other_id = config(&ca, 1, vec![two.peer()]);
-    other_id.me.id = NodeId(7);
+    other_id.local.id = NodeId(7);
     assert_eq!(rejection(other_id).await, Rejection::UnknownMember);
     let wrong = config(&ca, 1, vec![Peer { id: NodeId(9), ..two.peer() }]);
     assert_eq!(rejection(wrong).await, Rejection::WrongNode);
@@ -196,7 +196,7 @@ async fn a_peer_is_looked_for_where_the_configuration_has_it() {
     let two = node_two(&ca).await;
     let one = Mesh::new(config(&ca, 1, vec![peer(2, "127.0.0.1:1")])).expect("a mesh");
     until("nobody", || one.peer_state(NodeId(2)) == Some(PeerEventKind::Refused)).await;
-    one.set_first_contacts([(NodeId(2), two.address())].into());
+    one.set_fallback_addresses([(NodeId(2), two.address())].into());
     until("found", || one.peer_state(NodeId(2)) == Some(PeerEventKind::Up)).await;
     one.connect(NodeId(2), Purpose::Raft).await.expect("streams go there, too");
 }
@@ -276,7 +276,7 @@ async fn a_port_in_use_says_so() {
     let ca = ca();
     let node = node_two(&ca).await;
     let mut config = config(&ca, 1, Vec::new());
-    config.me.address = node.address();
+    config.local.address = node.address();
     let mesh = Mesh::new(config).expect("a mesh");
     let handlers = Handlers {
         application: Arc::new(crate::NoStreams),

@@ -89,7 +89,7 @@ async fn identities_are_changed_while_the_mesh_runs() {
     let refused = one.mesh.set_identity(&fresh("node1"), old.certificate_pem());
     assert!(matches!(refused, Err(MeshError::Identity { .. })), "{refused:?}");
     for node in [one, two] {
-        let identity = old.issue(&node.mesh.me().name).expect("an identity");
+        let identity = old.issue(&node.mesh.local().name).expect("an identity");
         node.mesh.set_identity(&identity, &both).expect("trusted");
     }
     one.mesh.set_identity(&fresh("node1"), &both).expect("good");

@@ -98,7 +98,7 @@ fn config(ca: &Ca, id: u64, peers: Vec<Peer>) -> MeshConfig {
     MeshConfig {
         cluster: ca.cluster().to_owned(),
         identity: ca.issue(&me.name).expect("an identity"),
-        me,
+        local: me,
         peers,
         ca_pem: ca.certificate_pem().to_owned(),
     }
@@ -144,7 +144,7 @@ impl Node {
     }
 
     fn peer(&self) -> Peer {
-        Peer { address: self.address(), ..self.mesh.me().clone() }
+        Peer { address: self.address(), ..self.mesh.local().clone() }
     }
 
     /// What a death of the process does: the port and all connections close.

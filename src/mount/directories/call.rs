@@ -24,7 +24,8 @@ use crate::process;
 use crate::shared::SharedState;
 use litefs_py_files::Revision;
 use litefs_py_files::{
-    Asked, CacheTimes, Entry, FileError, FileId, Files, Instance, Opener, ROOT, RequestId, Stat,
+    CacheTimes, Entry, EntryRequest, FileError, FileId, FileInstance, Files, Opener, ROOT,
+    RequestId, Stat,
 };
 use litefs_py_fuse::{Connection, FileAttr, FileHandle, INodeNo, OpenFlags, Request};
 
@@ -50,9 +51,9 @@ pub(crate) struct TreeContext {
     /// Held while a database is bound to an inode, or unbound from it.
     pub(super) binding: tokio::sync::Mutex<()>,
     /// Inodes that were created for a database, and now refer to the ordinary file that it has become.
-    pub(super) aliases: RwLock<HashMap<INodeNo, Instance>>,
+    pub(super) aliases: RwLock<HashMap<INodeNo, FileInstance>>,
     /// The handles through which programs are being executed, with their files.
-    pub(super) executed: Mutex<HashMap<u64, Instance>>,
+    pub(super) executed: Mutex<HashMap<u64, FileInstance>>,
     /// The threads whose `open` was answered ESTALE.
     retrying: Mutex<VecDeque<u32>>,
     pub interrupts: Interrupts,
@@ -180,18 +181,18 @@ impl Call<'_> {
     }
 
     /// Whether a database is bound to the inode of this instance.
-    pub fn is_database(&self, instance: Instance) -> bool {
+    pub fn is_database(&self, instance: FileInstance) -> bool {
         self.shared.inodes.bindings.slot_of(node_of(instance)).is_some()
     }
 
-    fn stat(&self, entry: Entry) -> Result<(Instance, Stat)> {
+    fn stat(&self, entry: Entry) -> Result<(FileInstance, Stat)> {
         let instance =
             self.files.open_files.instance_of(&entry, |instance| self.is_database(instance))?;
         Ok((instance, self.files.attributes.stat_of(instance, Some(entry))?))
     }
 
     /// The instance and the attributes that the kernel gets for an entry that it has looked up or created.
-    pub fn present(&self, entry: Entry) -> Result<(Instance, FileAttr)> {
+    pub fn present(&self, entry: Entry) -> Result<(FileInstance, FileAttr)> {
         let (instance, stat) = self.stat(entry)?;
         Ok((instance, entry_attributes(instance, &stat)))
     }
@@ -202,7 +203,7 @@ impl Call<'_> {
         &self,
         entry: Entry,
         revision: Revision,
-        asked: Asked,
+        asked: EntryRequest,
     ) -> Result<(FileAttr, CacheTimes)> {
         let (instance, stat) = self.stat(entry)?;
         Ok((
@@ -212,7 +213,7 @@ impl Call<'_> {
     }
 
     /// Returns the present attributes of an instance.
-    pub fn attributes(&self, instance: Instance) -> Result<FileAttr> {
+    pub fn attributes(&self, instance: FileInstance) -> Result<FileAttr> {
         let found =
             self.files.attributes.stat(instance).map(|stat| entry_attributes(instance, &stat));
         if instance.file != ROOT {

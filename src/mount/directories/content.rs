@@ -21,7 +21,8 @@ use crate::open::is_like_sqlite;
 use crate::process;
 use litefs_py_commit::file_api::Access;
 use litefs_py_files::{
-    Asked, FileId, Instance, NewAttributes, Opener, ROOT, Subject, Writing, is_stored_xattr,
+    EntryRequest, FileId, FileInstance, NewAttributes, Opener, ROOT, Subject, WriteMode,
+    is_stored_xattr,
 };
 use litefs_py_fuse::{Attributes, FileHandle, OpenFlags, Operation};
 
@@ -34,7 +35,7 @@ pub enum Attempt {
 
 impl Call<'_> {
     /// Handles the requests about an open file for which `routing` has no handler of its own.
-    pub async fn on_content(&self, instance: Instance) -> Result<Answer> {
+    pub async fn on_content(&self, instance: FileInstance) -> Result<Answer> {
         let files = self.files;
         let thread = self.request.thread;
         let done = match self.request.operation {
@@ -52,9 +53,9 @@ impl Call<'_> {
                     self.clear_set_id(instance).await?;
                 }
                 let how = match (is_mapped, flags.appends()) {
-                    (true, _) => Writing::Mapped(handle.0),
-                    (false, true) => Writing::Append(self.request.number()),
-                    (false, false) => Writing::AtOffset,
+                    (true, _) => WriteMode::Mapped(handle.0),
+                    (false, true) => WriteMode::Append(self.request.number()),
+                    (false, false) => WriteMode::AtOffset,
                 };
                 files.content.write(instance, offset, data, how, thread).await?;
                 return Ok(Answer::Written(data.len() as u32));
@@ -109,25 +110,29 @@ impl Call<'_> {
         self.files.syncer.sync_all(thread).await
     }
 
-    pub async fn get_attributes(&self, instance: Instance) -> Result<Answer> {
+    pub async fn get_attributes(&self, instance: FileInstance) -> Result<Answer> {
         self.files.await_announced(Subject::Entry(instance.file)).await;
         if instance.file == ROOT || self.request.node != node_of(instance) {
             return self.attributes(instance).map(Answer::Attributes);
         }
         let revision = self.files.revision();
         let stat = self.files.attributes.stat(instance)?;
-        let times =
-            self.files.cache.allow_caching(instance, &stat.entry, revision, Asked::Attributes);
+        let times = self.files.cache.allow_caching(
+            instance,
+            &stat.entry,
+            revision,
+            EntryRequest::Attributes,
+        );
         Ok(Answer::CachedAttributes(entry_attributes(instance, &stat), times.attributes))
     }
 
-    pub async fn read(&self, instance: Instance, offset: u64, len: u32) -> Result<Answer> {
+    pub async fn read(&self, instance: FileInstance, offset: u64, len: u32) -> Result<Answer> {
         self.note_opened(instance);
         self.files.content.read(instance, offset, len).await.map(Answer::Data)
     }
 
     /// Tells the cache that the kernel has finished an open, and has dropped the pages that it was not allowed to keep.
-    fn note_opened(&self, instance: Instance) {
+    fn note_opened(&self, instance: FileInstance) {
         if self.request.node == node_of(instance) {
             self.files.cache.note_opened(instance);
         }
@@ -137,7 +142,7 @@ impl Call<'_> {
     /// the name up again and finds a newer version.
     pub async fn open_instance(
         &self,
-        instance: Instance,
+        instance: FileInstance,
         flags: OpenFlags,
         attempt: Attempt,
     ) -> Result<FileHandle> {
@@ -188,7 +193,7 @@ impl Call<'_> {
 
     /// Clears the set-user-ID and set-group-ID bits, as the kernel would without `FUSE_HANDLE_KILLPRIV_V2`
     /// (`setattr_should_drop_suidgid`).
-    async fn clear_set_id(&self, instance: Instance) -> Result<()> {
+    async fn clear_set_id(&self, instance: FileInstance) -> Result<()> {
         let mode = self.files.attributes.mode(instance)?;
         let group_bit = if mode & libc::S_IXGRP == 0 { 0 } else { libc::S_ISGID };
         let without = mode & !(libc::S_ISUID | group_bit);
@@ -202,7 +207,7 @@ impl Call<'_> {
     }
 
     /// Empties a file for `O_TRUNC`.
-    async fn empty(&self, instance: Instance) -> Result<()> {
+    async fn empty(&self, instance: FileInstance) -> Result<()> {
         if self.request.uid != 0 {
             self.clear_set_id(instance).await?;
         }
@@ -210,7 +215,13 @@ impl Call<'_> {
     }
 
     /// Handles fallocate(2).
-    async fn allocate(&self, instance: Instance, offset: u64, len: u64, mode: u32) -> Result<()> {
+    async fn allocate(
+        &self,
+        instance: FileInstance,
+        offset: u64,
+        len: u64,
+        mode: u32,
+    ) -> Result<()> {
         let mode = FallocateFlags::from_bits_retain(mode);
         let zeroing = FallocateFlags::PUNCH_HOLE | FallocateFlags::ZERO_RANGE;
         if !(zeroing | FallocateFlags::KEEP_SIZE).contains(mode) {
@@ -227,7 +238,7 @@ impl Call<'_> {
             .await
     }
 
-    async fn set_attributes(&self, instance: Instance, wanted: Attributes) -> Result<Answer> {
+    async fn set_attributes(&self, instance: FileInstance, wanted: Attributes) -> Result<Answer> {
         let files = self.files;
         let thread = self.request.thread;
         if wanted.clears_set_id {

@@ -20,10 +20,10 @@ use super::databases::ReopenedFile;
 use crate::nodes::inodes::Inode;
 use crate::nodes::names::Part;
 use crate::nodes::table::KnownDatabase;
-use litefs_py_commit::Except;
+use litefs_py_commit::IgnoredUsers;
 use litefs_py_commit::file_api::life_cycle::{self, DatabaseUse, FileUse, Form, Step};
 use litefs_py_commit::file_api::{Access, FileKind, Handle};
-use litefs_py_files::{Entry, FileError, Instance, Opener, Writing};
+use litefs_py_files::{Entry, FileError, FileInstance, Opener, WriteMode};
 use litefs_py_fuse::Operation;
 
 /// The number of bytes of an unfinished transaction that are copied into the file at once.
@@ -39,9 +39,9 @@ pub(super) fn call_of(operation: &Operation<'_>) -> Option<life_cycle::Call> {
     match operation {
         Operation::SetLock(asked) if !asked.is_flock => {
             let (kind, range) = crate::locks::kind_and_range(asked).ok()?;
-            life_cycle::Call::of_lock(kind, range)
+            life_cycle::Call::from_lock(kind, range)
         }
-        Operation::Write { offset, data, .. } => Some(life_cycle::Call::of_write(*offset, data)),
+        Operation::Write { offset, data, .. } => Some(life_cycle::Call::from_write(*offset, data)),
         Operation::SetAttributes(wanted) if wanted.size.is_some() => Some(life_cycle::Call::Change),
         Operation::Allocate { .. } => Some(life_cycle::Call::Change),
         _ => None,
@@ -131,7 +131,7 @@ impl Call<'_> {
         }
         let is_writing = used == DatabaseUse::Locked && known.files.exists(FileKind::Journal);
         let journal = if is_writing { Some(read(known, FileKind::Journal, 0)?) } else { None };
-        if !files.to_file.discard_empty(&known.name, Except::Anybody) {
+        if !files.to_file.discard_empty(&known.name, IgnoredUsers::Anybody) {
             return Err(FileError::refused(
                 libc::EAGAIN,
                 "the database has just got its first commit",
@@ -184,9 +184,9 @@ impl Call<'_> {
         Ok(())
     }
 
-    async fn write_at(&self, instance: Instance, offset: u64, bytes: &[u8]) -> Result<()> {
+    async fn write_at(&self, instance: FileInstance, offset: u64, bytes: &[u8]) -> Result<()> {
         let thread = self.request.thread;
-        self.files.content.write(instance, offset, bytes, Writing::AtOffset, thread).await
+        self.files.content.write(instance, offset, bytes, WriteMode::AtOffset, thread).await
     }
 }
 

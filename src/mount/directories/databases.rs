@@ -27,10 +27,10 @@ use crate::nodes::names::Part;
 use crate::nodes::table::{CachedPages, KnownDatabase};
 use crate::process;
 use litefs_py_base::DatabaseName;
-use litefs_py_commit::Except;
+use litefs_py_commit::IgnoredUsers;
 use litefs_py_commit::file_api::{Access, FileKind, Handle};
 use litefs_py_files::{
-    self as files, CLOSE_TIMEOUT, FileError, FileId, Instance, NewAttributes, Opener,
+    self as files, CLOSE_TIMEOUT, FileError, FileId, FileInstance, NewAttributes, Opener,
 };
 use litefs_py_fuse::{Attributes, OpenFlags, Operation};
 
@@ -38,7 +38,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// The ordinary file that a database has become, opened once for each handle of the database's main file.
 pub struct ReopenedFile {
-    pub instance: Instance,
+    pub instance: FileInstance,
     pub handles: Vec<Handle>,
 }
 
@@ -62,7 +62,7 @@ impl Call<'_> {
     /// Decides once which inode the kernel has for a database's main file. There must be only one, since each inode has
     /// its own page cache. If there is a file beneath the database, the database takes over the inode and the handles of
     /// one of its instances, which is `preferred` if that is given.
-    pub async fn bind(&self, name: &DatabaseName, preferred: Option<Instance>) -> Result<()> {
+    pub async fn bind(&self, name: &DatabaseName, preferred: Option<FileInstance>) -> Result<()> {
         let inodes = &self.shared.inodes;
         let known = self.known(name)?;
         if known.main.get().is_some() {
@@ -107,7 +107,7 @@ impl Call<'_> {
     pub async fn unbind(&self, known: &KnownDatabase) -> Result<Answer> {
         self.files
             .to_file
-            .turn_into_files(from_ref(&known.name), Except::PlainHandles, &[])
+            .turn_into_files(from_ref(&known.name), IgnoredUsers::PlainHandles, &[])
             .await?;
         let _binding_guard = self.context.binding.lock().await;
         let Some(entry) = self.files.entry_at(known.name.as_str().as_bytes())? else {
@@ -304,7 +304,10 @@ impl Call<'_> {
             Part::Shm => &["-shm"],
             Part::Database | Part::Position => &[],
         };
-        self.files.to_file.turn_into_files(from_ref(&known.name), Except::Nobody, companions).await
+        self.files
+            .to_file
+            .turn_into_files(from_ref(&known.name), IgnoredUsers::Nobody, companions)
+            .await
     }
 
     /// Prepares the creation of a companion file. Turns the database into an ordinary file if it is closed, and returns
@@ -312,7 +315,7 @@ impl Call<'_> {
     pub async fn turn_into_file_if_closed(&self, name: &DatabaseName) -> Result<bool> {
         let is_closed = self.is_closed(&*self.known(name)?).await;
         if is_closed {
-            self.files.to_file.turn_into_files(from_ref(name), Except::Nobody, &[]).await?;
+            self.files.to_file.turn_into_files(from_ref(name), IgnoredUsers::Nobody, &[]).await?;
         }
         Ok(is_closed)
     }
@@ -343,7 +346,7 @@ impl Call<'_> {
         if let Some(known) = self.shared.inodes.find(name)
             && let Some(copy) = known.copies.take(process::of_thread(self.request.thread))
         {
-            self.files.to_file.check_unused(name, Except::Nobody).await?;
+            self.files.to_file.check_unused(name, IgnoredUsers::Nobody).await?;
             self.files.to_file.catch_up_with(name).await;
             if copy.is_incomplete(&*known.files) {
                 return Err(FileError::refused(

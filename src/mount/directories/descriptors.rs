@@ -158,7 +158,7 @@ impl Descriptors {
     pub fn survey(&self, thread: u32) -> LockSurvey {
         let mut survey = LockSurvey::default();
         for (pid, scanned) in self.scanned_for(thread, &mut survey).into_iter().rev() {
-            match Descriptor::of(pid, scanned.number) {
+            match Descriptor::read(pid, scanned.number) {
                 Ok(Descriptor { number, inode, flock, .. }) if inode == scanned.inode => {
                     let seen = |flock| ObservedLock { flock, pid, descriptor: Some(number) };
                     survey.locks.extend(flock.map(seen));

@@ -27,7 +27,7 @@ use super::descriptors::{Descriptors, ObservedLock};
 use super::routing::may_write;
 use litefs_py_base::ports::{ByteRange, LockKind};
 use litefs_py_base::procfs::{Descriptor, Flock};
-use litefs_py_files::{FileError, Files, Holder, Instance, LockRequest, Locker, file_of_inode};
+use litefs_py_files::{FileError, FileInstance, Files, Holder, LockRequest, Locker, file_of_inode};
 use litefs_py_fuse::{FileHandle, Operation, Request};
 
 /// The file handle under which all locks of directories are entered in the lock table. No open file has it.
@@ -172,7 +172,7 @@ impl DirectoryLocks {
             return Ok(self.assumed_locks());
         }
         let is_directory = |file| {
-            let mode = self.files.attributes.mode(Instance { file, number: 0 });
+            let mode = self.files.attributes.mode(FileInstance { file, number: 0 });
             // When in doubt, the descriptor is watched.
             mode.map_or(true, |mode| mode & libc::S_IFMT == libc::S_IFDIR)
         };
@@ -243,7 +243,7 @@ impl DirectoryLocks {
         let sighting = self.seen.lock().get(&locker).copied();
         let Some(Sighting { lock, .. }) = sighting else { return false };
         let Some(number) = lock.descriptor else { return false };
-        let flock = Descriptor::of(lock.pid, number).ok().and_then(|descriptor| descriptor.flock);
+        let flock = Descriptor::read(lock.pid, number).ok().and_then(|descriptor| descriptor.flock);
         flock.is_some_and(|flock| self.locker_of(flock) == Some(locker))
     }
 }

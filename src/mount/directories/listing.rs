@@ -17,7 +17,7 @@ use crate::nodes::names::{Part, Special};
 use crate::nodes::special;
 use crate::shared::SharedState;
 use litefs_py_commit::file_api::{DatabaseFiles, FileKind};
-use litefs_py_files::{Asked, FileId, Instance, ROOT, Subject};
+use litefs_py_files::{EntryRequest, FileId, FileInstance, ROOT, Subject};
 use litefs_py_fuse::{DirectoryListing, FileHandle, FileType, INodeNo};
 
 /// How many names are read from the tree at once.
@@ -78,7 +78,7 @@ impl TreeDirectory {
         for (entry, found) in of_tree.into_iter().zip(found) {
             if let Some((id, mode)) = found {
                 entry.inode = number_of(id);
-                entry.kind = FileType::of(mode).unwrap_or(entry.kind);
+                entry.kind = FileType::from_mode(mode).unwrap_or(entry.kind);
             }
         }
         Ok(entries)
@@ -89,7 +89,7 @@ impl ListingSource for TreeDirectory {
     fn head(&self) -> Result<Vec<ListingEntry>> {
         let inodes = &self.shared.inodes;
         let parent =
-            inodes.files.attributes.stat(Instance { file: self.id, number: 0 })?.entry.parent;
+            inodes.files.attributes.stat(FileInstance { file: self.id, number: 0 })?.entry.parent;
         let mut head = Vec::from([(".", self.id), ("..", parent.max(ROOT))].map(|(name, id)| {
             ListingEntry { inode: number_of(id), kind: FileType::Directory, name: name.into() }
         }));
@@ -115,7 +115,7 @@ impl ListingSource for TreeDirectory {
         let (listed, next) = names.list(self.id, (after, last), BATCH_NAMES)?;
         let entries = listed.into_iter().filter_map(|(name, id, mode)| {
             let name = OsString::from_vec(name);
-            Some(ListingEntry { inode: number_of(id), kind: FileType::of(mode)?, name })
+            Some(ListingEntry { inode: number_of(id), kind: FileType::from_mode(mode)?, name })
         });
         Ok((entries.collect(), next))
     }
@@ -203,8 +203,8 @@ impl Call<'_> {
             let entry = found.next().flatten();
             let entry =
                 entry.filter(|entry| number_of(entry.id) == listed.inode && !entry.is_tombstone());
-            let shown =
-                entry.and_then(|entry| self.present_cached(entry, revision, Asked::Listing).ok());
+            let shown = entry
+                .and_then(|entry| self.present_cached(entry, revision, EntryRequest::Listing).ok());
             let cached = shown.as_ref().filter(|(_, times)| !times.name.is_zero());
             let lookup =
                 cached.map(|(attributes, times)| (attributes, times.name, times.attributes));

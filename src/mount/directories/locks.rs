@@ -21,7 +21,7 @@ use super::call::{Answer, Call, Result, is_unflushed};
 use crate::locks::{kind_of, type_of};
 use litefs_py_base::ports::{ByteRange, LockKind};
 use litefs_py_commit::file_api::life_cycle;
-use litefs_py_files::{Caller, FileError, FileId, Holder, Instance, LockRequest, Locker};
+use litefs_py_files::{FileError, FileId, FileInstance, Holder, LockRequest, Locker, SqliteCaller};
 use litefs_py_fuse::{FileHandle, Lock, LockOwner};
 
 /// The kernel releases a `flock`, and the record locks of an unflushed handle, only after `close` has returned. A
@@ -64,10 +64,10 @@ impl Call<'_> {
 
     /// Answers a lock request on an ordinary file. If the file is or becomes a database, the result is
     /// [`FileError::IsDatabase`], and the caller routes the request to that database.
-    pub async fn lock_file(&self, instance: Instance, asked: &Lock) -> Result<Answer> {
+    pub async fn lock_file(&self, instance: FileInstance, asked: &Lock) -> Result<Answer> {
         let (_, range, kind) = decode_lock(instance.file, asked)?;
-        if life_cycle::Call::of_lock(kind, range) == Some(life_cycle::Call::SqliteLock) {
-            let caller = Caller {
+        if life_cycle::Call::from_lock(kind, range) == Some(life_cycle::Call::SqliteLock) {
+            let caller = SqliteCaller {
                 uid: self.request.uid,
                 thread: self.request.thread,
                 handle: asked.handle.0,

@@ -26,8 +26,8 @@ use litefs_py_base::DatabaseName;
 use litefs_py_base::procfs::groups_of;
 use litefs_py_commit::file_api::Access;
 use litefs_py_files::{
-    Asked, CacheTimes, Expected, FileError, FileId, Found, Instance, Links, NewEntry, Permissions,
-    ROOT, Renaming, Subject,
+    CacheTimes, EntryRequest, ExpectedKind, FileError, FileId, FileInstance, Found, Links,
+    NewEntry, Permissions, ROOT, RenameMode, Subject,
 };
 use litefs_py_fuse::{FileAttr, FileType, INodeNo, OpenFlags, Operation, Request};
 
@@ -92,7 +92,8 @@ impl Call<'_> {
             }
             Found::Companion(name, suffix) => self.find_companion(&name, suffix),
             Found::Entry(entry) => {
-                let (attributes, times) = self.present_cached(entry, revision, Asked::Lookup)?;
+                let (attributes, times) =
+                    self.present_cached(entry, revision, EntryRequest::Lookup)?;
                 Ok(Answer::Entry(attributes, times))
             }
             Found::Nothing => {
@@ -122,7 +123,7 @@ impl Call<'_> {
             Operation::Unlink { name } => self.unlink(directory, name).await,
             Operation::RemoveDirectory { name } => {
                 self.check_removal(directory, name)?;
-                self.remove(directory, name, Expected::Directory).await
+                self.remove(directory, name, ExpectedKind::Directory).await
             }
             Operation::Rename { from, directory: other, to, flags } => {
                 self.rename((directory, from), (other, to), flags).await
@@ -167,7 +168,7 @@ impl Call<'_> {
         name: &OsStr,
         mode: u32,
         target: &OsStr,
-    ) -> Result<(Instance, FileAttr)> {
+    ) -> Result<(FileInstance, FileAttr)> {
         let new = self.new_entry(directory, name, mode, target)?;
         self.present(self.files.names.make(directory, name.as_bytes(), new).await?)
     }
@@ -180,7 +181,7 @@ impl Call<'_> {
         target: &OsStr,
     ) -> Result<NewEntry> {
         check_name(directory, name)?;
-        if FileType::of(mode).is_none() {
+        if FileType::from_mode(mode).is_none() {
             return Err(FileError::refused(libc::EPERM, "the mount has no devices"));
         }
         let permissions = Permissions { mode, uid: self.request.uid, gid: self.request.gid };
@@ -256,7 +257,8 @@ impl Call<'_> {
     ) -> Result<Answer> {
         let Request { uid, gid, thread, .. } = *self.request;
         let groups = [groups_of(thread), vec![gid]].concat();
-        let directory = self.files.attributes.stat(Instance { file: entry.parent, number: 0 })?;
+        let directory =
+            self.files.attributes.stat(FileInstance { file: entry.parent, number: 0 })?;
         if !may_open(entry.permissions, directory.entry.permissions, (uid, &groups), flags) {
             return errno(libc::EACCES);
         }
@@ -270,11 +272,18 @@ impl Call<'_> {
         match self.files.names.find(directory, name.as_bytes())? {
             Found::Companion(database, suffix) => self.unlink_companion(&database, suffix).await,
             Found::Database(database) => self.unless_done_before(self.delete(&database).await),
-            Found::Entry(_) | Found::Nothing => self.remove(directory, name, Expected::File).await,
+            Found::Entry(_) | Found::Nothing => {
+                self.remove(directory, name, ExpectedKind::File).await
+            }
         }
     }
 
-    async fn remove(&self, directory: FileId, name: &OsStr, expected: Expected) -> Result<Answer> {
+    async fn remove(
+        &self,
+        directory: FileId,
+        name: &OsStr,
+        expected: ExpectedKind,
+    ) -> Result<Answer> {
         check_name(directory, name)?;
         self.unless_done_before(self.files.names.remove(directory, name.as_bytes(), expected).await)
     }
@@ -286,9 +295,9 @@ impl Call<'_> {
         flags: u32,
     ) -> Result<Answer> {
         let how = match RenameFlags::from_bits_retain(flags) {
-            flags if flags.is_empty() => Renaming::Replace,
-            RenameFlags::NOREPLACE => Renaming::NoReplace,
-            RenameFlags::EXCHANGE => Renaming::Exchange(self.id()),
+            flags if flags.is_empty() => RenameMode::Replace,
+            RenameFlags::NOREPLACE => RenameMode::NoReplace,
+            RenameFlags::EXCHANGE => RenameMode::Exchange(self.id()),
             // rename(2) gives this error for a flag that the file system does not support.
             _ => return errno(libc::EINVAL),
         };

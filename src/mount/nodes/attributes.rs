@@ -13,7 +13,7 @@ use crate::nodes::names::{Part, Special};
 use crate::nodes::special;
 use crate::nodes::table::{InodeTable, KnownDatabase};
 use litefs_py_commit::file_api::FileKind;
-use litefs_py_files::{Instance, Permissions, Stat, database_mtime_ns};
+use litefs_py_files::{FileInstance, Permissions, Stat, database_mtime_ns};
 use litefs_py_fuse::{Errno, FileAttr, FileType, INodeNo};
 
 /// The preferred size of a read of a database or a generated file in bytes, which SQLite and `cp` use.
@@ -44,12 +44,12 @@ fn time(ns: i64) -> SystemTime {
 
 /// Returns the attributes of a directory or an ordinary file. `instance` is the version of the file that the kernel asks
 /// about. Each version is a separate inode for the kernel (`node`), but programs see one number for all (`ino`).
-pub(crate) fn entry_attributes(instance: Instance, stat: &Stat) -> FileAttr {
+pub(crate) fn entry_attributes(instance: FileInstance, stat: &Stat) -> FileAttr {
     let entry = &stat.entry;
     let own = Ownership::from_permissions(stat.entry.permissions);
     FileAttr {
         node: node_of(instance),
-        kind: FileType::of(entry.permissions.mode).unwrap_or(FileType::RegularFile),
+        kind: FileType::from_mode(entry.permissions.mode).unwrap_or(FileType::RegularFile),
         ctime: time(entry.ctime_ns),
         nlink: stat.links,
         blocks: stat.stored_bytes.div_ceil(SECTOR),

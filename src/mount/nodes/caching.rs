@@ -30,7 +30,7 @@ use crate::nodes::inodes::{Inode, node_of};
 use crate::nodes::names::Part;
 use litefs_py_base::DatabaseName;
 use litefs_py_base::ports::KernelCache;
-use litefs_py_files::{Instance, Kernel};
+use litefs_py_files::{FileInstance, Kernel};
 use litefs_py_fuse::{Connection, FopenFlags, INodeNo, Notifier};
 
 /// How long the kernel caches the attributes of the root directory.
@@ -148,7 +148,7 @@ impl KernelCache for DatabaseCache {
     /// the attributes are invalidated meanwhile, the kernel discards the answer and reads only up to the old size.
     /// SQLite then takes the missing bytes for zeros, and reports a malformed database. Storing the last byte sets the
     /// size at once.
-    fn grown(&self, offset: u64, bytes: &[u8]) {
+    fn announce_growth(&self, offset: u64, bytes: &[u8]) {
         let Some((last, before)) = bytes.split_last() else { return };
         if let Err(error) = self.notifier.store(self.inode, offset + before.len() as u64, *last) {
             report(&error);
@@ -200,12 +200,12 @@ impl FileCache {
 }
 
 impl Kernel for FileCache {
-    fn drop_attributes(&self, instance: Instance) {
+    fn drop_attributes(&self, instance: FileInstance) {
         self.notifier.drop_attributes(node_of(instance)).unwrap_or_else(|error| report(&error));
     }
 
     /// Drops the cached pages of a file. The kernel writes a changed page before it drops it (`fuse_launder_folio`).
-    fn drop_cache(&self, instance: Instance, size: Option<u64>) {
+    fn drop_cache(&self, instance: FileInstance, size: Option<u64>) {
         let node = node_of(instance);
         // The kernel appends at the size that it knows, so tell it the new one first.
         let grown = size.map_or(Ok(()), |size| self.notifier.grow(node, size));

@@ -18,7 +18,7 @@
 //!   another database. Without that, the kernel shows the cached pages of a deleted database as those of a new one.
 
 use crate::nodes::names::{Part, Special};
-use litefs_py_files::{FileId, Instance, ROOT, inode_of};
+use litefs_py_files::{FileId, FileInstance, ROOT, inode_of};
 use litefs_py_fuse::{Generation, INodeNo};
 
 /// Inode numbers are never reused, so there is only one generation.
@@ -80,17 +80,17 @@ pub(crate) const LOCK_CACHES: std::ops::Range<u64> = 1 << 61..IN_TREE;
 
 /// Returns the kernel's number for an *instance*, which is one open version of an entry of the tree. Each version has its
 /// own inode, so that readers of different versions do not share a page cache.
-pub(crate) fn node_of(instance: Instance) -> INodeNo {
+pub(crate) fn node_of(instance: FileInstance) -> INodeNo {
     INodeNo(IN_TREE | instance.file.cast_unsigned() << u16::BITS | u64::from(instance.number))
 }
 
 /// The reverse of [`node_of`]. Returns `None` if the inode does not belong to the tree.
-pub(crate) fn instance_of(node: INodeNo) -> Option<Instance> {
+pub(crate) fn instance_of(node: INodeNo) -> Option<FileInstance> {
     if node == INodeNo::ROOT {
-        return Some(Instance { file: ROOT, number: 0 });
+        return Some(FileInstance { file: ROOT, number: 0 });
     }
     let bits = node.0.checked_sub(IN_TREE)?;
-    Some(Instance { file: (bits >> u16::BITS).cast_signed(), number: bits as u16 })
+    Some(FileInstance { file: (bits >> u16::BITS).cast_signed(), number: bits as u16 })
 }
 
 /// Returns the inode number that programs see in `st_ino` and in listings. It is the same for all versions of a file.

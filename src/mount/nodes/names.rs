@@ -95,7 +95,7 @@ pub(crate) fn parse(name: &OsStr) -> Result<Name, BadName> {
         if name == DatabaseName::TREE {
             return Err(NameError::Dot(name.to_owned()));
         }
-        DatabaseName::of_path(name)
+        DatabaseName::from_path(name)
     };
     let name = name.to_str().ok_or(BadName::Encoding)?;
     if let Some(special) = Special::ALL.into_iter().find(|s| s.name() == name) {

@@ -225,7 +225,7 @@ fn a_database_that_grew_is_read_to_its_end_whatever_is_invalidated_meanwhile() {
     let (reader, cache) = raw_database(&fixture, vec![b'a'; 1 << 16]);
     let page = vec![b'b'; 4096];
     fixture.probes.content.lock().as_mut().unwrap().extend(&page);
-    cache.grown(1 << 16, &page);
+    cache.announce_growth(1 << 16, &page);
     cache.invalidate(1 << 16, 4096);
     // Another thread invalidates, because a worker must not. The worker waits for it.
     let other = Arc::clone(&cache);

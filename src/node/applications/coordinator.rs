@@ -166,7 +166,7 @@ impl Coordinator {
             let send = async {
                 match leader {
                     None => Err(unavailable("no leader is known; is a quorum of the nodes up?")),
-                    Some(leader) if leader == self.context.peers.me() => here().await,
+                    Some(leader) if leader == self.context.peers.own_id() => here().await,
                     Some(leader) => {
                         let answer =
                             C::call(&self.context.peers, leader, request, REQUEST_TIMEOUT).await;
@@ -221,7 +221,7 @@ impl Coordinator {
     /// applications never wakes up for it.
     pub async fn run(self: Arc<Self>) {
         let mut leadership = self.context.raft.leadership();
-        while let Ok(term) = leadership.wait_for(|now| now.me_leading).await.map(|now| now.term) {
+        while let Ok(term) = leadership.wait_for(|now| now.is_leader).await.map(|now| now.term) {
             self.elected_at(term);
             self.until(|all| !all.is_empty()).await;
             let has_quorum =
@@ -251,7 +251,7 @@ impl Coordinator {
     /// The term that this node leads, once it has applied everything that earlier leaders committed.
     fn term(&self) -> Result<u64> {
         let leadership = *self.context.raft.leadership().borrow();
-        let leads = leadership.me_leading && leadership.first_entry_applied;
+        let leads = leadership.is_leader && leadership.first_entry_applied;
         leads.then_some(leadership.term).ok_or_else(leader_has_changed)
     }
 
@@ -275,7 +275,7 @@ impl Coordinator {
     /// Proposes a change, and returns when the application has changed, by this entry or by another one that came
     /// first. A change names the index on which it is based, and has no effect if that is outdated.
     async fn commit(&self, term: u64, change: ApplicationChange) -> Result<()> {
-        let change = change.at(signed_unix_ms());
+        let change = change.with_time(signed_unix_ms());
         let is_settled = |all: &Applications| match &change {
             ApplicationChange::Step { name, base, .. } => {
                 all.get(name).map_or(0, |application| application.index) != *base
@@ -303,7 +303,7 @@ impl Coordinator {
         self.context.membership.until_leading().await;
         for _ in 0..ROUNDS_MAX {
             let Decided { term, all, result: decision } =
-                self.decide(|scheduler, now, all| scheduler.hear(now, all, report))?;
+                self.decide(|scheduler, now, all| scheduler.handle_report(now, all, report))?;
             let decision =
                 decision.map_err(|conflict| refused(&format!("run {}", report.name), &conflict))?;
             let index = all.get(&report.name).map_or(0, |application| application.index);
@@ -340,7 +340,7 @@ impl Coordinator {
         let step = OperationStep::Request { worker: *worker, machine, action: action.clone() };
         for _ in 0..ROUNDS_MAX {
             let Decided { term, all, result: has_lease } =
-                self.decide(|scheduler, now, _| scheduler.hear_worker(now, name, *worker))?;
+                self.decide(|scheduler, now, _| scheduler.renew_worker_lease(now, name, *worker))?;
             if !has_lease {
                 return Err(refuse(OperationConflict::NotWorker));
             }
@@ -349,7 +349,7 @@ impl Coordinator {
                 // have ended the lease.
                 return self.with_index(self.confirm(term)).await;
             }
-            let change = all.operation_change(name, step.clone()).at(signed_unix_ms());
+            let change = all.operation_change(name, step.clone()).with_time(signed_unix_ms());
             match self
                 .context
                 .peers
@@ -407,7 +407,7 @@ impl Coordinator {
             if let Step::Move(planned) = step {
                 // The applications that are tied to this one move with it.
                 let followers =
-                    self.decide(|scheduler, _, all| scheduler.followers(all, name, planned));
+                    self.decide(|scheduler, _, all| scheduler.partner_moves(all, name, planned));
                 changes.extend(followers?.result);
             }
             try_join_all(changes.into_iter().map(|change| self.commit(term, change))).await?;

@@ -35,14 +35,15 @@ type Result<T> = std::result::Result<T, ApplicationError>;
 
 /// Connects to the watchdog on this machine, if this node still has the grant of `epoch`.
 async fn open_here(coordinator: &Coordinator, name: &str, epoch: u64) -> Result<UnixStream> {
-    let me = coordinator.context.peers.me();
+    let me = coordinator.context.peers.own_id();
     if coordinator.applications().holder_in(name, epoch) != Some(me) {
         return Err(unavailable(&format!("{name} has just moved; try again")));
     }
     let root = std::env::var_os(DEV_APPLICATIONS_VARIABLE);
     let root = root.map_or_else(|| INSTALLATIONS_DIRECTORY.into(), PathBuf::from);
     let path = root.join(name).join(EXEC_SOCKET);
-    let connected = async { UnixStream::connect(ShortPath::of(&path)?.as_path()).await }.await;
+    let connected =
+        async { UnixStream::connect(ShortPath::for_socket(&path)?.as_path()).await }.await;
     connected.map_err(|error| {
         ApplicationError::Refused(format!(
             "{name} takes no commands on {} ({error}); if its guard is from before an upgrade, restart that",
@@ -58,7 +59,7 @@ pub async fn open(
     epoch: u64,
 ) -> Result<Box<dyn ByteStream>> {
     let holder = coordinator.applications().holder_in(name, epoch);
-    let Some(holder) = holder.filter(|holder| *holder != coordinator.context.peers.me()) else {
+    let Some(holder) = holder.filter(|holder| *holder != coordinator.context.peers.own_id()) else {
         return Ok(Box::new(open_here(coordinator, name, epoch).await?));
     };
     let ask = async {

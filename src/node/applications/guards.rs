@@ -34,9 +34,11 @@ use litefs_py_base::applications::{
 };
 use litefs_py_base::engine::{ProblemKind, SafetyProblem};
 use litefs_py_files::Files;
-use litefs_py_logic::cluster::applications::{Applications, Fenced, Grant, Guard, Report};
+use litefs_py_logic::cluster::applications::{
+    Applications, FenceConfirmation, Grant, Guard, Report,
+};
 use litefs_py_mesh::client_source::DroppedClients;
-use litefs_py_mesh::open_requests::{Exchange, OpenRequests};
+use litefs_py_mesh::open_requests::{OpenRequests, RequestTracker};
 
 /// A second guard of the same application is refused unless the first one has been silent for this long.
 const SILENCE_OF_DEAD_GUARD: Duration = Duration::from_millis(1500);
@@ -92,7 +94,7 @@ pub struct InstancePort {
     pub sources: Option<ClientSources>,
     pub dropped_clients: Arc<DroppedClients>,
     /// Counts this connection among the instance's open requests.
-    pub exchange: Exchange,
+    pub exchange: RequestTracker,
 }
 
 /// The state of all guards on this machine. It exists once the mount is up.
@@ -164,7 +166,7 @@ impl Guards {
     fn held_application(&self) -> Option<String> {
         let all = self.coordinator.applications();
         let (name, _) =
-            all.all().find(|(_, one)| one.grant_on(self.context.peers.me()).is_some())?;
+            all.all().find(|(_, one)| one.grant_on(self.context.peers.own_id()).is_some())?;
         self.context.membership.reaches_majority().then(|| name.clone())
     }
 
@@ -172,7 +174,8 @@ impl Guards {
     /// The epoch is checked so that no client reaches an instance of another one.
     pub fn address_of(&self, name: &str, epoch: u64, port: usize) -> Option<InstancePort> {
         let all = self.coordinator.applications();
-        all.get(name).filter(|application| !application.is_ending_on(self.context.peers.me()))?;
+        all.get(name)
+            .filter(|application| !application.is_ending_on(self.context.peers.own_id()))?;
         all.holder_in(name, epoch)?;
         let ready = InstanceReport::Running { epoch, is_ready: true };
         let guards = self.by_name.lock();
@@ -185,7 +188,7 @@ impl Guards {
             address,
             sources: last.sources.clone(),
             dropped_clients: Arc::clone(dropped_clients),
-            exchange: requests.follow(),
+            exchange: requests.track(),
         })
     }
 
@@ -409,7 +412,7 @@ impl Guards {
         let (disk_fault, steady_for) = self.coordinator.health.disk.steady_fault();
         Ok(Report {
             name: name.to_owned(),
-            node: self.context.peers.me(),
+            node: self.context.peers.own_id(),
             options,
             every_machine: report.every_machine,
             guard: Guard { version, is_preferred },
@@ -460,7 +463,7 @@ impl Guards {
         name: &str,
         index: u64,
         report_lock: &Arc<tokio::sync::OwnedMutexGuard<()>>,
-    ) -> Result<Option<Fenced>> {
+    ) -> Result<Option<FenceConfirmation>> {
         let has_reached = |all: &Applications| all.get(name).is_some_and(|it| it.index >= index);
         let all = timeout(CATCH_UP_TIMEOUT, self.coordinator.until(has_reached)).await;
         let all = all.map_err(|_| unavailable("this node is behind its leader"))?;
@@ -477,7 +480,7 @@ impl Guards {
         };
         let first =
             tokio::task::spawn_blocking(fence).await.map_err(|error| unavailable(&error))?;
-        Ok(Some(Fenced { index, first: first.map_err(|error| unavailable(&error))? }))
+        Ok(Some(FenceConfirmation { index, first: first.map_err(|error| unavailable(&error))? }))
     }
 
     /// Completes the leader's answer for the guard. It orders the end of an instance that has lost its files or its

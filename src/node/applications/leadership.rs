@@ -57,14 +57,15 @@ pub async fn follow_writes(coordinator: Arc<Coordinator>) {
         });
         let is_steady = std::mem::replace(&mut last_busiest, now.clone()) == now;
         let Some((node, name)) = now else { continue };
-        if !is_steady || node == coordinator.context.peers.me() || all.drained().contains(&node) {
+        if !is_steady || node == coordinator.context.peers.own_id() || all.drained().contains(&node)
+        {
             continue;
         }
         drop(state);
         // An election needs both disks, and a leader with a faulty one hands over by itself.
         let has_fault =
             |node| coordinator.health.disk_of(node).is_some_and(|disk| disk.fault.is_some());
-        if has_fault(node) || has_fault(coordinator.context.peers.me()) {
+        if has_fault(node) || has_fault(coordinator.context.peers.own_id()) {
             continue;
         }
         if let Err(error) = coordinator

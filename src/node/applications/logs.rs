@@ -65,7 +65,7 @@ pub async fn read_log(
     node: NodeId,
     request: NamedLogRequest,
 ) -> Result<ApplicationLog> {
-    if node == peers.me() {
+    if node == peers.own_id() {
         return request.answer().await;
     }
     let timeout = READ_TIMEOUT + ANSWER_TIMEOUT;

@@ -62,7 +62,7 @@ impl RestartRequest {
             } else {
                 "litefs-py app list shows how it continues".to_owned()
             };
-            let why = format!("cannot restart {name}: it is {}; {advice}", state.word());
+            let why = format!("cannot restart {name}: it is {}; {advice}", state.as_str());
             return Err(ApplicationError::Refused(why));
         }
         Ok(requests)

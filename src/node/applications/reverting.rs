@@ -33,7 +33,7 @@ fn waiting(all: &Applications, me: NodeId) -> Vec<String> {
 
 /// Reverts each abandoned operation, until the node stops. `socket` is the path of the node's API.
 pub async fn revert_abandoned(coordinator: Arc<Coordinator>, socket: PathBuf) {
-    let me = coordinator.context.peers.me();
+    let me = coordinator.context.peers.own_id();
     loop {
         coordinator.until(|all| !waiting(all, me).is_empty()).await;
         if !coordinator.context.membership.leads() {

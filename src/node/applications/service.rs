@@ -43,7 +43,7 @@ use litefs_py_base::releases::{
 use litefs_py_base::root_ticket::RootTicket;
 use litefs_py_files::Files;
 use litefs_py_logic::cluster::applications::{Application, Applications, Goal, Operation, Worker};
-use litefs_py_members::Known;
+use litefs_py_members::MemberList;
 use litefs_py_mesh::{Connection, HandlerError, StreamHandler};
 
 type Result<T> = std::result::Result<T, ApplicationError>;
@@ -239,7 +239,7 @@ impl ApplicationService {
         }
         let deadline = Instant::now() + time;
         let is_pause = action == OperationAction::Pause;
-        let worker = Worker { node: self.context.peers.me(), number: worker };
+        let worker = Worker { node: self.context.peers.own_id(), number: worker };
         let logged = self
             .coordinator
             .send_step(&StepRequest { name: name.to_owned(), worker, action })
@@ -287,7 +287,7 @@ impl ApplicationService {
             return Ok(());
         }
         let asked = "litefs-py app drain";
-        let handed = if node == self.context.peers.me() {
+        let handed = if node == self.context.peers.own_id() {
             self.context.membership.switch_over(None, asked.to_owned()).await
         } else {
             self.context.membership.ask_to_switch_over(node, None, asked, time).await
@@ -380,8 +380,9 @@ impl api::Applications for ApplicationService {
         request: LogRequest,
     ) -> BoxedFuture<'a, Result<ApplicationLog>> {
         Box::pin(async move {
-            let node = member
-                .map_or(Ok(self.context.peers.me()), |member| self.coordinator.member(member))?;
+            let node = member.map_or(Ok(self.context.peers.own_id()), |member| {
+                self.coordinator.member(member)
+            })?;
             read_log(&self.context.peers, node, NamedLogRequest { name: name.to_owned(), request })
                 .await
         })
@@ -419,7 +420,7 @@ impl api::Applications for ApplicationService {
         Box::pin(async move {
             let deadline = Instant::now() + time;
             for (request, node) in RestartRequest::for_instances(&self.coordinator, name, time)? {
-                if node == self.context.peers.me() {
+                if node == self.context.peers.own_id() {
                     self.restart_here(&request).await?;
                 } else {
                     request.send(&self.coordinator, node).await?;
@@ -462,7 +463,7 @@ fn describe_application(
     all: &Applications,
     name: &str,
     application: &Application,
-    members: &Known,
+    members: &MemberList,
     port: Option<u16>,
 ) -> ApplicationStatus {
     let name_of = |node: &NodeId| members.name_of(*node);
@@ -492,7 +493,7 @@ fn describe_application(
     }
 }
 
-fn describe_operation(operation: &Operation, members: &Known) -> OperationStatus {
+fn describe_operation(operation: &Operation, members: &MemberList) -> OperationStatus {
     OperationStatus {
         release: operation.release.number,
         kind: operation.release.kind,
@@ -506,7 +507,7 @@ fn describe_operation(operation: &Operation, members: &Known) -> OperationStatus
     }
 }
 
-fn describe_history(all: &Applications, name: &str, members: &Known) -> ReleaseHistory {
+fn describe_history(all: &Applications, name: &str, members: &MemberList) -> ReleaseHistory {
     ReleaseHistory {
         releases: all.history(name).iter().flat_map(|it| it.all_releases()).cloned().collect(),
         saved: all.history(name).map_or_default(|it| it.saved.clone()),

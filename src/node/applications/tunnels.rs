@@ -141,7 +141,7 @@ pub async fn open(
     let mut attempts = vec![attempt(holder, 0)];
     let known = coordinator.context.peers.known();
     let is_third = |node: &NodeId| {
-        ![holder, coordinator.context.peers.me()].contains(node)
+        ![holder, coordinator.context.peers.own_id()].contains(node)
             && coordinator.context.peers.is_up(*node)
     };
     // If the holder is known to be down, the first detour begins without a delay.
@@ -234,7 +234,7 @@ struct Spare {
 /// The other nodes that run an application for which this node has a guard.
 fn holders(coordinator: &Coordinator) -> BTreeSet<NodeId> {
     let all = coordinator.applications();
-    let me = coordinator.context.peers.me();
+    let me = coordinator.context.peers.own_id();
     let guarded = all.all().filter(|(_, one)| one.guards.contains_key(&me));
     guarded
         .flat_map(|(_, one)| one.all_grants())

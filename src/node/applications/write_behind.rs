@@ -44,7 +44,7 @@ impl WriteBehind {
 
     /// The gate for the clients that come through other nodes.
     pub fn gate(&self, epoch: u64) -> Option<Arc<dyn OutputGate>> {
-        self.pending().of(epoch).map(|changes| changes as _)
+        self.pending().counted_queue(epoch).map(|changes| changes as _)
     }
 
     /// Turns write-behind on or off according to a guard's report. It is on only while the guard confirms that it uses
@@ -52,7 +52,7 @@ impl WriteBehind {
     pub fn follow(&self, report: &GuardReport) {
         let changes = match report.instance {
             InstanceReport::Running { epoch, .. } if report.write_behind => {
-                self.pending().of(epoch)
+                self.pending().counted_queue(epoch)
             }
             _ => None,
         };
@@ -69,13 +69,13 @@ impl WriteBehind {
     /// Whether the log has refused commits that had already returned to the instance of this epoch. That instance must
     /// end.
     pub fn has_lost_commits(&self, epoch: u64) -> bool {
-        self.pending().of(epoch).is_some_and(|changes| changes.is_refused())
+        self.pending().counted_queue(epoch).is_some_and(|changes| changes.is_refused())
     }
 
     /// Waits until all changes of a stopped instance are settled or lost, so that its last answers can pass the gate
     /// also after its grant is released.
     pub async fn settle_epoch(&self, epoch: u64) -> Result<(), ApplicationError> {
-        let Some(changes) = self.pending().of(epoch) else { return Ok(()) };
+        let Some(changes) = self.pending().counted_queue(epoch) else { return Ok(()) };
         match timeout(SETTLE_TIMEOUT, changes.settle(changes.made())).await {
             // A file that cannot be stored goes to `lost+found` later, and its answers never pass.
             Ok(Ok(_) | Err(Unsettled::Lost | Unsettled::Unpublished)) => Ok(()),
@@ -88,12 +88,12 @@ impl WriteBehind {
     pub async fn settle(&self, request: SettleRequest) -> Result<Settled, ApplicationError> {
         let SettleRequest { epoch, output_gate, mark } = request;
         let lost = || ApplicationError::Refused(Unsettled::Lost.to_string());
-        let known = self.pending().of(epoch);
+        let known = self.pending().counted_queue(epoch);
         if known.is_none() && !self.pending().is_granted(epoch) {
             let has_ended = self.pending().has_ended(epoch);
             return Err(if has_ended { lost() } else { unavailable(&Unsettled::NotYet) });
         }
-        let changes = known.unwrap_or_else(|| self.pending().of_any(epoch));
+        let changes = known.unwrap_or_else(|| self.pending().ensure_counted_queue(epoch));
         let settled = async {
             if changes.gate_id() == Some(output_gate) {
                 return changes.settle(mark).await;

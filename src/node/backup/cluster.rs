@@ -30,8 +30,8 @@ use crate::leader_metadata::LeaderMetadata;
 use crate::parts::NodeContext;
 use crate::safety::Clock;
 use litefs_py_backup::{
-    BackupError, BlockList, Claim, Claims, Cluster, Committed, Image, Pause, Version, Watch,
-    agreed_offset_ms,
+    BackupClaim, BackupClaims, BackupError, BlockList, ChangeTracker, Cluster, Committed,
+    DatabaseVersion, Pause, ReadTransaction, agreed_offset_ms,
 };
 use litefs_py_base::clock::{signed_unix_ms, since_boot};
 use litefs_py_base::{DatabaseName, QuorumSet};
@@ -41,7 +41,7 @@ use litefs_py_commit::peers::Group;
 use litefs_py_files::{BlockRows, Files, Hold, TreeCopy};
 use litefs_py_logic::cluster::{DatabaseState, State};
 use litefs_py_raft::RaftNode;
-use litefs_py_store::{Database, PageSet, PageWatch, Reading, StoreError};
+use litefs_py_store::{Database, IncrementalRead, PageSet, PageWatch, StoreError};
 
 /// How long a pause waits for the transactions in the log to be committed, for readers to see them, and for the
 /// backup's read transactions to begin. Each usually takes about a millisecond.
@@ -194,7 +194,7 @@ impl Cluster for BackupCluster {
         let (state, unfolded_index) = self.state();
         let databases = state.databases().filter(|(_, at)| at.pages > 0).map(|(name, at)| {
             let DatabaseState { incarnation, position, page_size, pages, .. } = *at;
-            (name.clone(), Version { incarnation, position, page_size, pages })
+            (name.clone(), DatabaseVersion { incarnation, position, page_size, pages })
         });
         let index = unfolded_index.map_or(state.applied().index, |index| index - 1);
         Committed { index, databases: databases.collect(), lacks_records: unfolded_index.is_some() }
@@ -209,7 +209,7 @@ impl Cluster for BackupCluster {
     /// one.
     fn compare_clocks(&self) -> Result<(), BackupError> {
         let known = self.context.peers.known();
-        let others = known.voters.iter().filter(|node| **node != self.context.peers.me());
+        let others = known.voters.iter().filter(|node| **node != self.context.peers.own_id());
         let witness = self.context.raft.witness_unix_ms().map(Clock::at);
         let clocks = others.filter_map(|node| self.health.member(*node).clock).chain(witness);
         let others_ms: Vec<_> = clocks.map(Clock::ahead_ms).collect();
@@ -223,7 +223,7 @@ impl Cluster for BackupCluster {
         Ok(())
     }
 
-    fn confirm(&self) -> Result<Claims, BackupError> {
+    fn confirm(&self) -> Result<BackupClaims, BackupError> {
         let this = self.clone();
         self.wait(async move {
             let applied = this.context.databases.visibility().until_applied(ANSWER_TIMEOUT).await;
@@ -236,17 +236,17 @@ impl Cluster for BackupCluster {
         })
     }
 
-    fn new_claim(&self) -> Result<Claim, BackupError> {
-        let claim = Claim { term: self.term, random: rand::random() };
-        self.store_claims(Claims::of(claim)).map(|()| claim)
+    fn new_claim(&self) -> Result<BackupClaim, BackupError> {
+        let claim = BackupClaim { term: self.term, random: rand::random() };
+        self.store_claims(BackupClaims::from_claim(claim)).map(|()| claim)
     }
 
-    fn store_claims(&self, claims: Claims) -> Result<(), BackupError> {
+    fn store_claims(&self, claims: BackupClaims) -> Result<(), BackupError> {
         let this = self.clone();
         self.wait(async move { Ok(this.leader_metadata.add_claims(this.term, claims).await?) })
     }
 
-    fn watch(&self, name: &DatabaseName) -> Result<Box<dyn Watch>, BackupError> {
+    fn watch(&self, name: &DatabaseName) -> Result<Box<dyn ChangeTracker>, BackupError> {
         let files = name.is_tree().then(|| self.files().cloned()).transpose()?;
         Ok(Box::new(DatabaseReader::open(&self.context.databases, name, files)?))
     }
@@ -277,7 +277,7 @@ impl Cluster for BackupCluster {
             // that is cut off leaves the block to its successor.
             Err(error)
                 if error.absence().is_some()
-                    && self.context.databases.shared().hears_majority() =>
+                    && self.context.databases.shared().has_recent_quorum() =>
             {
                 Ok(None)
             }
@@ -291,7 +291,7 @@ impl Cluster for BackupCluster {
 }
 
 fn tree_is_busy() -> BackupError {
-    BackupError::Busy(DatabaseName::of_tree())
+    BackupError::Busy(DatabaseName::tree())
 }
 
 /// Waits until readers see the transactions that are in the log, but not for long.
@@ -343,12 +343,12 @@ fn store_of(databases: &AllDatabases, name: &DatabaseName) -> Option<Arc<Databas
     database.map(|database| Arc::clone(database.store()))
 }
 
-impl Watch for DatabaseReader {
+impl ChangeTracker for DatabaseReader {
     fn read(
         &self,
         changed: &mut PageSet,
         mut sums: Option<&mut Vec<u64>>,
-    ) -> Result<Option<Box<dyn Image + '_>>, BackupError> {
+    ) -> Result<Option<Box<dyn ReadTransaction + '_>>, BackupError> {
         let name = self.store.name();
         let hold = self.files.as_ref().map(|files| files.retention.hold());
         for _ in 0..ATTEMPTS {
@@ -375,15 +375,15 @@ impl Watch for DatabaseReader {
 /// A read transaction, which shows one version of the database.
 struct Transaction<'a> {
     reader: &'a DatabaseReader,
-    reading: Reading<'a>,
+    reading: IncrementalRead<'a>,
     /// Keeps the blocks of this version of the tree, until the backup has listed and pinned them.
     _hold: Option<Hold>,
 }
 
-impl Image for Transaction<'_> {
-    fn version(&self) -> Version {
+impl ReadTransaction for Transaction<'_> {
+    fn version(&self) -> DatabaseVersion {
         let reading = &self.reading;
-        Version {
+        DatabaseVersion {
             incarnation: reading.incarnation().unwrap_or_default(),
             position: reading.position(),
             page_size: reading.page_size(),

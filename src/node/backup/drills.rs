@@ -18,7 +18,8 @@ use tokio::time::{Instant, sleep};
 use super::messages::{ANSWER_TIMEOUT, DrillCall, DrillOrder, DrillStage};
 use crate::parts::NodeContext;
 use litefs_py_backup::{
-    BackupError, BlockCheck, Catalog, Cluster, Findings, Progress, Target, Uploader, drill,
+    BackupError, BlockCheck, Catalog, Cluster, DrillFindings, Target, UploadProgress, Uploader,
+    drill,
 };
 use litefs_py_base::{DatabaseName, NodeId, panics};
 use litefs_py_config::{BackupSettings, BackupTarget};
@@ -102,7 +103,7 @@ impl Drills {
         &self,
         url: &str,
         settings: &BackupSettings,
-        progress: &Progress,
+        progress: &UploadProgress,
         now_ms: i64,
     ) -> Option<DrillOrder> {
         let is_first_copy = progress.index == 0 && progress.failure.is_none();
@@ -139,8 +140,8 @@ impl Drills {
 
     /// Asks the other nodes in random order, and then this one, until one has done the drill. Returns that node and its
     /// findings.
-    async fn order(self: &Arc<Self>, order: &DrillOrder) -> (NodeId, Findings) {
-        let me = self.context.peers.me();
+    async fn order(self: &Arc<Self>, order: &DrillOrder) -> (NodeId, DrillFindings) {
+        let me = self.context.peers.own_id();
         let mut nodes = self.context.peers.others();
         nodes.shuffle(&mut rand::rng());
         let mut failure = None;
@@ -166,7 +167,7 @@ impl Drills {
                 "a node cannot do the backup's test restore"
             );
         }
-        (me, Findings { failure, ..Findings::default() })
+        (me, DrillFindings { failure, ..DrillFindings::default() })
     }
 
     /// Begins the drill on this node, or returns how far it is. While a drill from an earlier leader still runs, the
@@ -197,7 +198,7 @@ impl Drills {
     }
 
     /// Restores the ordered databases into the scratch directory, and checks them. This call blocks.
-    fn run(&self, target: &BackupTarget, order: &DrillOrder) -> Result<Findings, DrillError> {
+    fn run(&self, target: &BackupTarget, order: &DrillOrder) -> Result<DrillFindings, DrillError> {
         let target = Target::open(target)?;
         let catalog = Catalog::read(&target)?;
         if catalog.summary.claim != order.claim {

@@ -6,7 +6,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use crate::leader_metadata::LeaderMetadataError;
-use litefs_py_backup::{Claim, Findings};
+use litefs_py_backup::{BackupClaim, DrillFindings};
 use litefs_py_base::DatabaseName;
 use litefs_py_base::engine::{BackupRefusal, BackupStatus, Naming};
 use litefs_py_mesh::{Call, CallError, calls};
@@ -27,7 +27,7 @@ calls! {
 pub const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A target as the leader reports it to a follower. No node reads the claim, but release 0.5.0 expects a pair.
-pub type TargetReport = (BackupStatus, Option<Claim>);
+pub type TargetReport = (BackupStatus, Option<BackupClaim>);
 
 /// A request to bring the backup up to date now.
 #[derive(Debug, Serialize, Deserialize)]
@@ -50,7 +50,7 @@ pub struct DrillOrder {
     pub url: String,
     /// The random number that the leader has written into the target's catalog. It proves that both see the same
     /// target.
-    pub claim: Claim,
+    pub claim: BackupClaim,
     /// The databases to restore, or `None` for all.
     pub only: Option<BTreeSet<DatabaseName>>,
 }
@@ -59,7 +59,7 @@ pub struct DrillOrder {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub enum DrillStage {
     Running,
-    Ended(Findings),
+    Ended(DrillFindings),
     /// This node cannot read the leader's catalog, for this reason.
     Impossible(String),
 }

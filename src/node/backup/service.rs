@@ -27,7 +27,7 @@ use crate::health::HealthView;
 use crate::leader_metadata::LeaderMetadata;
 use crate::parts::NodeContext;
 use litefs_py_backup::{
-    BackupError, HANDOVER_TIMEOUT, Progress, Target, Uploader, check_target, read_block,
+    BackupError, HANDOVER_TIMEOUT, Target, UploadProgress, Uploader, check_target, read_block,
 };
 use litefs_py_base::NodeId;
 use litefs_py_base::engine::{BackupRefusal, BackupRequest, BackupStatus, Naming};
@@ -60,7 +60,7 @@ pub struct Backups {
     /// The uploaders, which run only while this node leads.
     uploaders: watch::Sender<Vec<(BackupTarget, Arc<Uploader>)>>,
     /// The progress of the uploaders that were stopped last, and may still be handing their lines over.
-    stopped: Mutex<Vec<watch::Receiver<Progress>>>,
+    stopped: Mutex<Vec<watch::Receiver<UploadProgress>>>,
     /// On a follower, what the leader has last reported on each of this node's targets.
     leader_reports: Mutex<Vec<LeaderReport>>,
 }
@@ -200,7 +200,7 @@ impl Backups {
             return self.leader_reports.lock().clear();
         }
         loop {
-            let reports = match leader.filter(|id| *id != self.context.peers.me()) {
+            let reports = match leader.filter(|id| *id != self.context.peers.own_id()) {
                 Some(leader) => StatusCall::call(&self.context.peers, leader, &(), ANSWER_TIMEOUT)
                     .await
                     .map_err(PeerError::Call),
@@ -261,7 +261,7 @@ impl Backups {
     /// The status of this node's own uploaders. There are none on a follower.
     fn reports(&self) -> Vec<TargetReport> {
         let one = |(target, uploader): &(BackupTarget, Arc<Uploader>)| {
-            let Progress {
+            let UploadProgress {
                 behind_since,
                 failure,
                 stored_ms,
@@ -304,7 +304,7 @@ impl Backups {
             .membership
             .leader()
             .map_err(|why| BackupRefusal::Unavailable(why.to_string()))?;
-        if leader == self.context.peers.me() {
+        if leader == self.context.peers.own_id() {
             return self.back_up_as_leader(request, timeout).await;
         }
         let BackupRequest { take_over: takes_over, any_target, point } = request;
@@ -341,10 +341,12 @@ impl Backups {
             // Begins a round of one uploader, and waits until the target has `index`, or until that round has failed.
             let upload_now = |(target, uploader): &(BackupTarget, Arc<Uploader>)| {
                 let url = target.url.clone();
-                let mut progress = uploader.hurry(request.take_over);
+                let mut progress = uploader.back_up_now(request.take_over);
                 Box::pin(async move {
-                    let is_there = |now: &Progress| now.confirmed >= asked && now.index >= index;
-                    let has_failed = |now: &Progress| now.settled >= asked && now.failure.is_some();
+                    let is_there =
+                        |now: &UploadProgress| now.confirmed >= asked && now.index >= index;
+                    let has_failed =
+                        |now: &UploadProgress| now.settled >= asked && now.failure.is_some();
                     let ended = progress.wait_for(|now| is_there(now) || has_failed(now));
                     let end = ended.await.map_err(changed)?;
                     if is_there(&end) {

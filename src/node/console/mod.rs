@@ -70,7 +70,7 @@ impl NodeConsole {
         if !self.config.running().backup.targets.iter().any(|target| target.url == url) {
             return Err(Unavailable(format!("{url} is not among this node's backup.targets")));
         }
-        let reading = tokio::task::spawn_blocking(move || read(&SharedDirectory::of(&url)?));
+        let reading = tokio::task::spawn_blocking(move || read(&SharedDirectory::from_url(&url)?));
         match tokio::time::timeout(TARGET_TIMEOUT, reading).await {
             Ok(Ok(read)) => read.map_err(|error| Unavailable(error.to_string())),
             Ok(Err(error)) => Err(Unavailable(error.to_string())),

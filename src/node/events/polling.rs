@@ -22,7 +22,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Returns a stream with this node's health now, and after each change.
 pub fn health(engine: Arc<dyn Engine>) -> EventStream {
     poll(
-        move || Some(NodeHealth::of(engine.status())),
+        move || Some(NodeHealth::from_status(engine.status())),
         |_, now| vec![EventData::Health(now.clone())],
     )
 }

@@ -14,7 +14,7 @@ use tokio::sync::broadcast;
 
 use litefs_py_base::console::EventMember;
 use litefs_py_base::{DatabaseName, EntryId, Incarnation, Position};
-use litefs_py_events::{Backlog, Fact, Placement, read_backlog, write_backlog};
+use litefs_py_events::{Backlog, EventPayload, Placement, read_backlog, write_backlog};
 use litefs_py_logic::cluster::State;
 use litefs_py_logic::cluster::applications::Applications;
 use litefs_py_raft::{Applied, IncomingDatabase, Membership, Offered, Pages, Replica};
@@ -54,20 +54,20 @@ impl Recorder {
 }
 
 /// The fact that the cluster has these members now.
-fn members(membership: &Membership) -> Fact {
+fn members(membership: &Membership) -> EventPayload {
     let members = membership.members.iter().map(|(id, member)| EventMember {
         name: member.name.clone(),
         address: member.address.clone(),
         voter: membership.voters.contains(id),
     });
-    Fact::Members(members.collect())
+    EventPayload::Members(members.collect())
 }
 
 impl Replica for Recorder {
-    fn begins(&self, state: &State) -> io::Result<()> {
+    fn on_replay_start(&self, state: &State) -> io::Result<()> {
         *self.backlog.lock() = Backlog::begin(state.applied(), read_backlog(&self.path));
         *self.applications.lock() = Arc::clone(state.applications());
-        self.databases.begins(state)
+        self.databases.on_replay_start(state)
     }
 
     /// Records the entry's events before it passes the entry on, because subscribers wake up when the databases have
@@ -75,7 +75,7 @@ impl Replica for Recorder {
     fn applied(&self, applied: Applied) {
         let facts = match &applied {
             Applied { command: Some(command), effect: Some(effect), .. } => {
-                Fact::of(command, *effect)
+                EventPayload::from_command(command, *effect)
             }
             // A change of the voters takes two entries, and the second one completes it.
             Applied { membership: Some(membership), .. } if !membership.joint => {
@@ -90,7 +90,7 @@ impl Replica for Recorder {
                     after: Arc::clone(after),
                 };
                 let _nobody_reads_yet = self.application_changes.send(change);
-                placement.map(Fact::Application).into_iter().collect()
+                placement.map(EventPayload::Application).into_iter().collect()
             }
             _ => Vec::new(),
         };

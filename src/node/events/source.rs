@@ -19,7 +19,7 @@ use litefs_py_base::console::{
 };
 use litefs_py_base::{DatabaseName, Position};
 use litefs_py_commit::peers::Group;
-use litefs_py_events::{Fact, Placement, Record, Records};
+use litefs_py_events::{EventBatch, EventPayload, EventRecord, Placement};
 use litefs_py_mesh::{Call, calls};
 
 /// How many events are read at once, and sent to a webhook in one request.
@@ -38,7 +38,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(50);
 
 calls! {
     /// Asks a node for the events after this id, which is big-endian. The answer is `None` if its backlog lacks them.
-    pub EventsCall = 83: Raw<[u8; 8]> => Postcard<Option<Records>>;
+    pub EventsCall = 83: Raw<[u8; 8]> => Postcard<Option<EventBatch>>;
 }
 
 /// Whether a subscriber gets the state in place of events that are no longer there.
@@ -80,7 +80,8 @@ impl EventSource {
             voter: known.voters.contains(id),
         });
         let all = state.applications();
-        let applications = all.all().map(|(name, _)| self.place_of(Placement::of(name, all)));
+        let applications =
+            all.all().map(|(name, _)| self.place_of(Placement::for_application(name, all)));
         let id = Some(state.applied().index);
         let term = state.applied().term;
         let data = EventData::State(ClusterState {
@@ -114,7 +115,7 @@ impl EventSource {
 
     /// Waits until the log has entries after `id`, and returns their events. Returns `None` if no node has these, or if
     /// the id is beyond all that is committed, and so from another cluster's history.
-    pub async fn records_after(&self, id: u64) -> Option<Records> {
+    pub async fn records_after(&self, id: u64) -> Option<EventBatch> {
         let databases = &self.context.databases;
         while id > databases.applied().borrow().index {
             match databases.visibility().until_applied(ANSWER_TIMEOUT).await {
@@ -132,12 +133,12 @@ impl EventSource {
     }
 
     /// Returns the events after `id` from this node's backlog, or `None` if that does not reach back so far.
-    pub fn own_records_after(&self, id: u64) -> Option<Records> {
+    pub fn own_records_after(&self, id: u64) -> Option<EventBatch> {
         self.recorder.backlog.lock().records_after(id, BATCH_EVENTS_MAX)
     }
 
     /// Asks the other nodes for the events after `id`, until one has them, all have denied it, or the time is up.
-    async fn fetch_records_after(&self, id: u64) -> Option<Records> {
+    async fn fetch_records_after(&self, id: u64) -> Option<EventBatch> {
         let mut deadline = Instant::now() + MEMBER_TIMEOUT;
         let mut unanswered = self.context.peers.others();
         while !unanswered.is_empty() && Instant::now() < deadline {
@@ -166,24 +167,26 @@ impl EventSource {
     }
 
     /// Converts an item of the backlog into the event that clients get.
-    pub async fn event_of(&self, record: Record) -> Event {
+    pub async fn event_of(&self, record: EventRecord) -> Event {
         let data = match record.fact {
-            Fact::Position { database, incarnation, position } => {
+            EventPayload::Position { database, incarnation, position } => {
                 let database = Arc::unwrap_or_clone(database);
                 EventData::Position(DatabasePosition { database, incarnation, position })
             }
-            Fact::Deleted { database, incarnation } => {
+            EventPayload::Deleted { database, incarnation } => {
                 EventData::Deleted { database: Arc::unwrap_or_clone(database), incarnation }
             }
-            Fact::Leader { term } => {
+            EventPayload::Leader { term } => {
                 let deadline = Instant::now() + HISTORY_TIMEOUT;
                 while self.leader_of(term).is_none() && Instant::now() < deadline {
                     sleep(RETRY_DELAY).await;
                 }
                 EventData::Leader { term, leader: self.leader_of(term) }
             }
-            Fact::Members(members) => EventData::Members { members },
-            Fact::Application(placement) => EventData::Application(self.place_of(placement)),
+            EventPayload::Members(members) => EventData::Members { members },
+            EventPayload::Application(placement) => {
+                EventData::Application(self.place_of(placement))
+            }
         };
         Event { id: Some(record.index), data }
     }

@@ -6,7 +6,7 @@
 
 use super::messages::Capacity;
 use litefs_py_base::QuorumSet;
-use litefs_py_base::engine::Disk;
+use litefs_py_base::engine::DiskMetrics;
 use litefs_py_files::{SizeLimit, content_reserve_bytes};
 
 /// Derives this node's [`Capacity`] from the free space on its disk.
@@ -22,7 +22,7 @@ impl CapacityMeter {
     /// If something other than files takes the reserve, the tree may still grow by an eighth of it, as long as a
     /// quarter stays free. Otherwise a full disk on a standby would fail every write of an application that would work
     /// without the cluster (do-no-harm).
-    pub fn measure(&mut self, disk: Disk, tree_bytes: u64) -> Capacity {
+    pub fn measure(&mut self, disk: DiskMetrics, tree_bytes: u64) -> Capacity {
         let reserve_bytes = content_reserve_bytes(disk.bytes);
         if disk.free >= reserve_bytes + reserve_bytes / 4 {
             self.tree_bytes_with_room = Some(tree_bytes);
@@ -93,7 +93,7 @@ mod tests {
         let limit_mib = |steps: &[(u64, u64)]| {
             let mut meter = CapacityMeter::default();
             let measure = |(free, tree): &(u64, u64)| {
-                meter.measure(Disk { bytes: 1 << 40, free: free << 20 }, tree << 20)
+                meter.measure(DiskMetrics { bytes: 1 << 40, free: free << 20 }, tree << 20)
             };
             steps.iter().map(measure).collect::<Vec<_>>().pop().unwrap().tree_bytes_max >> 20
         };

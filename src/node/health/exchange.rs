@@ -172,7 +172,7 @@ impl HealthExchange {
             return HealthSample::unanswered(NoCondition::Unreachable);
         }
         let sent = Instant::now();
-        let answer = if node == self.context.peers.me() {
+        let answer = if node == self.context.peers.own_id() {
             Ok(self.own.answer(request).await)
         } else {
             let held = if request == HealthRequest::Now { Duration::ZERO } else { HOLD_TIME };
@@ -265,7 +265,7 @@ impl HealthExchange {
     async fn ask_all(&self, request: HealthRequest) -> Conditions {
         let ask = async |node: NodeId, name: String| {
             let sample = self.ask(node, request, None).await;
-            if node != self.context.peers.me() {
+            if node != self.context.peers.own_id() {
                 self.apply_sample(node, &sample).await;
             }
             (name, sample.member)
@@ -311,7 +311,7 @@ impl Comparison {
 
     /// Answers a [`PositionsCall`].
     pub fn positions(&self) -> Positions {
-        Positions::of(&self.context.raft.state())
+        Positions::from_state(&self.context.raft.state())
     }
 
     /// Compares a member's digest of its databases with this node's digest at the same log entry, and logs when a

@@ -77,9 +77,11 @@ impl Handover {
         let can_borrow = self.context.raft.witness().is_some_and(|witness| {
             witness.votes
                 && witness.problem.is_none()
-                && witness.holder != Some(self.context.peers.me())
+                && witness.holder != Some(self.context.peers.own_id())
         });
-        if !can_borrow && !QuorumSet::of(raft.voters.iter().copied()).is_met(syncs_promptly) {
+        if !can_borrow
+            && !QuorumSet::from_voters(raft.voters.iter().copied()).is_met(syncs_promptly)
+        {
             return None;
         }
         let is_fit = |node: NodeId| health.disk_of(node).is_some_and(|disk| disk.fault.is_none());

@@ -17,9 +17,9 @@ use crate::scrub::Scrubber;
 use crate::setup;
 use litefs_py_api::Engine;
 use litefs_py_base::clock::signed_unix_ms;
-use litefs_py_base::date::time;
+use litefs_py_base::date::format_duration;
 use litefs_py_base::engine::{
-    BackupStatus, Disk, Latency, Metrics, ProblemKind as Kind, Role, SafetyLevel,
+    BackupStatus, DiskMetrics, Latency, Metrics, ProblemKind as Kind, Role, SafetyLevel,
     SafetyProblem as Problem, Status,
 };
 use litefs_py_base::history::LeaderChange;
@@ -161,7 +161,7 @@ impl Inspector {
         if let Some(database) = self.scrubber.damaged_database() {
             add(Kind::PagesDamaged, format!("a damaged page of {database} could not be repaired"));
         } else if let [first, .., last] = samples
-            && first.rotten < last.rotten
+            && first.corrupt_pages < last.corrupt_pages
         {
             add(Kind::PagesDamaged, "its disk has changed pages of a database".to_owned());
         }
@@ -221,11 +221,11 @@ fn age(time_ms: i64, now_ms: i64) -> Duration {
 }
 
 /// The free space below which a disk is low.
-fn low_bytes(disk: Disk) -> u64 {
+fn low_bytes(disk: DiskMetrics) -> u64 {
     reserve_on(disk.bytes, RESERVE_BYTES) + (disk.bytes / 10).min(DISK_MARGIN_BYTES_MAX)
 }
 
-fn is_low(disk: Disk) -> bool {
+fn is_low(disk: DiskMetrics) -> bool {
     disk.free < low_bytes(disk)
 }
 
@@ -275,8 +275,11 @@ fn unstable_leader(changes: &[LeaderChange], now_ms: i64) -> Option<Problem> {
 fn unproven(target: &BackupStatus, interval: Duration, now_ms: i64) -> Option<Problem> {
     let age_max = interval.saturating_mul(2).max(PROOF_AGE_MAX);
     (target.drill_failure.is_none() && age(target.proven_ms?, now_ms) > age_max).then(|| {
-        let text =
-            format!("{}: no test restore has passed for {}", target.url, time(age_max.as_secs()));
+        let text = format!(
+            "{}: no test restore has passed for {}",
+            target.url,
+            format_duration(age_max.as_secs())
+        );
         Problem::new(Kind::TestRestoreFailed, &target.url, text)
     })
 }
@@ -287,7 +290,9 @@ mod tests {
 
     #[test]
     fn a_disk_is_low_before_it_reaches_the_reserve_but_not_with_hundreds_of_gigabytes() {
-        let low = |gib: u64, free_mib: u64| is_low(Disk { bytes: gib << 30, free: free_mib << 20 });
+        let low = |gib: u64, free_mib: u64| {
+            is_low(DiskMetrics { bytes: gib << 30, free: free_mib << 20 })
+        };
         assert!(low(4, 1000) && !low(4, 1100));
         assert!(low(4000, 4000) && !low(4000, 300_000));
     }

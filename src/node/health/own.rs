@@ -33,7 +33,7 @@ use crate::safety::{Clock, Condition, MemberHealth, NoCondition};
 use crate::scrub::Scrubber;
 use litefs_py_api::Engine;
 use litefs_py_base::clock::signed_unix_ms;
-use litefs_py_base::engine::{BlockStatus, Disk, ProblemKind, SafetyProblem};
+use litefs_py_base::engine::{BlockStatus, DiskMetrics, ProblemKind, SafetyProblem};
 use litefs_py_base::upgrade::UpgradeClaim;
 use litefs_py_base::{DatabaseName, NodeId, not_added};
 use litefs_py_config::shared_digests;
@@ -111,7 +111,7 @@ impl OwnHealth {
                     witness_clock: this.context.raft.witness_unix_ms().map(Clock::at),
                     ..MemberHealth::unknown(NoCondition::NoAnswer)
                 };
-                this.view.note(this.context.peers.me(), health, this.message().standing);
+                this.view.note(this.context.peers.own_id(), health, this.message().standing);
                 this.limit_files();
                 sleep(MEASURE_INTERVAL).await;
             }
@@ -168,7 +168,7 @@ impl OwnHealth {
     /// Returns the condition as it was last measured, or as it is after a self-test.
     async fn condition(self: &Arc<Self>, runs_self_test: bool) -> Result<Condition, NoCondition> {
         if !runs_self_test {
-            return self.view.member(self.context.peers.me()).condition;
+            return self.view.member(self.context.peers.own_id()).condition;
         }
         // The node does now what it will have to do when another one has stopped, so that a full disk shows before the
         // stop. Two timeouts need no handling: a slow disk is a fault anyway, and a slow inspection leaves its last
@@ -261,7 +261,7 @@ impl OwnHealth {
     /// Returns `None` if the file system does not report its size.
     fn measure_room(&self, meter: &mut CapacityMeter) -> Option<Capacity> {
         // The size comes first, so that what is applied in between counts as used twice rather than never.
-        let tree = self.context.databases.find(&DatabaseName::of_tree());
+        let tree = self.context.databases.find(&DatabaseName::tree());
         let tree_bytes = tree.map_or(0, |tree| {
             u64::from(tree.store().pages()) * u64::from(tree.store().page_size())
         });
@@ -270,7 +270,7 @@ impl OwnHealth {
             .filter(|disk| disk.f_blocks > 0)?;
         let [bytes, free] =
             [disk.f_blocks, disk.f_bavail].map(|blocks| blocks.saturating_mul(disk.f_frsize));
-        Some(meter.measure(Disk { bytes, free }, tree_bytes))
+        Some(meter.measure(DiskMetrics { bytes, free }, tree_bytes))
     }
 
     /// Sets the size limit of the tree from the members' last reports, so that files fill no member's disk.

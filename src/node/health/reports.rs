@@ -27,7 +27,7 @@ const LOCKED_MAX: usize = 1000;
 /// Fetches the reports of all members, this node included. A member without one gets an error text.
 pub async fn collect_reports(peers: &Peers, own: &OwnHealth) -> Vec<ReportedNode> {
     let ask = async |node: NodeId| {
-        if node == peers.me() {
+        if node == peers.own_id() {
             own_report(own).await
         } else if peers.is_up(node) {
             Ok(ReportCall::call(peers, node, &(), ANSWER_TIMEOUT).await?)

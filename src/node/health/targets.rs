@@ -15,7 +15,7 @@ use crate::parts::NodeContext;
 use crate::runtime_config::RuntimeConfig;
 use litefs_py_backup::{BackupError, Catalog, Target};
 use litefs_py_config::BackupTarget;
-use litefs_py_members::Membership;
+use litefs_py_members::MembershipManager;
 
 const INSPECT_INTERVAL: Duration = Duration::from_secs(2);
 
@@ -25,7 +25,7 @@ pub const NO_ANSWER: &str = "its targets have not answered";
 /// Checks at intervals whether this node can use the backup's targets.
 pub struct TargetWatch {
     config: Arc<RuntimeConfig>,
-    membership: Arc<Membership>,
+    membership: Arc<MembershipManager>,
     /// The targets of the last read, if that has succeeded. It is locked during an inspection.
     readable: Arc<tokio::sync::Mutex<Vec<BackupTarget>>>,
     obstacle: Mutex<Option<String>>,

@@ -75,7 +75,7 @@ impl HealthView {
             Some((health, at)) if at.elapsed() < REPORT_AGE_MAX => health,
             _ => MemberHealth::unknown(NoCondition::NoAnswer),
         };
-        if node == self.context.peers.me() {
+        if node == self.context.peers.own_id() {
             health.disk = Some(self.disk.condition());
         }
         health
@@ -105,7 +105,7 @@ impl HealthView {
         databases: Vec<DatabaseName>,
     ) -> DataDifference {
         let nodes = vec![
-            self.context.peers.name_of(self.context.peers.me()),
+            self.context.peers.name_of(self.context.peers.own_id()),
             self.context.peers.name_of(node),
         ];
         DataDifference::new(nodes, databases)
@@ -148,7 +148,7 @@ impl HealthView {
         let members = self.members.lock();
         let all: Vec<_> = others
             .filter_map(|node| Some((node, &members.get(&node)?.info.as_ref()?.digests)))
-            .chain([(self.context.peers.me(), own)])
+            .chain([(self.context.peers.own_id(), own)])
             .collect();
         let difference = |key: &String| {
             let mut groups = BTreeMap::<_, BTreeSet<NodeId>>::new();

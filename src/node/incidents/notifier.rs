@@ -23,8 +23,8 @@ use litefs_py_base::NodeId;
 use litefs_py_base::console::TestDelivery;
 use litefs_py_base::engine::{ProblemKind, SafetyProblem, Status};
 use litefs_py_config::{Config, Receiver, SecretUrl};
-use litefs_py_events::incidents::{Entry, Voice};
-use litefs_py_events::messages::{Addressee, Message, Situation, call_heartbeat, deliver};
+use litefs_py_events::incidents::{IncidentEntry, ReportingScope};
+use litefs_py_events::messages::{Message, MessageScheduler, Recipient, call_heartbeat, deliver};
 use litefs_py_members::History;
 use litefs_py_mesh::{Call, calls};
 
@@ -121,7 +121,7 @@ impl Notifier {
     }
 
     /// Begins the deliveries that are due now. `voice` is `None` if another node is the one that sends.
-    pub fn notify(self: &Arc<Self>, status: &Status, voice: Option<Voice>, now_ms: i64) {
+    pub fn notify(self: &Arc<Self>, status: &Status, voice: Option<ReportingScope>, now_ms: i64) {
         let config = self.config.running();
         let is_set = |name: &String| {
             Delivery::tests(&config).iter().any(|delivery| delivery.destination() == *name)
@@ -134,15 +134,17 @@ impl Notifier {
             for receiver in &config.notify {
                 let Some(channel) = receiver.channel() else { continue };
                 let (id, name) = (&channel.id(), &channel.to_string());
-                let to = Addressee { id, name, after: receiver.after };
-                let topics = Situation { status, list, voice, now_ms }.due(&to);
+                let to = Recipient { id, name, after: receiver.after };
+                let topics = MessageScheduler { status, list, scope: voice, now_ms }.due(&to);
                 if busy.contains(name) || topics.is_empty() {
                     continue;
                 }
                 list.merge(topics.iter().flat_map(|topic| topic.attempted(id, now_ms)));
                 let incidents = topics.iter().map(|topic| topic.summary(now_ms)).collect();
-                let delivery =
-                    Delivery::Message(receiver.clone(), Arc::new(Message::of(incidents, status)));
+                let delivery = Delivery::Message(
+                    receiver.clone(),
+                    Arc::new(Message::from_incidents(incidents, status)),
+                );
                 let on_success =
                     topics.iter().flat_map(|topic| topic.delivered(id, now_ms)).collect();
                 self.begin(delivery, on_success, Duration::ZERO);
@@ -150,7 +152,7 @@ impl Notifier {
             if let Some(url) = &config.heartbeat
                 && let name = url.to_string()
                 && !busy.contains(&name)
-                && (Situation { status, list, voice, now_ms }).allows_heartbeat(&name)
+                && (MessageScheduler { status, list, scope: voice, now_ms }).allows_heartbeat(&name)
             {
                 self.begin(Delivery::Heartbeat(url.clone()), Vec::new(), HEARTBEAT_INTERVAL);
             }
@@ -159,7 +161,12 @@ impl Notifier {
 
     /// Runs a delivery in the background. If it succeeds, `on_success` is merged into the history, and the destination
     /// stays busy for `pause`.
-    fn begin(self: &Arc<Self>, delivery: Delivery, on_success: Vec<Entry>, pause: Duration) {
+    fn begin(
+        self: &Arc<Self>,
+        delivery: Delivery,
+        on_success: Vec<IncidentEntry>,
+        pause: Duration,
+    ) {
         let destination = delivery.destination();
         self.busy.lock().insert(destination.clone());
         let this = Arc::clone(self);
@@ -189,7 +196,7 @@ impl Notifier {
                     is_command: false,
                 }]
             };
-            let deliveries = if node == self.context.peers.me() {
+            let deliveries = if node == self.context.peers.own_id() {
                 self.test().await
             } else if self.context.peers.is_up(node) {
                 let answer =

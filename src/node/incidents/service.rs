@@ -29,7 +29,8 @@ use litefs_py_base::clock::signed_unix_ms;
 use litefs_py_base::console::{Incident, IncidentKind, RestoreNote};
 use litefs_py_base::engine::Status;
 use litefs_py_events::incidents::{
-    Applying, Entry, Instances, List, Observer, Voice, end_outages, one_line,
+    ApplyContext, IncidentEntry, IncidentList, InstanceTracker, ProblemObserver, ReportingScope,
+    end_outages, one_line,
 };
 use litefs_py_members::{History, Peers};
 use litefs_py_mesh::{Call, CallError, calls};
@@ -89,7 +90,7 @@ impl IncidentService {
     /// Polls the status, updates the incidents from it, and sends the notifications that are due. Runs until the node
     /// stops.
     pub async fn observe(self: Arc<Self>, engine: Arc<dyn Engine>) {
-        let mut observer = Observer::default();
+        let mut observer = ProblemObserver::default();
         let mut connections = self.context.peers.events();
         loop {
             let engine = Arc::clone(&engine);
@@ -105,7 +106,7 @@ impl IncidentService {
                     return false;
                 }
                 end_stops(list, &status, voice, now_ms);
-                if voice == Some(Voice::Cluster) {
+                if voice == Some(ReportingScope::Cluster) {
                     end_outages(list, &status, now_ms);
                 }
                 observer.observe(&status, voice, now_ms, &receivers, list);
@@ -123,20 +124,21 @@ impl IncidentService {
     /// Decides whether this node is the one that records problems and notifies. With a quorum, that is the leader.
     /// Without one, it is the node with the lowest id among those that reach each other, unless one of them is ready,
     /// and so has a leader. Otherwise a node that is cut off would report its stale view.
-    fn voice(&self, status: &Status) -> Option<Voice> {
+    fn voice(&self, status: &Status) -> Option<ReportingScope> {
         if status.quorum.ok {
-            return self.context.membership.leads().then_some(Voice::Cluster);
+            return self.context.membership.leads().then_some(ReportingScope::Cluster);
         }
         let defers_to = |node| {
             let condition = self.health.member(node).condition;
             condition.is_ok_and(|condition| node < status.id || condition.not_ready.is_none())
         };
-        (!self.context.peers.others().into_iter().any(defers_to)).then_some(Voice::Minority)
+        (!self.context.peers.others().into_iter().any(defers_to))
+            .then_some(ReportingScope::Minority)
     }
 
     /// Turns each applied change of the applications into incidents.
     async fn follow_applications(self: Arc<Self>, mut changes: Receiver<ApplicationsChange>) {
-        let mut instances = Instances::default();
+        let mut instances = InstanceTracker::default();
         loop {
             let ApplicationsChange { index, before, after } = match changes.recv().await {
                 Ok(change) => change,
@@ -145,7 +147,7 @@ impl IncidentService {
                 Err(RecvError::Closed) => return,
             };
             let name_of = |node| self.context.peers.name_of(node);
-            let entry = Applying {
+            let entry = ApplyContext {
                 index,
                 now_ms: signed_unix_ms(),
                 name: &self.context.config.node.name,
@@ -194,15 +196,16 @@ impl IncidentService {
         incident
     }
 
-    pub fn merge(&self, entries: Vec<Entry>) {
+    pub fn merge(&self, entries: Vec<IncidentEntry>) {
         self.history.update(|list| list.merge(entries));
     }
 }
 
 /// Ends the incident of each planned stop whose node runs again, or is no longer a member.
-fn end_stops(list: &mut List, status: &Status, voice: Option<Voice>, now_ms: i64) {
+fn end_stops(list: &mut IncidentList, status: &Status, voice: Option<ReportingScope>, now_ms: i64) {
     let is_removed = |name: &String| {
-        voice == Some(Voice::Cluster) && status.members.iter().all(|member| member.name != *name)
+        voice == Some(ReportingScope::Cluster)
+            && status.members.iter().all(|member| member.name != *name)
     };
     let stops =
         list.incidents().filter(|one| one.kind == IncidentKind::MemberStopped && one.is_open());
@@ -216,7 +219,7 @@ fn end_stops(list: &mut List, status: &Status, voice: Option<Voice>, now_ms: i64
 
 calls! {
     /// Sends all incidents that this node knows of. The receiver merges them into its own.
-    pub IncidentsCall = 120: Json<Vec<Entry>> => Json<()>;
+    pub IncidentsCall = 120: Json<Vec<IncidentEntry>> => Json<()>;
 }
 
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);

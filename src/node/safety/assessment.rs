@@ -255,7 +255,7 @@ fn separation(application: &ApplicationStatus, status: &Status) -> Option<Proble
 fn operation(ApplicationStatus { name, operation, .. }: &ApplicationStatus) -> Option<Problem> {
     let serves = |phase| matches!(phase, OperationPhase::Preparing | OperationPhase::Rolling);
     let operation = operation.as_ref().filter(|it| !serves(it.phase))?;
-    let kind = operation.kind.word();
+    let kind = operation.kind.as_str();
     Some(match &operation.trouble {
         Some(why) => {
             let text = format!(
@@ -316,7 +316,7 @@ fn application(
             problem(Kind::ApplicationDown, "is not running on any machine")
         }
         ApplicationState::Starting | ApplicationState::Stopping => {
-            problem(Kind::ApplicationDown, &format!("is {}, and serves no clients", state.word()))
+            problem(Kind::ApplicationDown, &format!("is {}, and serves no clients", state.as_str()))
         }
         ApplicationState::Running if standbys.iter().any(|on| conditions.fit(on).is_ok()) => {
             return None;

@@ -41,8 +41,7 @@ pub struct Leadership {
     pub term: u64,
     pub leader: Option<NodeId>,
     /// Whether this node is the leader.
-    // RENAME me_leading -> is_leader
-    pub me_leading: bool,
+    pub is_leader: bool,
     /// Whether this node leads and has applied an entry of its own term. Only then does it know everything that was
     /// committed before. A write lock that it granted earlier could have two holders.
     pub first_entry_applied: bool,
@@ -138,16 +137,16 @@ async fn leadership(
             Leadership {
                 term: server.vote.leader_id.term,
                 leader: leader.map(NodeId),
-                me_leading: leader == Some(server.id) && server.state == ServerState::Leader,
+                is_leader: leader == Some(server.id) && server.state == ServerState::Leader,
                 first_entry_applied: false,
             }
         };
         let term = now.term;
         let first = |applied: &Option<EntryId>| applied.is_some_and(|id| id.term == term);
-        now.first_entry_applied = now.me_leading && first(&applied.borrow());
+        now.first_entry_applied = now.is_leader && first(&applied.borrow());
         leadership.send_if_modified(|last| std::mem::replace(last, now) != now);
         // Applied entries matter only until the first one of this term.
-        let changed = if now.me_leading && !now.first_entry_applied {
+        let changed = if now.is_leader && !now.first_entry_applied {
             tokio::select! {
                 changed = server.changed() => changed.is_ok(),
                 reached = applied.wait_for(first) => reached.is_ok(),

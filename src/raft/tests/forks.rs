@@ -19,7 +19,9 @@ use crate::group::view::CoreState;
 use crate::log::EntryDigest;
 use crate::testing::TestReplica;
 use crate::wire::{WireVote, WireVoteRequest, encode};
-use crate::{Compaction, NoStagedFiles, RaftConfig, RaftError, RaftNode, go_on_alone, look};
+use crate::{
+    Compaction, NoStagedFiles, RaftConfig, RaftError, RaftNode, force_new_cluster, inspect_survivor,
+};
 use litefs_py_base::{Boot, EntryId, NodeId, TransactionId};
 use litefs_py_logic::cluster::Command;
 use litefs_py_mesh::Call;
@@ -236,7 +238,7 @@ async fn a_node_halts_until_the_operator_chooses_its_history() {
 
         group.stop_all().await;
         let directory = group.directories[&1].path();
-        go_on_alone(directory, Arc::new(NoStagedFiles), NodeId(1), member(1)).unwrap();
+        force_new_cluster(directory, Arc::new(NoStagedFiles), NodeId(1), member(1)).unwrap();
         group.start([1]).await;
         group.until_it_leads(1).await;
         assert_eq!(group.node(1).inner.log.id_at(lost.index), Some(lost));
@@ -276,7 +278,7 @@ async fn the_entries_after_the_committed_mark_stay_too() {
     group.start([2]).await;
     group.elect(2).await;
     group.assert_halts(1).await;
-    let kept = look(group.directories[&1].path(), Arc::new(NoStagedFiles)).unwrap();
+    let kept = inspect_survivor(group.directories[&1].path(), Arc::new(NoStagedFiles)).unwrap();
     assert_eq!(kept.last.unwrap().index, committed.index + 40);
 }
 

@@ -89,7 +89,7 @@ impl Simulation {
         tokio::spawn(async move {
             while leadership.changed().await.is_ok() {
                 let now = *leadership.borrow_and_update();
-                if now.me_leading {
+                if now.is_leader {
                     let mut leaders = leaders.lock().unwrap();
                     let first = *leaders.entry(now.term).or_insert(id);
                     assert_eq!(first, id, "seed {seed}: two leaders in term {}", now.term);
@@ -132,7 +132,7 @@ impl Simulation {
     /// Sends one proposal to a node that considers itself leader.
     async fn propose(&mut self, proposal_timeout: Duration) -> bool {
         let leading = self.running.values().find_map(|(node, replica)| {
-            let leads = node.leadership().borrow().me_leading;
+            let leads = node.leadership().borrow().is_leader;
             leads.then(|| (node.clone(), Arc::clone(replica)))
         });
         let Some((node, replica)) = leading else { return false };
@@ -150,7 +150,7 @@ impl Simulation {
 
     /// Injects a random fault, or ends one.
     async fn fault(&mut self, rng: &mut StdRng) {
-        let leads = |(node, _): &&(RaftNode, _)| node.leadership().borrow().me_leading;
+        let leads = |(node, _): &&(RaftNode, _)| node.leadership().borrow().is_leader;
         let leader = self.running.values().find(leads).map(|(node, _)| node.status().id.0);
         // Faults of the leader are the most interesting ones.
         let one = match leader {

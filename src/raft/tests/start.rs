@@ -38,7 +38,7 @@ fn old_log(directory: &TempDir) {
 fn state(directory: &TempDir, applied: EntryId) {
     let (file, _) = StateFile::open(directory.path()).unwrap();
     let mut state = State::default();
-    state.pass(applied);
+    state.skip(applied);
     let membership = WireMembership {
         voters: vec![[1].into()],
         members: [(1, super::super::Member::default())].into(),

@@ -32,7 +32,7 @@ async fn a_follower_works_alone_and_the_stale_node_waits_for_it() {
     cluster.allow_loan(stale);
     cluster.start(stale).await;
     cluster.let_it_try(stale).await;
-    assert!(!cluster.raft(stale).leadership().borrow().me_leading);
+    assert!(!cluster.raft(stale).leadership().borrow().is_leader);
     assert_eq!(cluster.raft(stale).witness().unwrap().holder, Some(NodeId(holder)));
 
     cluster.start(holder).await;

@@ -18,8 +18,8 @@ use crate::witness::Proxy;
 use crate::{Compaction, Member, NoStagedFiles, RaftConfig, RaftNode, StagedFiles};
 use litefs_py_base::engine::BoxedFuture;
 use litefs_py_base::{Boot, EntryId, NodeId, TransactionId};
-use litefs_py_logic::cluster::{Change, Command, Registration};
-use litefs_py_witness::{Answer, Lender, Question, Record, Witness, WitnessError};
+use litefs_py_logic::cluster::{Change, Command, WitnessRegistration};
+use litefs_py_witness::{Answer, Lender, Question, Witness, WitnessError, WitnessRecord};
 
 pub async fn until(what: &str, mut holds: impl FnMut() -> bool) {
     let waited = timeout(Duration::from_mins(1), async {
@@ -43,7 +43,7 @@ pub struct FakeWitness {
     pub borrowers: BTreeSet<u64>,
     pub is_down: bool,
     /// While this is set, returns get no answer, and wait here.
-    pub late_returns: Option<Vec<Record>>,
+    pub late_returns: Option<Vec<WitnessRecord>>,
     /// A return has arrived from a node that still cast the vote.
     pub has_early_return: bool,
     pub requests: BTreeMap<u64, usize>,
@@ -53,7 +53,7 @@ pub struct FakeWitness {
 impl FakeWitness {
     fn new() -> Self {
         Self {
-            lender: Lender::new(Record::default()),
+            lender: Lender::new(WitnessRecord::default()),
             started: Instant::now(),
             address: "w".into(),
             is_outdated: false,
@@ -68,7 +68,7 @@ impl FakeWitness {
     }
 
     /// Starts again, with this record on its disk.
-    pub fn restart(&mut self, record: Record) {
+    pub fn restart(&mut self, record: WitnessRecord) {
         self.lender = Lender::new(record);
         self.started = Instant::now();
     }
@@ -77,7 +77,7 @@ impl FakeWitness {
         if self.is_outdated {
             question = Question { swap: question.swap, ..Question::default() };
         }
-        let write = |_: &Record| {
+        let write = |_: &WitnessRecord| {
             if self.is_disk_broken { Err(io::Error::other("worn out")) } else { Ok(()) }
         };
         self.lender.answer(question, self.started.elapsed(), write)
@@ -88,7 +88,7 @@ impl FakeWitness {
     }
 
     /// A swap of somebody who is no running node.
-    pub fn swap(&mut self, next: Record) -> bool {
+    pub fn swap(&mut self, next: WitnessRecord) -> bool {
         self.answer(Question { swap: Some(next), ..Question::default() }).is_swapped
     }
 }
@@ -191,7 +191,7 @@ impl Cluster {
         *cluster.net.favourite.lock().unwrap() = Some(1);
         cluster.start(1).await;
         cluster.start(2).await;
-        let witness = Registration { id: 7, address: "w".into(), token: String::new() };
+        let witness = WitnessRegistration { id: 7, address: "w".into(), token: String::new() };
         while cluster
             .leader()
             .await
@@ -255,7 +255,7 @@ impl Cluster {
         &self.nodes[&id].raft
     }
 
-    pub fn record(&self) -> Record {
+    pub fn record(&self) -> WitnessRecord {
         self.witness.lock().lender.record().clone()
     }
 
@@ -272,7 +272,7 @@ impl Cluster {
         let leader = || {
             let nodes =
                 self.nodes.values().map(|node| (&node.raft, *node.raft.leadership().borrow()));
-            let newest = nodes.max_by_key(|(_, now)| (now.term, now.me_leading));
+            let newest = nodes.max_by_key(|(_, now)| (now.term, now.is_leader));
             newest.filter(|(_, now)| now.first_entry_applied).map(|(raft, _)| raft.clone())
         };
         until("a leader", || leader().is_some()).await;

@@ -6,8 +6,8 @@ use std::sync::atomic::Ordering::SeqCst;
 
 use super::witness_cluster::{Cluster, until};
 use litefs_py_base::{EntryId, NodeId};
-use litefs_py_logic::cluster::{Change, Registration};
-use litefs_py_witness::{Caller, Credibility, Question, Record};
+use litefs_py_logic::cluster::{Change, WitnessRegistration};
+use litefs_py_witness::{Caller, Credibility, Question, WitnessRecord};
 
 fn copy_directory(from: &Path, to: &Path) {
     fs::create_dir_all(to).unwrap();
@@ -185,8 +185,8 @@ async fn a_node_whose_disk_is_full_does_not_borrow() {
 async fn the_holder_tells_a_new_witness_of_its_loan() {
     let (mut cluster, holder, _) = during_a_loan().await;
     cluster.witness.lock().address = "new".into();
-    cluster.witness.lock().restart(Record::default());
-    let new = Registration { id: 8, address: "new".into(), token: "other".into() };
+    cluster.witness.lock().restart(WitnessRecord::default());
+    let new = WitnessRegistration { id: 8, address: "new".into(), token: "other".into() };
     cluster.raft(holder).change_registry(Change::Witness(Some(new))).await.unwrap().unwrap();
     until("the record", || cluster.holder() == Some(holder)).await;
     assert_eq!(cluster.record().owner.unwrap().id, 8);
@@ -199,7 +199,7 @@ async fn the_holder_tells_a_new_witness_of_its_loan() {
 async fn a_node_finds_a_moved_witness_before_it_knows_that_the_move_is_committed() {
     let (mut cluster, node, partner) = Cluster::new().await;
     cluster.stop(partner).await;
-    let moved = Registration { id: 7, address: "moved".into(), token: String::new() };
+    let moved = WitnessRegistration { id: 7, address: "moved".into(), token: String::new() };
     let raft = cluster.raft(node).clone();
     let last = raft.inner.log.last();
     raft.submit_change(raft.status().term, Change::Witness(Some(moved))).await.unwrap();

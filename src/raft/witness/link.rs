@@ -28,9 +28,9 @@ use crate::log::Log;
 use crate::state_machine::SharedMachine;
 use crate::types::{Payload, Proposal, entry_id};
 use litefs_py_base::{EntryId, NodeId};
-use litefs_py_logic::cluster::{Change, Registration};
+use litefs_py_logic::cluster::{Change, WitnessRegistration};
 use litefs_py_witness::{
-    Answer, Caller, Credibility, Question, Recognition, Record, Witness, WitnessError,
+    Answer, Caller, Credibility, Question, Recognition, Witness, WitnessError, WitnessRecord,
 };
 
 /// The time between two requests, as a multiple of [`WitnessLink::patience`].
@@ -52,16 +52,16 @@ pub enum NoAnswer {
 /// The outcome of a request, and the witness to which it went.
 #[derive(Clone)]
 struct Outcome {
-    asked: Registration,
+    asked: WitnessRegistration,
     answer: Result<Answer, WitnessError>,
 }
 
 /// The client of one witness, and what the next request has to repeat of its last answer.
 struct WitnessSession {
-    registration: Registration,
+    registration: WitnessRegistration,
     client: Arc<dyn Witness>,
     /// The record in the last answer. A witness that was restored from a backup catches up with it.
-    seen: Option<Record>,
+    seen: Option<WitnessRecord>,
     /// The id of the last answer. Repeating it proves that this process was alive to receive that answer.
     receipt: u64,
 }
@@ -76,7 +76,7 @@ pub struct WitnessLink {
     dial: Dial,
     machine: Arc<SharedMachine>,
     /// A registration at the end of the log that was not known to be committed, with its entry ([`Self::look_ahead`]).
-    unapplied: Mutex<Option<(EntryId, Registration)>>,
+    unapplied: Mutex<Option<(EntryId, WitnessRegistration)>>,
     /// The present client. It is locked during a request, so that the answers are in order.
     session: tokio::sync::Mutex<Option<WitnessSession>>,
     outcome: watch::Sender<Option<Outcome>>,
@@ -105,7 +105,7 @@ impl WitnessLink {
 
     /// The witness to ask: the one found by [`Self::look_ahead`] while its entry is in the log and unapplied, and
     /// otherwise the one in the replicated state.
-    pub fn registration(&self) -> Result<Registration, NoAnswer> {
+    pub fn registration(&self) -> Result<WitnessRegistration, NoAnswer> {
         let state = self.machine.now().state;
         let unapplied = self.unapplied.lock().clone().filter(|(entry, _)| {
             entry.index > state.applied().index
@@ -126,7 +126,7 @@ impl WitnessLink {
     }
 
     /// Reads the record. With `swap`, replaces it first, if that follows the present generation.
-    pub async fn ask(&self, swap: Option<Record>) -> Result<Answer, NoAnswer> {
+    pub async fn ask(&self, swap: Option<WitnessRecord>) -> Result<Answer, NoAnswer> {
         self.send(Question { swap, ..Question::default() }).await
     }
 
@@ -164,7 +164,7 @@ impl WitnessLink {
     }
 
     /// Describes this process and its log for the witness.
-    fn caller(&self, seen: Option<Record>, receipt: u64) -> Caller {
+    fn caller(&self, seen: Option<WitnessRecord>, receipt: u64) -> Caller {
         let ProcessIdentity { process, credit, voter } = *self.identity.lock();
         Caller {
             node: self.node,
@@ -190,7 +190,7 @@ impl WitnessLink {
     }
 
     /// Waits until the record in the last answer fulfils the condition, and returns it. This sends no request itself.
-    pub async fn until(&self, holds: impl Fn(&Record) -> bool) -> Record {
+    pub async fn until(&self, holds: impl Fn(&WitnessRecord) -> bool) -> WitnessRecord {
         let mut outcomes = self.outcome.subscribe();
         loop {
             match self.last() {
@@ -232,7 +232,7 @@ impl WitnessLink {
 }
 
 /// The last registration among the entries that are not known to be committed.
-fn find_registration(log: &Log) -> io::Result<Option<(EntryId, Registration)>> {
+fn find_registration(log: &Log) -> io::Result<Option<(EntryId, WitnessRegistration)>> {
     let next_index = |entry: Option<EntryId>| entry.map_or(0, |entry| entry.index + 1);
     for index in (next_index(log.committed())..next_index(log.last())).rev() {
         if let Some(entry) = log.read(index..index + 1, 0)?.pop()

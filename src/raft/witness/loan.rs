@@ -38,7 +38,7 @@ use crate::node::Inner;
 use crate::types::entry_id;
 use crate::{Membership, RaftNode};
 use litefs_py_base::{EntryId, NodeId};
-use litefs_py_witness::{Answer, LoanRefusal, Owner, Recognition, Record};
+use litefs_py_witness::{Answer, LoanRefusal, Owner, Recognition, WitnessRecord};
 
 /// The `share` argument of [`RaftNode::manage_loan`], with its future boxed.
 type Share<'a> = dyn Fn() -> BoxFuture<'a, bool> + Sync + 'a;
@@ -206,12 +206,12 @@ impl Loan<'_> {
         let _ = self.contact.subscribe().wait_for(|now| *now == wanted).await.map(drop);
     }
 
-    fn is_holder(&self, record: &Record) -> bool {
+    fn is_holder(&self, record: &WitnessRecord) -> bool {
         record.voter == Some(self.parties.witness) && record.holder == Some(self.node.id)
     }
 
     /// Whether this node should hold the vote: the partner is lost, or the record already names this node.
-    fn is_needed(&self, record: Option<&Record>) -> bool {
+    fn is_needed(&self, record: Option<&WitnessRecord>) -> bool {
         *self.contact.borrow() == Contact::Lost
             || record.is_some_and(|record| self.is_holder(record))
     }
@@ -223,7 +223,7 @@ impl Loan<'_> {
     }
 
     /// Swaps this node into the record as the holder, and returns the new record.
-    async fn borrow(&self) -> Result<Record, BorrowError> {
+    async fn borrow(&self) -> Result<WitnessRecord, BorrowError> {
         let Inner { id, log, services, .. } = self.node;
         // The log of a joining node may lack what the node has acknowledged, so it must not lead by the witness's vote.
         if !services.joining.is_member() {
@@ -325,9 +325,10 @@ impl Loan<'_> {
     /// Watches the record during a loan, whose own record is `loan`. Returns when a later swap has ended the loan,
     /// because both nodes would otherwise acknowledge writes. If the operator has replaced the witness by an empty one,
     /// this writes the loan into the new record instead.
-    async fn watch_record(&self, mut loan: Record) {
+    async fn watch_record(&self, mut loan: WitnessRecord) {
         loop {
-            let differs = |now: &Record| now.generation != loan.generation || !self.is_holder(now);
+            let differs =
+                |now: &WitnessRecord| now.generation != loan.generation || !self.is_holder(now);
             let record = self.link.until(differs).await;
             let owner = self.present_owner(&loan);
             let is_replacement = record.owner.is_none() && owner != loan.owner;
@@ -336,7 +337,7 @@ impl Loan<'_> {
                 return;
             }
             let renewed = loan.with_holder(Some(self.node.id), self.node.log.committed());
-            match self.link.ask(Some(Record { owner, ..renewed.following(&record) })).await {
+            match self.link.ask(Some(WitnessRecord { owner, ..renewed.following(&record) })).await {
                 Ok(answer) if answer.is_swapped => loan = answer.record,
                 _ => sleep(self.link.patience).await,
             }
@@ -345,7 +346,7 @@ impl Loan<'_> {
 
     /// The owner that the record has to name: the cluster of `loan`, under the id of the witness that is registered at
     /// present.
-    fn present_owner(&self, loan: &Record) -> Option<Owner> {
+    fn present_owner(&self, loan: &WitnessRecord) -> Option<Owner> {
         let id = self.link.registration().ok()?.id;
         Some(Owner { id, ..loan.owner.clone()? })
     }

@@ -23,8 +23,8 @@ use crate::group::members::{FormerVoters, change_membership};
 use crate::group::view::CoreState;
 use crate::{Member, Membership, RaftError, RaftNode};
 use litefs_py_base::NodeId;
-use litefs_py_logic::cluster::Registration;
-use litefs_py_witness::{Answer, Owner, Recognition, Record};
+use litefs_py_logic::cluster::WitnessRegistration;
+use litefs_py_witness::{Answer, Owner, Recognition, WitnessRecord};
 
 /// How long the leader waits for a quorum to confirm its read index.
 const READ_TIMEOUT: Duration = Duration::from_secs(2);
@@ -111,7 +111,7 @@ impl RaftNode {
     async fn renew_record(
         &self,
         membership: &Membership,
-        registration: &Registration,
+        registration: &WitnessRegistration,
         cluster: &str,
     ) -> Result<bool, RaftError> {
         let link = &self.inner.services.witness;
@@ -145,7 +145,8 @@ impl RaftNode {
         // Nodes are numbered from 1, so an id with the top bit set collides with none of theirs.
         let voter = gets_vote.then(|| NodeId(rand::random::<u64>() | 1 << 63));
         let owner = Some(Owner { id: registration.id, cluster: cluster.to_owned() });
-        let record = Record { owner, voter, floor: Some(committed), ..answer.record.emptied() };
+        let record =
+            WitnessRecord { owner, voter, floor: Some(committed), ..answer.record.emptied() };
         if !link.ask(Some(record)).await.map_err(|error| failed(&error))?.is_swapped {
             return Err(failed(&"the witness has not stored its record"));
         }

@@ -58,7 +58,8 @@ impl<'a> Comparison<'a> {
     pub fn changed(&mut self, mount: &Mount) -> Result<BTreeSet<&'a Path>> {
         let contents = self.contents;
         let mut changed = BTreeSet::new();
-        for (path, item) in contents.items.iter().filter(|(path, _)| !mount.is_left(contents, path))
+        for (path, item) in
+            contents.items.iter().filter(|(path, _)| !mount.is_left_alone(contents, path))
         {
             let present = mount.databases.get(path);
             match item {
@@ -84,7 +85,7 @@ impl<'a> Comparison<'a> {
         let progress =
             self.source.progress("comparing", files.iter().map(|(entry, _)| entry.size).sum());
         for (entry, mut names) in files {
-            names.retain(|path| !mount.is_left(contents, path));
+            names.retain(|path| !mount.is_left_alone(contents, path));
             if names.iter().any(|path| changed.contains(path))
                 || !self.is_unchanged(mount, entry, &names, &progress)?
             {
@@ -104,11 +105,11 @@ impl<'a> Comparison<'a> {
         names: &[&'a Path],
         progress: &Progress,
     ) -> Result<bool> {
-        let Some(found) = names.first().and_then(|path| mount.found(path)) else {
+        let Some(found) = names.first().and_then(|path| mount.metadata(path)) else {
             return Ok(false);
         };
         let is_same =
-            |path: &&Path| mount.found(path).is_some_and(|other| other.ino() == found.ino());
+            |path: &&Path| mount.metadata(path).is_some_and(|other| other.ino() == found.ino());
         // Usually the file has exactly these names. It may have links outside the restored path only if it has as many
         // as in the backup, and has not changed at all since.
         let has_right_names = found.nlink() == names.len() as u64
@@ -123,7 +124,7 @@ impl<'a> Comparison<'a> {
         if let Some(is_equal) = self.is_equal_cache.get(&key) {
             return Ok(*is_equal);
         }
-        let is_equal = self.has_content(entry, &mount.place(names[0]), progress)?;
+        let is_equal = self.has_content(entry, &mount.absolute_path(names[0]), progress)?;
         self.is_equal_cache.insert(key, is_equal);
         Ok(is_equal)
     }
@@ -146,7 +147,7 @@ impl<'a> Comparison<'a> {
         let mut last_block = None::<Content>;
         for extent in tree.extents(entry)? {
             let Ok(bytes) = extent.read_from(&file) else { return Ok(false) };
-            let is_equal = match (extent.proves(&bytes), extent.block) {
+            let is_equal = match (extent.matches_block_hash(&bytes), extent.block) {
                 // The extent is exactly one block, whose hash decides.
                 (Some(is_equal), _) => is_equal,
                 // The extent is stored in the tree.
@@ -192,9 +193,9 @@ impl ExtraFiles<'_> {
     /// Returns the extra files and databases in this directory and below it. If it removes them, it also removes the
     /// extra directories that become empty.
     pub fn visit(&self, directory: &Path, action: ExtraFileAction) -> Result<Vec<PathBuf>> {
-        let failed = |error: io::Error| cannot("read", &self.mount.place(directory))(error);
+        let failed = |error: io::Error| cannot("read", &self.mount.absolute_path(directory))(error);
         let listed: io::Result<Vec<_>> =
-            fs::read_dir(self.mount.place(directory)).map_err(failed)?.collect();
+            fs::read_dir(self.mount.absolute_path(directory)).map_err(failed)?.collect();
         let mut paths = Vec::new();
         for found in listed.map_err(failed)? {
             let path = directory.join(found.file_name());

@@ -33,19 +33,17 @@ pub struct Mount {
 }
 
 impl Mount {
-    // RENAME place -> absolute_path
-    pub fn place(&self, path: &Path) -> PathBuf {
+    pub fn absolute_path(&self, path: &Path) -> PathBuf {
         self.path.join(path)
     }
 
     /// The metadata of what is at a path now. Returns `None` if nothing is, or if the way there leads through a
     /// symbolic link.
-    // RENAME found -> metadata
-    pub fn found(&self, path: &Path) -> Option<Metadata> {
+    pub fn metadata(&self, path: &Path) -> Option<Metadata> {
         let is_directory = |directory: &Path| {
-            self.place(directory).symlink_metadata().is_ok_and(|found| found.is_dir())
+            self.absolute_path(directory).symlink_metadata().is_ok_and(|found| found.is_dir())
         };
-        let found = self.place(path).symlink_metadata().ok()?;
+        let found = self.absolute_path(path).symlink_metadata().ok()?;
         path.ancestors().skip(1).all(is_directory).then_some(found)
     }
 
@@ -70,15 +68,14 @@ impl Mount {
     }
 
     /// Whether a restore leaves this database alone, because it has no backup and was not asked for by its name.
-    // RENAME is_left -> is_left_alone
-    pub fn is_left(&self, contents: &Contents, path: &Path) -> bool {
+    pub fn is_left_alone(&self, contents: &Contents, path: &Path) -> bool {
         self.is_excluded(contents, path) && path != contents.root
     }
 
     /// The absolute path of the deepest directory that exists at or above a path.
     pub fn nearest_directory(&self, path: &Path) -> PathBuf {
         let directory =
-            path.ancestors().find(|path| self.found(path).is_some_and(|found| found.is_dir()));
-        self.place(directory.unwrap_or(Path::new("")))
+            path.ancestors().find(|path| self.metadata(path).is_some_and(|found| found.is_dir()));
+        self.absolute_path(directory.unwrap_or(Path::new("")))
     }
 }

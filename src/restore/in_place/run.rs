@@ -115,7 +115,7 @@ impl<'a> InPlace<'a> {
         for path in self.comparison.changed(mount)? {
             let is_equal = match self.written.get(path) {
                 Some(copy) if mount.databases.contains_key(path) => {
-                    PageWriter::begin(&mount.place(path))?
+                    PageWriter::begin(&mount.absolute_path(path))?
                         .has_content_of(&SqliteFile::open(copy)?)?
                 }
                 _ => self.absorbed.contains(path) || skipped.contains_key(path),
@@ -125,11 +125,11 @@ impl<'a> InPlace<'a> {
             }
         }
         for (path, item) in &contents.items {
-            if item.is_directory() && !mount.found(path).is_some_and(|found| found.is_dir()) {
+            if item.is_directory() && !mount.metadata(path).is_some_and(|found| found.is_dir()) {
                 differences.insert(path.clone());
             }
         }
-        if removes && mount.place(&contents.root).is_dir() {
+        if removes && mount.absolute_path(&contents.root).is_dir() {
             differences.extend(
                 ExtraFiles { contents, mount, skipped }
                     .visit(&contents.root, ExtraFileAction::Keep)?,
@@ -141,9 +141,9 @@ impl<'a> InPlace<'a> {
     /// Downloads the paths that differ on the mount, and returns those whose backup is not damaged.
     fn fetch_changed(&mut self, mount: &Mount) -> Result<BTreeSet<&'a Path>> {
         let is_in_the_way =
-            |directory: &&Path| mount.found(directory).is_some_and(|found| !found.is_dir());
+            |directory: &&Path| mount.metadata(directory).is_some_and(|found| !found.is_dir());
         if let Some(path) = self.contents.root.ancestors().skip(1).find(is_in_the_way) {
-            return Err(RestoreError::NoDirectory(mount.place(path)));
+            return Err(RestoreError::NoDirectory(mount.absolute_path(path)));
         }
         let mut changed = self.comparison.changed(mount)?;
         self.downloads.fetch(|path| changed.contains(path), 0)?;
@@ -201,9 +201,9 @@ impl<'a> InPlace<'a> {
         let foreign = self.contents.items.iter().find(|(path, item)| {
             item.entry().is_some_and(|entry| !can_set_owner(entry.permissions))
                 && !self.downloads.damage.contains_key(*path)
-                && (replaced.contains(path.as_path()) || mount.found(path).is_none())
+                && (replaced.contains(path.as_path()) || mount.metadata(path).is_none())
         });
-        foreign.map_or(Ok(()), |(path, _)| Err(RestoreError::NotOwner(mount.place(path))))
+        foreign.map_or(Ok(()), |(path, _)| Err(RestoreError::NotOwner(mount.absolute_path(path))))
     }
 
     /// Writes an ordinary SQLite file and its journals from the backup to the workspace, and returns the path of the

@@ -23,7 +23,7 @@ use super::mount::{Mount, Undo};
 use crate::contents::{Contents, Item, JOURNALS, database_name};
 use crate::downloads::{Outcome, UndoPoint};
 use crate::error::{Damage, NodeError, RestoreError, Result, cannot};
-use crate::source::{Observer, Progress};
+use crate::source::{Progress, RestoreObserver};
 use crate::workspace::{remove, staging_name};
 use litefs_py_files::{Entry, remove_other_xattrs, set_attributes, set_permissions, set_xattrs};
 use litefs_py_store::{beside, replace};
@@ -78,7 +78,7 @@ pub struct Switch<'a> {
     /// Backs up what is replaced.
     pub undo: &'a dyn Undo,
     pub options: Options,
-    pub observer: &'static dyn Observer,
+    pub observer: &'static dyn RestoreObserver,
     pub changes: &'a ChangeSet<'a>,
     /// The paths whose backup is damaged. Whatever the mount has there stays.
     pub skipped: &'a Damage,
@@ -89,7 +89,7 @@ impl Switch<'_> {
     /// single database, and if the backup fails but nothing is replaced or the user has given `--force`.
     pub fn back_up(&self) -> Result<Option<UndoPoint>> {
         let root = &self.contents.root;
-        if self.is_one_database() || self.mount.found(root).is_none() {
+        if self.is_one_database() || self.mount.metadata(root).is_none() {
             return Ok(None);
         }
         match self.undo.back_up_moment(root) {
@@ -111,7 +111,8 @@ impl Switch<'_> {
         }
         for (path, copy) in present {
             // This only tests the write lock. The callback's error releases it before anything is written.
-            let _ = replace(copy, &self.mount.place(path), LOCK_TIMEOUT, || Err::<(), ()>(()))?;
+            let _ =
+                replace(copy, &self.mount.absolute_path(path), LOCK_TIMEOUT, || Err::<(), ()>(()))?;
         }
         Ok(())
     }
@@ -125,7 +126,8 @@ impl Switch<'_> {
     ) -> Result<()> {
         self.make_directories()?;
         for file in files {
-            self.rename_into_place(file).map_err(cannot("write", &self.mount.place(file.path)))?;
+            self.rename_into_place(file)
+                .map_err(cannot("write", &self.mount.absolute_path(file.path)))?;
         }
         staging.finish()?;
         let backs_up = self.is_one_database() || outcome.undo.is_some();
@@ -138,7 +140,9 @@ impl Switch<'_> {
                     self.write_database(path, copy, backs_up)
                         .inspect(|_| progress.add(item.bytes()))?
                 }
-                (None, Item::Database(..)) if backs_up => position_of(&self.mount.place(path)),
+                (None, Item::Database(..)) if backs_up => {
+                    position_of(&self.mount.absolute_path(path))
+                }
                 _ => None,
             };
             outcome.undo_positions.extend(undo.map(|position| (path.clone(), position)));
@@ -160,7 +164,7 @@ impl Switch<'_> {
     }
 
     fn is_restored(&self, path: &Path) -> bool {
-        !self.skipped.contains_key(path) && !self.mount.is_left(self.contents, path)
+        !self.skipped.contains_key(path) && !self.mount.is_left_alone(self.contents, path)
     }
 
     /// Whether the restore would overwrite or remove something.
@@ -168,9 +172,9 @@ impl Switch<'_> {
         let mut written = self.changes.file_paths().chain(self.changes.databases.keys().copied());
         let mut directories = self.contents.items.iter().filter(|(_, item)| item.is_directory());
         let removes = self.options.removes && self.contents.is_directory();
-        Ok(written.any(|path| self.mount.found(path).is_some())
+        Ok(written.any(|path| self.mount.metadata(path).is_some())
             || directories
-                .any(|(path, _)| self.mount.found(path).is_some_and(|found| !found.is_dir()))
+                .any(|(path, _)| self.mount.metadata(path).is_some_and(|found| !found.is_dir()))
             || (removes && !self.visit_extra_files(ExtraFileAction::Keep)?.is_empty()))
     }
 
@@ -179,7 +183,9 @@ impl Switch<'_> {
         match backed_up {
             Ok(value) => Ok(Some(value)),
             Err(_) if self.options.force => Ok(None),
-            Err(source) => Err(RestoreError::NoUndo { path: self.mount.place(path), source }),
+            Err(source) => {
+                Err(RestoreError::NoUndo { path: self.mount.absolute_path(path), source })
+            }
         }
     }
 
@@ -192,12 +198,12 @@ impl Switch<'_> {
         for (path, entry) in
             parents.chain(directories.map(|(path, item)| (path.as_path(), item.entry())))
         {
-            if !self.mount.found(path).is_some_and(|found| found.is_dir()) {
+            if !self.mount.metadata(path).is_some_and(|found| found.is_dir()) {
                 let permissions = entry.map_or_else(
                     || self.mount.default_directory_permissions(),
                     |entry| Ok(entry.permissions),
                 )?;
-                let place = self.mount.place(path);
+                let place = self.mount.absolute_path(path);
                 let made = remove(&place).and_then(|()| fs::create_dir(&place));
                 made.and_then(|()| set_permissions(permissions, &place))
                     .map_err(cannot("make", &place))?;
@@ -208,9 +214,9 @@ impl Switch<'_> {
 
     /// Renames a staged file to its final path, after removing a database or a directory that is there.
     fn rename_into_place(&self, file: &StagedFile<'_>) -> io::Result<()> {
-        let place = self.mount.place(file.path);
+        let place = self.mount.absolute_path(file.path);
         if self.mount.databases.contains_key(file.path)
-            || self.mount.found(file.path).is_some_and(|found| found.is_dir())
+            || self.mount.metadata(file.path).is_some_and(|found| found.is_dir())
         {
             remove(&place)?;
         }
@@ -226,15 +232,15 @@ impl Switch<'_> {
         let journals = JOURNALS.map(|suffix| beside(path, suffix));
         let mut later = journals.iter().filter(|journal| {
             !self.contents.items.contains_key(*journal)
-                && self.mount.found(journal).is_some_and(|found| found.is_file())
+                && self.mount.metadata(journal).is_some_and(|found| found.is_file())
         });
-        later.try_for_each(|journal| remove(&self.mount.place(journal)))
+        later.try_for_each(|journal| remove(&self.mount.absolute_path(journal)))
     }
 
     /// Replaces or creates a database from its downloaded copy. With `backs_up`, its present state is backed up first.
     /// Returns the position that was replaced, if the backup has that.
     fn write_database(&self, path: &Path, copy: &Path, backs_up: bool) -> Result<Option<String>> {
-        let place = self.mount.place(path);
+        let place = self.mount.absolute_path(path);
         if !self.mount.databases.contains_key(path) {
             let entry = self.contents.items.get(path).and_then(Item::entry);
             let permissions = entry
@@ -300,7 +306,7 @@ impl Switch<'_> {
         let is_written =
             |path: &Path| !self.changes.absorbed.contains(path) && self.is_restored(path);
         for (path, item) in self.contents.items.iter().rev().filter(|(path, _)| is_written(path)) {
-            let place = self.mount.place(path);
+            let place = self.mount.absolute_path(path);
             if let Some(entry) = item.entry()
                 && self.mount.config.has_files()
             {
@@ -351,8 +357,8 @@ impl Staging {
     pub fn new(mount: &Mount, root: &Path, is_directory: bool) -> Result<Self> {
         let name = staging_name(&root);
         for left in root.ancestors().map(|directory| directory.join(&name)) {
-            if mount.found(&left).is_some() {
-                remove(&mount.place(&left)).map_err(cannot("remove", &left))?;
+            if mount.metadata(&left).is_some() {
+                remove(&mount.absolute_path(&left)).map_err(cannot("remove", &left))?;
             }
         }
         let inside = if is_directory { root } else { root.parent().unwrap_or(root) };

@@ -95,7 +95,7 @@ impl<'de> Visitor<'de> for DescribedApplication {
             };
             self.locations.insert(name.clone(), location);
             let Some(values) = values else { continue };
-            match Options::of_texts(&[(name.clone(), values.clone())].into()) {
+            match Options::from_texts(&[(name.clone(), values.clone())].into()) {
                 Ok(_) => _ = texts.insert(name, values),
                 Err(error) => {
                     self.value_errors

@@ -27,7 +27,7 @@ use crate::error::failed;
 use crate::project::{Content, PROJECTS_BYTES_MAX};
 use crate::seed::{Machine, SECRETS_DIRECTORY, Seed, Witness, in_order_of_starting};
 use application::DescribedApplication;
-use litefs_py_applications::definition::Claims;
+use litefs_py_applications::definition::HostResources;
 use litefs_py_backup::Target;
 use litefs_py_base::applications::APPLICATIONS_MAX;
 use litefs_py_base::clock::unix_seconds;
@@ -482,7 +482,7 @@ impl Reader {
             // Two applications must not need the same resource of a machine, such as a port.
             for (other, earlier) in &applications {
                 if let Some(claim) =
-                    application.claims.collision(&earlier.claims, &Claims::default())
+                    application.claims.collision(&earlier.claims, &HostResources::default())
                 {
                     self.report(Some(entry_location), format!("{other} has {claim}"));
                 }

@@ -47,7 +47,7 @@ pub fn host(text: &str) -> Result<(String, Option<u8>), String> {
     } else {
         return Err(wrong());
     };
-    if Reach::of(&format!("{host}:1")) == Reach::Others {
+    if Reach::for_address(&format!("{host}:1")) == Reach::Others {
         Ok((host, prefix))
     } else {
         Err(format!(

@@ -109,8 +109,7 @@ impl<'a> ExclusiveUse<'a> {
     ///
     /// # Errors
     /// The wal-index cannot be written.
-    // RENAME all_is_copied -> mark_backfilled
-    pub fn all_is_copied(&self) -> Result<(), StoreError> {
+    pub fn mark_backfilled(&self) -> Result<(), StoreError> {
         let view = self.wal.view()?;
         let live = self.wal.live_header(&view)?;
         wal_index::set_backfill(&view, live.max_frame).map_err(|e| self.location.index_error(e))

@@ -97,14 +97,14 @@ impl<'a> FileWriter<'a> {
         let mut last = vec![0; usize::try_from(size).unwrap_or(0)];
         let read = self.handles.read_database(len - size, &mut last)?;
         last.truncate(read);
-        self.ports.cache().grown(len - size, &last);
+        self.ports.cache().announce_growth(len - size, &last);
         Ok(())
     }
 
     /// At startup, copies the *pinned file* into the database file, if the metadata file names one. It holds durable
     /// pages that the database file lacks: those that a reader kept in the WAL, or a snapshot that was being installed.
     pub(crate) fn apply_pinned(&self) -> Result<(), StoreError> {
-        let metadata = self.history.record();
+        let metadata = self.history.metadata();
         let Some(pinned) = PinnedFile::pinned(self.location, &metadata) else { return Ok(()) };
         let mut pages = pinned.open(self.location)?;
         self.write_pages(&mut pages)?;

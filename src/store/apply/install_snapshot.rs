@@ -28,7 +28,7 @@ use crate::history::{History, LtxKind};
 use crate::journal_choice::JournalChoice;
 use crate::live_wal::LiveWal;
 use crate::location::Location;
-use crate::metadata::Record;
+use crate::metadata::DatabaseMetadata;
 use crate::ports::Ports;
 use litefs_py_base::{Checksum, EntryId, Incarnation, Position, durable};
 use litefs_py_logic::ltx::{Decoder, Header, LtxError};
@@ -139,7 +139,7 @@ impl<'a> SnapshotInstaller<'a> {
         entry: EntryId,
         installed: Result<T, StoreError>,
     ) -> Result<T, StoreError> {
-        if installed.is_err() && self.history.record().pinned != Some(entry.index) {
+        if installed.is_err() && self.history.metadata().pinned != Some(entry.index) {
             remove_if_there(snapshot.path()).map_err(io_at("removing", snapshot.path()))?;
         }
         installed
@@ -192,16 +192,16 @@ impl PinnedFile {
     ) -> Result<Self, StoreError> {
         let path = location.pinned_pages_path(entry.index);
         // It comes from the directory of the Raft log, which may be on another disk.
-        durable::take(&pages.path, &path).map_err(io_at("storing a snapshot", &path))?;
+        durable::move_file(&pages.path, &path).map_err(io_at("storing a snapshot", &path))?;
         Ok(Self::Pages(PageFile { path, ..*pages }))
     }
 
     /// Returns the pinned file that the metadata names, if it names one.
-    pub fn pinned(location: &Location, metadata: &Record) -> Option<Self> {
+    pub fn pinned(location: &Location, metadata: &DatabaseMetadata) -> Option<Self> {
         let index = metadata.pinned?;
         let path = location.pinned_pages_path(index);
         if path.exists() {
-            let Record { page_size, pages, position, .. } = *metadata;
+            let DatabaseMetadata { page_size, pages, position, .. } = *metadata;
             Some(Self::Pages(PageFile { path, page_size, pages, position }))
         } else {
             Some(Self::Ltx(location.pinned_path(index)))
@@ -253,7 +253,7 @@ mod tests {
         let position = installer.install_pages_in_place(&pages, entry(9), Incarnation(1)).unwrap();
         assert_eq!(position, next.position);
         assert!(fixture.file() == source.image());
-        assert_eq!(fixture.database.record().pinned, Some(9));
+        assert_eq!(fixture.database.metadata().pinned, Some(9));
     }
 
     #[test]
@@ -263,6 +263,6 @@ mod tests {
         let pages = received(&fixture, &vec![7; fixture.file().len()], fixture.database.position());
         installer.append_pages(&pages, entry(9), Incarnation(1)).unwrap_err();
         assert!(!installer.location.pinned_pages_path(9).exists());
-        assert_eq!(fixture.database.record().pinned, None);
+        assert_eq!(fixture.database.metadata().pinned, None);
     }
 }

@@ -103,8 +103,7 @@ impl RollbackOverlay {
     ///
     /// # Errors
     /// The overlay cannot be read or written.
-    // RENAME move_counter -> increment_change_counter
-    pub fn move_counter(&self) -> Result<(), StoreError> {
+    pub fn increment_change_counter(&self) -> Result<(), StoreError> {
         let mut committed = [0; 4];
         self.handles.read_database(CHANGE_COUNTER, &mut committed)?;
         let next = u32::from_be_bytes(committed).wrapping_add(1).to_be_bytes();
@@ -118,8 +117,7 @@ impl RollbackOverlay {
     ///
     /// # Errors
     /// The overlay cannot be read or written.
-    // RENAME keep_versions -> preserve_mode_in_header
-    pub fn keep_versions(&self) -> Result<bool, StoreError> {
+    pub fn preserve_mode_in_header(&self) -> Result<bool, StoreError> {
         let mut written = [0; 2];
         let mut committed = [0; 2];
         self.read(VERSIONS, &mut written)?;
@@ -221,9 +219,9 @@ mod tests {
     fn a_writer_that_leaves_wal_mode_does_not_change_the_mode_in_the_file() {
         let fixture = Fixture::new(JournalMode::Wal);
         let overlay = fixture.database.overlay();
-        assert!(!overlay.keep_versions().unwrap());
+        assert!(!overlay.preserve_mode_in_header().unwrap());
         overlay.write(18, &[1, 1]).unwrap();
-        assert!(overlay.keep_versions().unwrap());
+        assert!(overlay.preserve_mode_in_header().unwrap());
         let mut versions = [0; 2];
         overlay.read(18, &mut versions).unwrap();
         assert_eq!(versions, [2, 2]);

@@ -31,7 +31,7 @@ use crate::history::History;
 use crate::journal_choice::JournalChoice;
 use crate::live_wal::LiveWal;
 use crate::location::Location;
-use crate::metadata::Record;
+use crate::metadata::DatabaseMetadata;
 use crate::ports::Ports;
 use crate::read::point::{FrameRange, PageLocations};
 use crate::state::HistoryPoint;
@@ -109,7 +109,7 @@ impl Checkpoints {
         }
         drop(shown);
         // The size comes first, so that whoever reads a new page knows the new size already.
-        cache.grown(last_offset, &last_byte);
+        cache.announce_growth(last_offset, &last_byte);
         vfs::invalidate(cache.as_ref(), &ranges);
         // An application's checkpoint may have copied all frames since.
         let mut shown = files.shown.write();
@@ -205,7 +205,7 @@ impl Checkpoints {
         }
         if !self.is_in_file(&target)? {
             // The pinned file of the present metadata has all pages that are missing.
-            if self.history.record().applied == target.entry {
+            if self.history.metadata().applied == target.entry {
                 return Ok(());
             }
             let written = self.write_pinned(&target, metadata.page_size, pinned_cap);
@@ -247,7 +247,7 @@ impl Checkpoints {
         incarnation: Incarnation,
     ) -> Result<MutexGuard<'_, ()>, StoreError> {
         let guard = self.running.lock();
-        let metadata = Record {
+        let metadata = DatabaseMetadata {
             name: self.location.name().clone(),
             incarnation: Some(incarnation),
             applied: entry,
@@ -261,7 +261,7 @@ impl Checkpoints {
     }
 
     /// Writes and syncs the metadata. Removes the pinned file that the previous metadata named.
-    fn replace_metadata(&self, metadata: Record) -> Result<(), StoreError> {
+    fn replace_metadata(&self, metadata: DatabaseMetadata) -> Result<(), StoreError> {
         metadata.write(&self.location.directory().join("record"))?;
         let pinned = metadata.pinned;
         let before = self.history.adopt_metadata(metadata);
@@ -371,7 +371,8 @@ mod tests {
         let next = fixture.append();
         fixture.database.checkpoints().make_durable(next.entry, 0).unwrap();
         assert!(fixture.file() == fixture.image());
-        let metadata = Record::read(&fixture.database.directory().join("record")).unwrap().unwrap();
+        let metadata =
+            DatabaseMetadata::read(&fixture.database.directory().join("record")).unwrap().unwrap();
         assert_eq!(
             (metadata.applied, metadata.position, metadata.pinned),
             (next.entry, next.position, None)
@@ -390,6 +391,6 @@ mod tests {
         assert!(pinned.exists());
         fixture.lock(LockFile::Shm, READ0, LockKind::Unlock);
         checkpoints.make_durable(next.entry, 0).unwrap();
-        assert!(!pinned.exists() && fixture.database.record().pinned.is_none());
+        assert!(!pinned.exists() && fixture.database.metadata().pinned.is_none());
     }
 }

@@ -309,7 +309,7 @@ impl CheckpointTarget {
         // An application may have opened the file for the first time since the checkpoint began.
         let cache = self.ports.cache();
         if let Some((offset, page)) = highest {
-            cache.grown(offset, &page);
+            cache.announce_growth(offset, &page);
         }
         invalidate(cache.as_ref(), &written);
     }

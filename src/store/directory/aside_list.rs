@@ -18,7 +18,7 @@ use super::names::{INCOMPLETE, WHY, directories, number_after};
 use crate::error::{StoreError, io_at};
 use crate::external::error::SqliteFileError;
 use crate::external::sqlite_file::SqliteFile;
-use crate::metadata::Record;
+use crate::metadata::DatabaseMetadata;
 use litefs_py_base::durable;
 
 /// The longest reason that is read, in bytes.
@@ -33,8 +33,7 @@ pub struct Aside {
     /// Its directory. SQLite can open the file `database` in it.
     pub directory: PathBuf,
     /// The content of its metadata file, or `None` if that is missing or damaged.
-    // RENAME record -> metadata
-    pub record: Option<Record>,
+    pub metadata: Option<DatabaseMetadata>,
     /// Size of its files, in bytes.
     pub bytes: u64,
 }
@@ -59,8 +58,7 @@ pub struct AsideGroup {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AsideDatabase {
     /// The content of its metadata file, or `None` if that is missing or damaged.
-    // RENAME record -> metadata
-    pub record: Option<Record>,
+    pub metadata: Option<DatabaseMetadata>,
     /// Size of its files, in bytes.
     pub bytes: u64,
     directory: PathBuf,
@@ -152,12 +150,8 @@ fn group_in(directory: &Path) -> Result<AsideGroup, StoreError> {
 }
 
 fn database_in(directory: &Path) -> Result<AsideDatabase, StoreError> {
-    let metadata = Record::read(&directory.join("record")).ok().flatten();
-    Ok(AsideDatabase {
-        record: metadata,
-        bytes: bytes_below(directory)?,
-        directory: directory.to_owned(),
-    })
+    let metadata = DatabaseMetadata::read(&directory.join("record")).ok().flatten();
+    Ok(AsideDatabase { metadata, bytes: bytes_below(directory)?, directory: directory.to_owned() })
 }
 
 /// Returns when a group was set aside: the time in the directory's name, or else that of its last change.
@@ -192,8 +186,8 @@ pub fn aside_in(directory: &Path) -> Result<Aside, StoreError> {
     for entry in fs::read_dir(directory).map_err(listing)? {
         bytes += entry.and_then(|entry| entry.metadata()).map_err(listing)?.len();
     }
-    let metadata = Record::read(&directory.join("record")).ok().flatten();
-    Ok(Aside { directory: directory.to_owned(), record: metadata, bytes })
+    let metadata = DatabaseMetadata::read(&directory.join("record")).ok().flatten();
+    Ok(Aside { directory: directory.to_owned(), metadata, bytes })
 }
 
 #[cfg(test)]

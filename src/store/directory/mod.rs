@@ -26,4 +26,4 @@ pub use recovery::Start;
 pub(crate) use set_aside::copy_aside;
 pub use set_aside::{ForeignDatabase, PagesAside};
 pub use stopped::{StoppedDatabase, make_slot, move_into_slot};
-pub use store::{Recovered, Store};
+pub use store::{RecoveredDatabases, Store};

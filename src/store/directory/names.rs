@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use crate::error::{StoreError, io_at};
-use crate::metadata::Record;
+use crate::metadata::DatabaseMetadata;
 
 /// The largest part of a database's name, in bytes, that goes into the name of its directory in `aside`.
 const NAME_BYTES_MAX: usize = 180;
@@ -57,7 +57,7 @@ pub fn make_aside_directory(
     now: SystemTime,
 ) -> Result<PathBuf, StoreError> {
     let seconds = now.duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs());
-    let base = match Record::read(&slot.join("record")).ok().flatten() {
+    let base = match DatabaseMetadata::read(&slot.join("record")).ok().flatten() {
         Some(metadata) => {
             let name = metadata.name.split().1.trim_start_matches('.');
             let name = name.get(..name.floor_char_boundary(NAME_BYTES_MAX)).unwrap_or_default();

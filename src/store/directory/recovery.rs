@@ -27,7 +27,7 @@ use crate::error::{StoreError, io_at};
 use crate::files::bytes::remove_if_there;
 use crate::files::open_files::RESTART_FILE_PREFIX;
 use crate::files::shm;
-use crate::metadata::Record;
+use crate::metadata::DatabaseMetadata;
 use crate::restart::{AppliedState, forget_applied};
 use litefs_py_base::durable;
 
@@ -121,7 +121,7 @@ fn recover_at(
     // The next wal-index gets a new number, because applications may still map an old one.
     let generation = discard(directory)?.saturating_add(1);
     let path = directory.join("record");
-    let Some(metadata) = Record::read(&path)? else {
+    let Some(metadata) = DatabaseMetadata::read(&path)? else {
         let empty = fs::metadata(directory.join("database")).map_or(true, |meta| meta.len() == 0);
         let reason = "it is missing, and the database is not empty".to_owned();
         return if empty { Ok(None) } else { Err(StoreError::Record { path, reason }) };

@@ -23,9 +23,9 @@ use crate::error::{StoreError, io_at};
 use crate::file_handles::FileHandles;
 use crate::files::bytes::read_full;
 use crate::files::open_files::{self, OpenFiles, RESTART_FILE_PREFIX};
-use crate::files::restart_file::{Inherited, RestartFile, RestartValue};
+use crate::files::restart_file::{InheritedRestartState, RestartFile, RestartValue};
 use crate::location::Location;
-use crate::metadata::Record;
+use crate::metadata::DatabaseMetadata;
 use crate::restart::{AppliedState, forget_applied};
 use crate::state::{HistoryState, WalTail};
 use litefs_py_base::Position;
@@ -95,13 +95,14 @@ fn resume_with(
     files: OpenFiles,
     generation: u64,
     progress: &[u8],
-    inherited: Inherited,
+    inherited: InheritedRestartState,
 ) -> Result<Database, StoreError> {
     let path = directory.join("record");
     let unusable = |reason: String| StoreError::Record { path: path.clone(), reason };
     let SavedProgress { applied: progress, was_writing_file, tail, withdrawn_group } =
         decode(progress).map_err(|e| unusable(e.to_string()))?;
-    let metadata = Record::read(&path)?.ok_or_else(|| unusable("it is missing".into()))?;
+    let metadata =
+        DatabaseMetadata::read(&path)?.ok_or_else(|| unusable("it is missing".into()))?;
     if !progress.covers(&metadata) {
         return Err(unusable(
             "it names a snapshot that is only partly in the database file".into(),

@@ -24,7 +24,7 @@ use super::recovery::recover;
 use super::store::Store;
 use crate::database::Database;
 use crate::error::{StoreError, io_at};
-use crate::metadata::Record;
+use crate::metadata::DatabaseMetadata;
 use litefs_py_base::{DatabaseName, Incarnation, Position, durable};
 
 impl Store {
@@ -46,8 +46,7 @@ impl Store {
 
     /// Like [`Store::set_aside`], for an intact database that a snapshot is to replace. Until the snapshot is complete,
     /// [`Store::take_back`] can undo this.
-    // RENAME give_way -> set_aside_for_snapshot
-    pub fn give_way(
+    pub fn set_aside_for_snapshot(
         &self,
         database: &Database,
         now: SystemTime,
@@ -70,7 +69,7 @@ impl Store {
         let mut last = 0;
         let mut found = None;
         for aside in self.asides()? {
-            let Some(metadata) = aside.record else { continue };
+            let Some(metadata) = aside.metadata else { continue };
             let is_wanted = metadata.name == *name && metadata.incarnation == Some(incarnation);
             let index = metadata.applied.index;
             if is_wanted && index >= last && aside.directory.join(GAVE_WAY).exists() {
@@ -169,7 +168,7 @@ impl Store {
     pub fn pages_aside(&self, name: &DatabaseName) -> Result<Option<PagesAside>, StoreError> {
         let mut last = None;
         for aside in self.asides()? {
-            let Some(metadata) = aside.record else { continue };
+            let Some(metadata) = aside.metadata else { continue };
             if metadata.name != *name || metadata.page_size == 0 {
                 continue;
             }
@@ -254,7 +253,7 @@ impl ForeignDatabase<'_> {
         let prefix = format!("{name}-0-");
         for entry in fs::read_dir(aside)?.flatten() {
             let is_known = entry.file_name().to_string_lossy().starts_with(&prefix)
-                && Record::read(&entry.path().join("record")).is_ok_and(|metadata| {
+                && DatabaseMetadata::read(&entry.path().join("record")).is_ok_and(|metadata| {
                     metadata.is_some_and(|metadata| metadata.position == position)
                 });
             if is_known {
@@ -276,7 +275,7 @@ impl ForeignDatabase<'_> {
         fs::create_dir(&incomplete)?;
         // Remove a failed copy, because the caller's next attempt has another name.
         copy_files(&incomplete).inspect_err(|_| _ = fs::remove_dir_all(&incomplete))?;
-        let metadata = Record { position, ..Record::empty(name.clone()) };
+        let metadata = DatabaseMetadata { position, ..DatabaseMetadata::empty(name.clone()) };
         let metadata = metadata.encode().map_err(io::Error::other)?;
         durable::write(&incomplete.join("record"), &metadata)?;
         durable::write(&incomplete.join(WHY), why.as_bytes())?;

@@ -14,13 +14,12 @@ use super::names::{directories, number_after};
 use crate::error::StoreError;
 use crate::external::error::SqliteFileError;
 use crate::external::sqlite_file::SqliteFile;
-use crate::metadata::Record;
+use crate::metadata::DatabaseMetadata;
 use litefs_py_base::{Checksum, durable};
 
 /// A database in the data directory of a stopped node.
 pub struct StoppedDatabase {
-    // RENAME record -> metadata
-    pub record: Record,
+    pub metadata: DatabaseMetadata,
     directory: PathBuf,
 }
 
@@ -35,12 +34,14 @@ impl StoppedDatabase {
             if number_after(directory.file_name(), "").is_none() {
                 continue; // incomplete or deleted
             }
-            let Some(metadata) = Record::read(&directory.join("record"))? else { continue };
+            let Some(metadata) = DatabaseMetadata::read(&directory.join("record"))? else {
+                continue;
+            };
             if metadata.incarnation.is_some() {
-                found.push(Self { record: metadata, directory });
+                found.push(Self { metadata, directory });
             }
         }
-        found.sort_by(|a, b| a.record.name.cmp(&b.record.name));
+        found.sort_by(|a, b| a.metadata.name.cmp(&b.metadata.name));
         Ok(found)
     }
 
@@ -68,16 +69,16 @@ impl StoppedDatabase {
     /// The database differs from its metadata, because the node was killed; or it cannot be read.
     pub fn open(&self) -> Result<SqliteFile, SqliteFileError> {
         let damaged = |why: String| SqliteFileError::Damaged { path: self.directory.clone(), why };
-        if self.record.pinned.is_some() || has_pinned_file(&self.directory) {
+        if self.metadata.pinned.is_some() || has_pinned_file(&self.directory) {
             let why = "some of its pages are in a separate file: start the node, and stop it with SIGTERM";
             return Err(damaged(why.to_owned()));
         }
         // No file has this name.
         let none = self.directory.join("none");
         let file = SqliteFile::open_parts(&self.path(), &none, &none)?;
-        let expected = self.record.position.checksum;
+        let expected = self.metadata.position.checksum;
         let found = file.checksum()?;
-        if file.pages() != self.record.pages || found != expected {
+        if file.pages() != self.metadata.pages || found != expected {
             return Err(damaged(format!(
                 "its checksum is {:016x}, but by its record it should be {:016x}: start the node, and stop it \
                  with SIGTERM",
@@ -100,7 +101,7 @@ fn has_pinned_file(directory: &Path) -> bool {
 pub fn make_slot(
     database: &SqliteFile,
     directory: &Path,
-    metadata: &Record,
+    metadata: &DatabaseMetadata,
     check: bool,
 ) -> Result<Checksum, SqliteFileError> {
     fs::create_dir_all(directory).map_err(SqliteFileError::io("make", directory))?;
@@ -114,12 +115,16 @@ pub fn make_slot(
 ///
 /// # Errors
 /// The file system reports an error.
-pub fn move_into_slot(file: &Path, directory: &Path, metadata: &Record) -> io::Result<()> {
+pub fn move_into_slot(
+    file: &Path,
+    directory: &Path,
+    metadata: &DatabaseMetadata,
+) -> io::Result<()> {
     durable::make_directory(directory)?;
-    durable::take(file, &directory.join("database"))?;
+    durable::move_file(file, &directory.join("database"))?;
     write_metadata(directory, metadata)
 }
 
-fn write_metadata(directory: &Path, metadata: &Record) -> io::Result<()> {
+fn write_metadata(directory: &Path, metadata: &DatabaseMetadata) -> io::Result<()> {
     durable::write(&directory.join("record"), &metadata.encode().map_err(io::Error::other)?)
 }

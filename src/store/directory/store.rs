@@ -20,7 +20,7 @@ use super::recovery::{Slot, Start, recover_all};
 use crate::database::Database;
 use crate::error::{StoreError, io_at};
 use crate::files::page_file::PageFile;
-use crate::metadata::Record;
+use crate::metadata::DatabaseMetadata;
 use litefs_py_base::{DatabaseName, EntryId, Incarnation, durable};
 
 /// The number of digits in the largest possible slot number.
@@ -85,8 +85,7 @@ impl LastSlot {
 }
 
 /// The databases that a start found.
-// RENAME Recovered -> RecoveredDatabases
-pub struct Recovered {
+pub struct RecoveredDatabases {
     /// The usable databases. The caller replays the Raft log for each from after `metadata().applied`, and then calls
     /// [`History::finish_recovery`](crate::History::finish_recovery).
     pub databases: Vec<Arc<Database>>,
@@ -99,7 +98,7 @@ impl Store {
     ///
     /// # Errors
     /// The directory itself cannot be used, or the disk is full. A damaged database is not an error, and is set aside.
-    pub fn open(dir: &Path, now: SystemTime) -> Result<(Store, Recovered), StoreError> {
+    pub fn open(dir: &Path, now: SystemTime) -> Result<(Store, RecoveredDatabases), StoreError> {
         Self::start(dir, now, Start::Afresh)
     }
 
@@ -112,7 +111,7 @@ impl Store {
         dir: &Path,
         now: SystemTime,
         start: Start,
-    ) -> Result<(Store, Recovered), StoreError> {
+    ) -> Result<(Store, RecoveredDatabases), StoreError> {
         let dbs = dir.join("dbs");
         let aside = dir.join("aside");
         for directory in [&dbs, &aside] {
@@ -166,7 +165,7 @@ impl Store {
         }
         let databases = slots.databases.values().cloned().collect();
         drop(slots);
-        Ok((store, Recovered { databases, set_aside }))
+        Ok((store, RecoveredDatabases { databases, set_aside }))
     }
 
     /// Creates an empty database. Only this node knows it until the first commit.
@@ -175,7 +174,7 @@ impl Store {
         let id = slots.next_id();
         let directory = self.dbs.join(id.to_string());
         fs::create_dir(&directory).map_err(io_at("creating the directory", &directory))?;
-        let metadata = Record::empty(name.clone());
+        let metadata = DatabaseMetadata::empty(name.clone());
         metadata.write(&directory.join("record"))?;
         durable::sync_directory(&self.dbs).map_err(io_at("syncing the directory", &self.dbs))?;
         let database = Arc::new(Database::open(id, &directory, 1, metadata)?);
@@ -187,7 +186,7 @@ impl Store {
     /// not at all.
     fn open_new(
         &self,
-        fill: impl FnOnce(&Path) -> Result<Record, StoreError>,
+        fill: impl FnOnce(&Path) -> Result<DatabaseMetadata, StoreError>,
     ) -> Result<Arc<Database>, StoreError> {
         let id = self.slots.lock().next_id();
         let unfinished = self.dbs.join(format!("{NEW}{id}"));
@@ -248,7 +247,7 @@ impl Store {
         entry: EntryId,
         incarnation: Incarnation,
     ) -> Result<Arc<Database>, StoreError> {
-        let metadata = Record {
+        let metadata = DatabaseMetadata {
             name: name.clone(),
             incarnation: Some(incarnation),
             applied: entry,
@@ -259,7 +258,7 @@ impl Store {
         };
         let database = self.open_new(|unfinished| {
             let file = unfinished.join("database");
-            durable::take(&pages.path, &file)
+            durable::move_file(&pages.path, &file)
                 .map_err(io_at("putting a snapshot in place", &file))?;
             metadata.write(&unfinished.join("record"))?;
             Ok(metadata)
@@ -278,10 +277,9 @@ impl Store {
     ///
     /// # Errors
     /// The file system reports an error.
-    // RENAME give_back -> undo_create_from
-    pub fn give_back(&self, database: &Database, to: &Path) -> Result<(), StoreError> {
+    pub fn undo_create_from(&self, database: &Database, to: &Path) -> Result<(), StoreError> {
         let file = database.directory().join("database");
-        durable::take(&file, to).map_err(io_at("taking a snapshot back", &file))?;
+        durable::move_file(&file, to).map_err(io_at("taking a snapshot back", &file))?;
         self.delete(database)
     }
 }

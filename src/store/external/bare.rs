@@ -31,37 +31,33 @@ const GONE: &[u8] =
 
 /// The content of a bare mount point.
 #[derive(Debug, Default, PartialEq, Eq)]
-// RENAME Bare -> BareContents
-pub struct Bare {
+pub struct BareContents {
     /// Paths of empty databases.
-    // RENAME nothing -> empty_databases
-    pub nothing: Vec<PathBuf>,
+    pub empty_databases: Vec<PathBuf>,
     /// Names of everything else.
-    // RENAME rest -> other_names
-    pub rest: Vec<String>,
+    pub other_names: Vec<String>,
 }
 
 /// Lists the directory. Changes nothing.
 ///
 /// # Errors
 /// The directory cannot be read.
-// RENAME look -> inspect
-pub fn look(directory: &Path) -> io::Result<Bare> {
-    let mut bare = Bare::default();
+pub fn inspect(directory: &Path) -> io::Result<BareContents> {
+    let mut bare = BareContents::default();
     for entry in std::fs::read_dir(directory)? {
         let entry = entry?;
         if entry.file_type()?.is_file() && holds_nothing(&entry.path()).unwrap_or(false) {
-            bare.nothing.push(entry.path());
+            bare.empty_databases.push(entry.path());
         } else {
-            bare.rest.push(entry.file_name().to_string_lossy().into_owned());
+            bare.other_names.push(entry.file_name().to_string_lossy().into_owned());
         }
     }
     // A wal-index alone is useless, so it counts as empty.
-    if bare.rest.iter().all(|name| is_index(Path::new(name))) {
-        bare.nothing.extend(bare.rest.drain(..).map(|name| directory.join(name)));
+    if bare.other_names.iter().all(|name| is_index(Path::new(name))) {
+        bare.empty_databases.extend(bare.other_names.drain(..).map(|name| directory.join(name)));
     }
-    bare.nothing.sort_unstable();
-    bare.rest.sort_unstable();
+    bare.empty_databases.sort_unstable();
+    bare.other_names.sort_unstable();
     Ok(bare)
 }
 
@@ -69,27 +65,28 @@ pub fn look(directory: &Path) -> io::Result<Bare> {
 ///
 /// # Errors
 /// The directory cannot be read or changed.
-pub fn clear(directory: &Path) -> io::Result<Left> {
-    let Bare { nothing, rest } = look(directory)?;
+pub fn clear(directory: &Path) -> io::Result<RemainingFiles> {
+    let BareContents { empty_databases: nothing, other_names: rest } = inspect(directory)?;
     if !rest.is_empty() {
-        return Ok(Left::Files(rest));
+        return Ok(RemainingFiles::Files(rest));
     }
     for path in nothing {
         if !remove_empty(&path)? {
-            return Ok(Left::InUse(path.file_name().unwrap_or_default().to_string_lossy().into()));
+            return Ok(RemainingFiles::InUse(
+                path.file_name().unwrap_or_default().to_string_lossy().into(),
+            ));
         }
         tracing::warn!(
             path = %path.display(),
             "removed an empty database that a program had created in the bare mount point"
         );
     }
-    Ok(Left::Nothing)
+    Ok(RemainingFiles::Nothing)
 }
 
 /// What [`clear`] has left in the directory.
 #[derive(Debug, PartialEq, Eq)]
-// RENAME Left -> RemainingFiles
-pub enum Left {
+pub enum RemainingFiles {
     Nothing,
     /// The names of files with content.
     Files(Vec<String>),
@@ -154,15 +151,15 @@ mod tests {
     fn empty_databases_are_removed_and_open_connections_get_an_error() {
         let directory = tempfile::tempdir().unwrap();
         let at = |name: &str| directory.path().join(name);
-        assert_eq!(clear(directory.path()).unwrap(), Left::Nothing);
+        assert_eq!(clear(directory.path()).unwrap(), RemainingFiles::Nothing);
         let plain = Connection::open(at("a.db")).unwrap();
         plain.query_row("SELECT count(*) FROM sqlite_schema", [], |_| Ok(())).unwrap();
         Connection::open(at("b.db")).unwrap().pragma_update(None, "journal_mode", "wal").unwrap();
         fs::write(at("c.db-wal"), "").unwrap();
         fs::write(at("c.db-shm"), vec![7_u8; 32768]).unwrap();
         assert!(at("a.db").exists() && fs::metadata(at("b.db")).unwrap().len() > 0);
-        assert_eq!(look(directory.path()).unwrap().nothing.len(), 4);
-        assert_eq!(clear(directory.path()).unwrap(), Left::Nothing);
+        assert_eq!(inspect(directory.path()).unwrap().empty_databases.len(), 4);
+        assert_eq!(clear(directory.path()).unwrap(), RemainingFiles::Nothing);
         assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 0);
         let told = plain.execute("CREATE TABLE t(x)", []).unwrap_err();
         assert_eq!(told.sqlite_error_code(), Some(rusqlite::ErrorCode::NotADatabase), "{told}");
@@ -182,11 +179,14 @@ mod tests {
             database.execute_batch(statement).unwrap();
             drop(database);
             let rest = vec!["empty.db-shm".to_owned(), name.to_owned()];
-            assert_eq!(clear(directory.path()).unwrap(), Left::Files(rest));
+            assert_eq!(clear(directory.path()).unwrap(), RemainingFiles::Files(rest));
             assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 3);
         }
         let directory = tempfile::tempdir().unwrap();
         fs::create_dir(directory.path().join("lost+found")).unwrap();
-        assert_eq!(clear(directory.path()).unwrap(), Left::Files(vec!["lost+found".into()]));
+        assert_eq!(
+            clear(directory.path()).unwrap(),
+            RemainingFiles::Files(vec!["lost+found".into()])
+        );
     }
 }

@@ -35,24 +35,21 @@ const SCHEMA_COOKIE: Range<usize> = 40..44;
 
 /// The XOR of the checksums of pages other than page 1.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-// RENAME LaterPages -> LaterPagesChecksum
-pub struct LaterPages(Checksum);
+pub struct LaterPagesChecksum(Checksum);
 
-impl LaterPages {
+impl LaterPagesChecksum {
     /// The checksum of no pages.
     pub const NONE: Self = Self(Checksum(Checksum::FLAG));
 
     /// Computes the checksum of the complete pages in `bytes`, which were read from `offset` of a database.
-    // RENAME of -> from_pages
-    pub fn of(page_size: u32, offset: u64, bytes: &[u8]) -> Self {
+    pub fn from_pages(page_size: u32, offset: u64, bytes: &[u8]) -> Self {
         let sums = later_pages(page_size, offset, bytes).map(|(at, page)| page_checksum(at, page));
         Self(sums.fold(Self::NONE.0, Checksum::toggle))
     }
 
     /// Returns the checksum of these pages together with `others`.
     #[must_use]
-    // RENAME and -> combine
-    pub fn and(self, others: Self) -> Self {
+    pub fn combine(self, others: Self) -> Self {
         Self(self.0.toggle(others.0))
     }
 }
@@ -102,8 +99,7 @@ impl PageWriter {
     }
 
     /// Whether the pages of a database with the header `original` can be written into this copy.
-    // RENAME fits -> accepts_pages_of
-    pub fn fits(&self, original: &DatabaseHeader) -> bool {
+    pub fn accepts_pages_of(&self, original: &DatabaseHeader) -> bool {
         // An extension may keep a checksum in reserved bytes, which would not cover [`OWN_BYTES`].
         original.page_size == self.header.page_size
             && original.reserved == 0
@@ -154,7 +150,7 @@ impl PageWriter {
     ///
     /// # Errors
     /// The file is no database of a mount, or SQLite fails.
-    pub fn checksum(self) -> Result<LaterPages, SqliteFileError> {
+    pub fn checksum(self) -> Result<LaterPagesChecksum, SqliteFileError> {
         // A reader keeps the daemon from changing the journal mode, and with it the first page.
         let begin = || {
             if self.connection.is_autocommit() {
@@ -171,7 +167,7 @@ impl PageWriter {
             .and_then(|(_txid, hex)| u64::from_str_radix(hex, 16).ok());
         let why = "it has no position".to_owned();
         let sum = sum.ok_or(SqliteFileError::Damaged { path, why })?;
-        Ok(LaterPages(Checksum(sum).toggle(page_checksum(1, &first_page))))
+        Ok(LaterPagesChecksum(Checksum(sum).toggle(page_checksum(1, &first_page))))
     }
 
     /// Whether the copy has every page of `file`, apart from the counters in the header that each commit sets.
@@ -180,7 +176,8 @@ impl PageWriter {
     /// The database is not on a mount, or one of the two cannot be read.
     pub fn has_content_of(self, file: &SqliteFile) -> Result<bool, SqliteFileError> {
         let first_page = file.page(1)?;
-        let later_pages = LaterPages(file.checksum()?.toggle(page_checksum(1, &first_page)));
+        let later_pages =
+            LaterPagesChecksum(file.checksum()?.toggle(page_checksum(1, &first_page)));
         let [copy, original] = [self.first_page.clone(), first_page].map(|mut page| {
             for counter in OWN_BYTES.into_iter().chain([PAGE_COUNT, SCHEMA_COOKIE]) {
                 page[counter].fill(0);
@@ -195,8 +192,7 @@ impl PageWriter {
     ///
     /// # Errors
     /// The file is no database, or cannot be written.
-    // RENAME even_out -> fix_page_count
-    pub fn even_out(path: &Path) -> Result<(), SqliteFileError> {
+    pub fn fix_page_count(path: &Path) -> Result<(), SqliteFileError> {
         let fix = || {
             let file = fs::File::options().read(true).write(true).open(path)?;
             let mut head = [0; header::SIZE];
@@ -253,7 +249,7 @@ mod tests {
             Connection::open(&from).unwrap().execute_batch(&first).unwrap();
             // It was copied while it grew.
             fs::write(&to, [fs::read(&from).unwrap(), vec![7; 8192]].concat()).unwrap();
-            PageWriter::even_out(&to).unwrap();
+            PageWriter::fix_page_count(&to).unwrap();
             assert!(SqliteFile::open(&to).unwrap().ends_with_last_page().unwrap());
             let original = Connection::open(&from).unwrap();
             let changes =
@@ -270,7 +266,7 @@ mod tests {
             let sum = SqliteFile::open(&to).unwrap().checksum().unwrap();
             fs::write(beside(&to, "-pos"), format!("{:016x}/{:016x}\n", 1, sum.0)).unwrap();
             let found = PageWriter::begin(&to).unwrap().checksum().unwrap();
-            assert_eq!(found, LaterPages::of(4096, 0, &bytes_of(&from)));
+            assert_eq!(found, LaterPagesChecksum::from_pages(4096, 0, &bytes_of(&from)));
         }
     }
 }

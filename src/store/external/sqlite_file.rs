@@ -35,7 +35,7 @@ pub struct SqliteFile {
     journal: PathBuf,
     main: File,
     /// The stamps of the file and its WAL when they were opened.
-    stamps: [Option<Stamp>; 2],
+    stamps: [Option<FileStamp>; 2],
     /// The committed frames of the WAL, or `None` if it has none.
     frames: Option<CommittedFrames>,
     header: DatabaseHeader,
@@ -45,8 +45,7 @@ pub struct SqliteFile {
 }
 
 /// Describes a database that [`SqliteFile::encode`] has written as the first transaction of a new history.
-// RENAME Encoded -> EncodedDatabase
-pub struct Encoded {
+pub struct EncodedDatabase {
     /// The transaction number, which is 1, and the checksum of the database.
     pub position: Position,
     pub page_size: u32,
@@ -198,8 +197,7 @@ impl SqliteFile {
     }
 
     /// Whether [`Self::open_until`] was given a limit, so that the end of the WAL is ignored.
-    // RENAME is_cut -> has_wal_limit
-    pub fn is_cut(&self) -> bool {
+    pub fn has_wal_limit(&self) -> bool {
         self.is_cut
     }
 
@@ -239,7 +237,7 @@ impl SqliteFile {
         timestamp_ms: i64,
         as_wal: bool,
         progress: Progress<'_>,
-    ) -> Result<(W, Encoded), SqliteFileError> {
+    ) -> Result<(W, EncodedDatabase), SqliteFileError> {
         let ltx = |source| SqliteFileError::Ltx { path: self.path.clone(), source };
         let header = Header {
             page_size: self.header.page_size,
@@ -265,7 +263,7 @@ impl SqliteFile {
             encoder.page(pgno, page).map_err(ltx)
         })?;
         let (to, _trailer) = encoder.finish(sum).map_err(ltx)?;
-        let encoded = Encoded {
+        let encoded = EncodedDatabase {
             position: Position { txid: Txid(1), checksum: sum },
             page_size: self.header.page_size,
             pages: self.pages,
@@ -391,8 +389,8 @@ impl<D: Borrow<SqliteFile>> Read for Reader<D> {
     }
 }
 
-fn stamp(path: &Path) -> Result<Option<Stamp>, SqliteFileError> {
-    Stamp::of(path).map_err(SqliteFileError::io("read", path))
+fn stamp(path: &Path) -> Result<Option<FileStamp>, SqliteFileError> {
+    FileStamp::for_path(path).map_err(SqliteFileError::io("read", path))
 }
 
 /// The committed frames of a WAL file, found as SQLite finds them when it recovers one. This takes 8 bytes of memory
@@ -469,21 +467,19 @@ fn fill(reader: &mut impl Read, buffer: &mut [u8]) -> io::Result<bool> {
 
 /// The size, modification time and change time of a file. Any write changes one of them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-// RENAME Stamp -> FileStamp
-pub struct Stamp {
+pub struct FileStamp {
     pub bytes: u64,
     /// The two times are in seconds and nanoseconds.
     modified: (i64, i64),
     changed: (i64, i64),
 }
 
-impl Stamp {
+impl FileStamp {
     /// Reads the stamp of a file. Returns `None` if the file does not exist.
     ///
     /// # Errors
     /// The file's attributes cannot be read.
-    // RENAME of -> for_path
-    pub fn of(path: &Path) -> io::Result<Option<Self>> {
+    pub fn for_path(path: &Path) -> io::Result<Option<Self>> {
         match fs::metadata(path) {
             Ok(found) => Ok(Some(Self {
                 bytes: found.len(),
@@ -504,8 +500,8 @@ mod tests {
     fn a_file_that_cannot_be_examined_does_not_count_as_missing() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("wal");
-        assert_eq!(Stamp::of(&path).unwrap(), None);
+        assert_eq!(FileStamp::for_path(&path).unwrap(), None);
         std::os::unix::fs::symlink(&path, &path).unwrap();
-        assert!(Stamp::of(&path).is_err());
+        assert!(FileStamp::for_path(&path).is_err());
     }
 }

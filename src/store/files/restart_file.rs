@@ -48,8 +48,7 @@ pub enum RestartValue {
 
 /// What the previous daemon saved about the applications that have the database open, still encoded.
 #[derive(Debug)]
-// RENAME Inherited -> InheritedRestartState
-pub struct Inherited {
+pub struct InheritedRestartState {
     /// The open files and locks of the applications. It is empty if none has the database open.
     pub users: Vec<u8>,
     /// The changes that were appended to `users`, oldest first.
@@ -223,7 +222,7 @@ impl RestartFile {
     }
 
     /// Reads the users with their changes, and the last proposal.
-    pub fn inherited(&self) -> Inherited {
+    pub fn inherited(&self) -> InheritedRestartState {
         let proposal = self.read(RestartValue::Proposal);
         let view = &self.writer.lock().view;
         let users = newest(view, RestartValue::Users).unwrap_or_default();
@@ -236,7 +235,7 @@ impl RestartFile {
             address.start += item_words(change.bytes.len());
             changes_of_users.push(change.bytes);
         }
-        Inherited { users: users.bytes, changes_of_users, proposal }
+        InheritedRestartState { users: users.bytes, changes_of_users, proposal }
     }
 }
 

@@ -93,8 +93,7 @@ impl OwnConnection {
     }
 
     /// Lays these pages over the base. They must have been made at the base's position.
-    // RENAME show -> set_overlay
-    pub fn show(&mut self, overlay: &OwnPages) {
+    pub fn set_overlay(&mut self, overlay: &OwnPages) {
         let state = Some(CachedState { position: self.position(), overlay_serial: overlay.serial });
         let mut view = self.view.lock();
         let base_pages = view.base.as_ref().map_or(0, |base| base.point.pages);
@@ -108,8 +107,7 @@ impl OwnConnection {
 
     /// Moves the pages that SQLite has committed into `overlay`, which is the one that was set. Returns whether there
     /// were any.
-    // RENAME keep -> move_writes_into
-    pub fn keep(&mut self, overlay: &mut OwnPages) -> bool {
+    pub fn move_writes_into(&mut self, overlay: &mut OwnPages) -> bool {
         let position = self.position();
         let mut view = self.view.lock();
         if view.written.is_empty() {

@@ -11,6 +11,6 @@ pub mod scrub;
 mod snapshot;
 
 pub use image::Image;
-pub use reader::Reading;
-pub use scrub::Scrubbed;
+pub use reader::IncrementalRead;
+pub use scrub::ScrubFindings;
 pub use snapshot::Snapshot;

@@ -113,13 +113,15 @@ impl<'a> Readers<'a> {
         watch: &'a PageWatch,
         changed: &mut PageSet,
         sums: Option<&mut Vec<u64>>,
-    ) -> Result<Reading<'a>, StoreError> {
+    ) -> Result<IncrementalRead<'a>, StoreError> {
         for _ in 0..ATTEMPTS {
             let reading = match self.choice.journal_mode()? {
-                JournalMode::Wal => Reading::new(self.history, watch, self.begin_read()?, None),
+                JournalMode::Wal => {
+                    IncrementalRead::new(self.history, watch, self.begin_read()?, None)
+                }
                 JournalMode::Rollback => {
                     let (point, sums) = self.begin_unlocked_read()?;
-                    Reading::new(self.history, watch, point, Some(sums))
+                    IncrementalRead::new(self.history, watch, point, Some(sums))
                 }
             };
             let state = self.history.state();
@@ -308,8 +310,7 @@ impl<'a> Readers<'a> {
 /// and could never begin while a program has exclusive use of the database. So the file is read without a lock. That is
 /// safe because the file holds only committed pages, transactions save the pages that they overwrite (`OldPages`), and
 /// each page is compared with the checksum that it had at the beginning.
-// RENAME Reading -> IncrementalRead
-pub struct Reading<'a> {
+pub struct IncrementalRead<'a> {
     history: &'a History,
     watch: &'a PageWatch,
     point: ReadPoint,
@@ -317,7 +318,7 @@ pub struct Reading<'a> {
     unlocked: Option<Vec<u64>>,
 }
 
-impl<'a> Reading<'a> {
+impl<'a> IncrementalRead<'a> {
     fn new(
         history: &'a History,
         watch: &'a PageWatch,

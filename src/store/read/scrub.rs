@@ -32,15 +32,13 @@ const CONFIRMATIONS: u32 = 5;
 
 /// The result of reading all pages.
 #[derive(Debug, Clone, PartialEq, Eq)]
-// RENAME Scrubbed -> ScrubFindings
-pub struct Scrubbed {
+pub struct ScrubFindings {
     /// The transaction number and the checksum of the state that was read.
     pub position: Position,
     /// How many pages were read.
     pub pages: u32,
     /// The numbers of the corrupted pages.
-    // RENAME rotten -> corrupt_pages
-    pub rotten: Vec<u32>,
+    pub corrupt_pages: Vec<u32>,
 }
 
 /// Compares the pages of one database with their checksums, and replaces those that differ.
@@ -75,8 +73,7 @@ impl<'a> Scrubber<'a> {
     ///
     /// The kernel caches pages, so only the first read of a page comes through here. A page is skipped if the WAL has a
     /// newer frame of it: SQLite then reads the frame, which has its own checksum.
-    // RENAME suspect -> find_suspect_page
-    pub fn suspect(&self, offset: u64, bytes: &[u8]) -> Option<u32> {
+    pub fn find_suspect_page(&self, offset: u64, bytes: &[u8]) -> Option<u32> {
         let (size, pages) = {
             let state = self.history.state();
             // The file and the checksums need not agree during a replay of the Raft log, or in the middle of a local
@@ -114,7 +111,7 @@ impl<'a> Scrubber<'a> {
     ///
     /// # Errors
     /// After `Busy` or `Unpublished`, try again in a moment. All others are I/O errors.
-    pub fn scrub(&self, pause: &dyn Fn()) -> Result<Scrubbed, StoreError> {
+    pub fn scrub(&self, pause: &dyn Fn()) -> Result<ScrubFindings, StoreError> {
         let mut snapshot = self.readers.snapshot(0, 0)?;
         let position = snapshot.position;
         let pages = snapshot.pages;
@@ -132,7 +129,7 @@ impl<'a> Scrubber<'a> {
         // A transaction may have changed a page since the snapshot began, so read the suspects
         // again.
         let rotten = if suspects.is_empty() { suspects } else { self.still_corrupt(suspects)? };
-        Ok(Scrubbed { position, pages, rotten })
+        Ok(ScrubFindings { position, pages, corrupt_pages: rotten })
     }
 
     /// Returns the suspects that have a wrong checksum in each of [`CONFIRMATIONS`] new read transactions.
@@ -155,8 +152,7 @@ impl<'a> Scrubber<'a> {
     ///
     /// # Errors
     /// As [`Self::scrub`].
-    // RENAME sound_page -> read_intact_page
-    pub fn sound_page(&self, pgno: u32) -> Result<Option<Vec<u8>>, StoreError> {
+    pub fn read_intact_page(&self, pgno: u32) -> Result<Option<Vec<u8>>, StoreError> {
         let mut snapshot = self.readers.snapshot(0, 0)?;
         if pgno == 0 || pgno > snapshot.pages || !snapshot.is_intact(pgno, self.history)? {
             return Ok(None);
@@ -219,10 +215,10 @@ mod tests {
     fn a_corrupted_page_is_found_and_repaired_only_with_the_right_bytes() {
         let fixture = Fixture::new(JournalMode::Wal);
         let scrubber = fixture.database.scrubber();
-        let sound = scrubber.sound_page(2).unwrap().unwrap();
+        let sound = scrubber.read_intact_page(2).unwrap().unwrap();
         fixture.corrupt_page_2();
-        assert_eq!(scrubber.suspect(0, &fixture.file()), Some(2));
-        assert_eq!(scrubber.scrub(&|| {}).unwrap().rotten, [2]);
+        assert_eq!(scrubber.find_suspect_page(0, &fixture.file()), Some(2));
+        assert_eq!(scrubber.scrub(&|| {}).unwrap().corrupt_pages, [2]);
         assert!(!scrubber.repair_page(2, &[0; 4096]).unwrap());
         assert!(scrubber.repair_page(2, &sound).unwrap());
         assert!(!scrubber.is_corrupt(2).unwrap());
@@ -233,6 +229,6 @@ mod tests {
     fn an_old_page_in_the_file_is_not_suspect_while_the_wal_has_a_newer_one() {
         let mut fixture = Fixture::new(JournalMode::Wal);
         fixture.append();
-        assert_eq!(fixture.database.scrubber().suspect(0, &fixture.file()), None);
+        assert_eq!(fixture.database.scrubber().find_suspect_page(0, &fixture.file()), None);
     }
 }

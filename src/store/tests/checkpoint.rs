@@ -107,7 +107,7 @@ impl KernelCache for Watch {
         self.calls.lock().unwrap().push((offset, len, backfill));
     }
 
-    fn grown(&self, offset: u64, bytes: &[u8]) {
+    fn announce_growth(&self, offset: u64, bytes: &[u8]) {
         let database = self.database.upgrade().unwrap();
         let mut there = vec![0; bytes.len()];
         database.handles().read_database(offset, &mut there).unwrap();
@@ -242,6 +242,6 @@ fn the_end_of_a_wal_leaves_the_database_whole() {
         (node.database.wal().backfill().unwrap(), node.database.handles().wal_len().unwrap()),
         ((0, 0), 0)
     );
-    assert!(node.database.scrubber().scrub(&|| ()).unwrap().rotten.is_empty());
+    assert!(node.database.scrubber().scrub(&|| ()).unwrap().corrupt_pages.is_empty());
     assert!(!node.database.exclusive_use().end_wal().unwrap(), "nothing is left to copy");
 }

@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 
 use super::{Origin, Transaction, entry, name};
 use crate::checksums::{PageChanges, Preview};
-use crate::{Database, Record};
+use crate::{Database, DatabaseMetadata};
 use litefs_py_base::ports::{ByteRange, DaemonLocks, KernelCache, LockFile, LockKind};
 use litefs_py_base::{EntryId, JournalMode, Position};
 use litefs_py_logic::locks::LockTable;
@@ -42,7 +42,7 @@ impl KernelCache for Mount {
         self.invalidated.lock().push((offset, len));
     }
 
-    fn grown(&self, offset: u64, bytes: &[u8]) {
+    fn announce_growth(&self, offset: u64, bytes: &[u8]) {
         *self.size.lock() = offset + bytes.len() as u64;
     }
 }
@@ -65,7 +65,8 @@ pub struct Fixture {
 impl Fixture {
     pub fn new(mode: JournalMode) -> Self {
         let directory = tempfile::tempdir().unwrap();
-        let database = Database::open(1, directory.path(), 1, Record::empty(name())).unwrap();
+        let database =
+            Database::open(1, directory.path(), 1, DatabaseMetadata::empty(name())).unwrap();
         let mut origin = Origin::new(PAGE_BYTES as u32, mode);
         database.apply_in_place(&origin.run("CREATE TABLE t(v)").ltx[..], entry(1)).unwrap();
         let mount = Arc::new(Mount::default());

@@ -42,7 +42,7 @@ fn a_database_that_nobody_uses_has_no_file_open() {
         assert_eq!(fs::read(database.directory().join("wal")).unwrap(), b"");
     }
     database.checkpoints().make_durable(entry(9), 0).unwrap();
-    assert_eq!(database.record().position, origin.position);
+    assert_eq!(database.metadata().position, origin.position);
     assert_eq!(open_in(dir.path()), 0);
 }
 
@@ -55,7 +55,7 @@ fn a_deleted_database_has_no_file_open() {
     database.apply_in_place(&origin.run("CREATE TABLE t(v)").ltx[..], entry(1)).unwrap();
     let mut reader = database.readers().snapshot(1, 0).unwrap();
     store.delete(&database).unwrap();
-    database.let_go_of_files();
+    database.release_files();
     // A reader that had already started can read to the end.
     std::io::copy(&mut reader, &mut std::io::sink()).unwrap();
     drop(reader);

@@ -153,5 +153,5 @@ fn an_unpublished_commit_blocks_appends_and_snapshots() {
     assert!(matches!(durable, Err(StoreError::Unpublished { .. })));
     node.database.history().publish_if_needed().unwrap();
     node.database.checkpoints().make_durable(entry(99), 0).unwrap();
-    assert_eq!(node.database.record().position, node.database.position());
+    assert_eq!(node.database.metadata().position, node.database.position());
 }

@@ -19,7 +19,7 @@ pub(super) fn copy(node: &Node) -> tempfile::TempDir {
     dir
 }
 
-pub(super) fn open(dir: &Path) -> (Store, Recovered) {
+pub(super) fn open(dir: &Path) -> (Store, RecoveredDatabases) {
     Store::open(dir, SystemTime::UNIX_EPOCH + Duration::from_secs(1000)).unwrap()
 }
 
@@ -28,7 +28,7 @@ pub(super) fn restart(dir: tempfile::TempDir, log: &[Transaction]) -> Node {
     let (store, mut recovered) = open(dir.path());
     assert!(recovered.set_aside.is_empty());
     let database = recovered.databases.pop().unwrap_or_else(|| store.create_slot(&name()).unwrap());
-    let durable = database.record().applied.index;
+    let durable = database.metadata().applied.index;
     for (index, transaction) in (1..).zip(log).skip(durable as usize) {
         database.apply_in_place(&transaction.ltx[..], entry(index)).unwrap();
     }
@@ -88,7 +88,7 @@ proptest! {
                 }
                 Step::Durable => {
                     node.database.checkpoints().make_durable(node.database.applied(), 1 << 30).unwrap();
-                    prop_assert_eq!(node.database.record().position, node.database.position());
+                    prop_assert_eq!(node.database.metadata().position, node.database.position());
                     continue;
                 }
                 Step::HoldReader if wal => {
@@ -154,7 +154,7 @@ proptest! {
             database.apply_in_place(&transaction.ltx[..], entry(index)).unwrap();
             if index as usize == durable + 1 {
                 database.checkpoints().make_durable(entry(index), 1 << 30).unwrap();
-                prop_assert_eq!(database.record().applied, entry(index));
+                prop_assert_eq!(database.metadata().applied, entry(index));
             }
         }
         let replayed = Node::with(copied, store, database);
@@ -200,7 +200,7 @@ fn a_wal_that_is_truncated_while_it_is_pinned_becomes_durable() {
     assert_eq!(application.run("PRAGMA wal_checkpoint(TRUNCATE)"), "0,0,0");
     std::io::copy(&mut pipe, &mut std::io::sink()).unwrap();
     assert_eq!(durable.join().unwrap().map_err(|error| error.to_string()), Ok(()));
-    let metadata = node.database.record();
+    let metadata = node.database.metadata();
     assert_eq!((metadata.applied, metadata.pinned), (last, None));
 }
 
@@ -220,9 +220,9 @@ fn a_pinned_wal_becomes_durable_beside_the_file() {
     let last = node.database.applied();
     let refused = node.database.checkpoints().make_durable(last, 4096);
     assert!(matches!(refused, Err(StoreError::Busy { .. })));
-    assert_eq!(node.database.record().applied, EntryId::default());
+    assert_eq!(node.database.metadata().applied, EntryId::default());
     node.database.checkpoints().make_durable(last, 1 << 20).unwrap();
-    let metadata = node.database.record();
+    let metadata = node.database.metadata();
     assert_eq!((metadata.applied, metadata.pinned), (last, Some(last.index)));
     let pinned = node.database.directory().join(format!("pinned-{}.ltx", last.index));
     assert!(pinned.exists());
@@ -235,7 +235,7 @@ fn a_pinned_wal_becomes_durable_beside_the_file() {
     log.push(origin.run("INSERT INTO t(v) VALUES(1)"));
     node.append(log.last().unwrap()).unwrap();
     node.database.checkpoints().make_durable(node.database.applied(), 0).unwrap();
-    assert_eq!(node.database.record().pinned, None);
+    assert_eq!(node.database.metadata().pinned, None);
     assert!(!pinned.exists());
     restart(copy(&node), &log);
 }
@@ -263,7 +263,7 @@ fn a_damaged_file_is_found_and_set_aside() {
     let now = SystemTime::UNIX_EPOCH + Duration::from_secs(77);
     let aside = store.set_aside(database, now, "damaged").unwrap();
     assert!(aside.directory.ends_with("aside/app.db-1-77"));
-    assert_eq!(aside.record, Some(node.database.record()));
+    assert_eq!(aside.metadata, Some(node.database.metadata()));
     assert!(aside.bytes > end as u64);
     assert!(store.databases().is_empty());
     assert_eq!(fs::read(aside.directory.join("database")).unwrap(), bytes);
@@ -352,7 +352,7 @@ fn a_database_that_gave_way_is_taken_back() {
     let position = node.database.position();
     let life = node.database.incarnation().unwrap();
     let at = SystemTime::UNIX_EPOCH;
-    node.store.give_way(&node.database, at, "").unwrap();
+    node.store.set_aside_for_snapshot(&node.database, at, "").unwrap();
     let dir = node.dir;
 
     let (store, recovered) = open(dir.path());

@@ -60,7 +60,7 @@ fn a_page_that_was_damaged_meanwhile_is_found() {
     let database = recovered.databases.pop().unwrap();
     database.history().finish_recovery().unwrap();
     assert!(database.history().has_checksums_from_file());
-    assert_eq!(database.scrubber().scrub(&|| ()).unwrap().rotten, [4001]);
+    assert_eq!(database.scrubber().scrub(&|| ()).unwrap().corrupt_pages, [4001]);
 }
 
 /// Nothing is replayed, and the frames that applications see stay in the WAL.
@@ -121,7 +121,7 @@ fn the_log_is_not_replayed_into_a_database_whose_files_are_closed() {
         let database = next_start(&dir, Start::Resume);
         assert_eq!((database.position(), database.applied()), (origin.position, entry(3)));
         assert_eq!(database.history().finish_recovery().unwrap(), origin.position);
-        assert_eq!(database.record().applied, entry(1), "it is not durable");
+        assert_eq!(database.metadata().applied, entry(1), "it is not durable");
     }
 }
 

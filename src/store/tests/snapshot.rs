@@ -177,7 +177,7 @@ fn a_file_of_pages_is_installed_beneath_readers() {
         assert_eq!(reader.run("PRAGMA integrity_check"), "ok");
         node.database.checkpoints().make_durable(entry(50), 0).unwrap();
         node.check_file(&theirs.image);
-        assert_eq!(node.database.record().pinned, None);
+        assert_eq!(node.database.metadata().pinned, None);
     }
 }
 
@@ -201,9 +201,9 @@ fn a_file_of_pages_becomes_a_database() {
     let made = node.store.create_from(&name, &file, entry(50), Incarnation(40)).unwrap();
     assert_eq!((made.position(), made.applied()), (theirs.position, entry(50)));
     assert!(!came.exists());
-    assert_eq!(made.record().position, theirs.position);
+    assert_eq!(made.metadata().position, theirs.position);
     // If the name is taken in the meantime, the file is moved back.
-    node.store.give_back(&made, &came).unwrap();
+    node.store.undo_create_from(&made, &came).unwrap();
     assert!(std::fs::read(&came).unwrap() == *theirs.image);
     assert_eq!(node.store.databases().len(), slots);
 }
@@ -243,7 +243,7 @@ fn a_snapshot_that_is_cut_short_is_whole_at_the_next_start() {
         assert_eq!(database.applied(), entry(50));
         database.checkpoints().make_durable(entry(50), 0).unwrap();
         // The pinned file is gone.
-        assert_eq!(database.record().pinned, None);
+        assert_eq!(database.metadata().pinned, None);
         assert!(!database.directory().join("pinned-50.pages").exists());
         let mut file = fs::read(database.directory().join("database")).unwrap();
         file.truncate(theirs.image.len());

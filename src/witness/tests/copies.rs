@@ -14,7 +14,7 @@ const SILENCE_MAX: Duration = Duration::from_secs(5);
 struct Bench {
     lender: Lender,
     uptime: Duration,
-    disk: Record,
+    disk: WitnessRecord,
     writes: usize,
     is_disk_broken: bool,
     /// The last receipt that each process has got.
@@ -22,7 +22,7 @@ struct Bench {
 }
 
 impl Bench {
-    fn started(disk: Record) -> Self {
+    fn started(disk: WitnessRecord) -> Self {
         let lender = Lender::new(disk.clone());
         Self {
             lender,
@@ -254,7 +254,7 @@ fn a_node_that_was_restored_with_the_witness_does_not_overtake_its_partner() {
 
 #[test]
 fn a_witness_without_a_vote_has_nothing_to_wait_for() {
-    assert_eq!(Bench::started(Record::default()).poll(&process(A, 5)), Recognition::Sole);
+    assert_eq!(Bench::started(WitnessRecord::default()).poll(&process(A, 5)), Recognition::Sole);
 }
 
 #[test]

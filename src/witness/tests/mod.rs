@@ -18,12 +18,12 @@ fn entry(term: u64, index: u64) -> Option<EntryId> {
     Some(EntryId { term, index })
 }
 
-fn first_record() -> Record {
+fn first_record() -> WitnessRecord {
     let owner = Some(Owner { id: 7, cluster: "app".into() });
-    Record { owner, voter: Some(W), ..Record::default().emptied() }
+    WitnessRecord { owner, voter: Some(W), ..WitnessRecord::default().emptied() }
 }
 
-fn swap(next: Record) -> Question {
+fn swap(next: WitnessRecord) -> Question {
     let caller = next.holder.map(|node| crate::Caller {
         node,
         process: node.0,
@@ -85,7 +85,7 @@ fn a_borrower_has_all_that_was_committed_at_the_last_swap() {
 #[test]
 fn only_the_record_of_this_vote_lends_it() {
     cov_mark::check!(empty_witness_refuses);
-    assert_eq!(Record::default().may_lend(W, A, entry(1, 1)), Err(LoanRefusal::NoRecord));
+    assert_eq!(WitnessRecord::default().may_lend(W, A, entry(1, 1)), Err(LoanRefusal::NoRecord));
     assert_eq!(first_record().may_lend(NodeId(8), A, entry(1, 1)), Err(LoanRefusal::NoRecord));
 }
 
@@ -114,7 +114,7 @@ fn a_swap_that_cannot_be_written_fails_and_the_fault_is_reported_until_it_ends()
     let obstacle = directory.path().join(".witness.json.tmp");
     fs::create_dir(&obstacle).unwrap();
     let failed = store.answer(swap(first_record()));
-    assert_eq!((failed.is_swapped, failed.record), (false, Record::default()));
+    assert_eq!((failed.is_swapped, failed.record), (false, WitnessRecord::default()));
     assert!(store.answer(Question::default()).fault.is_some());
     fs::remove_dir(&obstacle).unwrap();
     assert_eq!(store.answer(Question::default()).fault, None);
@@ -144,7 +144,8 @@ fn the_format_of_the_record_is_unchanged() {
 #[test]
 fn the_messages_of_version_0_3_0_are_read() {
     let request = r#"{"secret":[1,1,1,1,1,1,1,1,1,1,1,1,1,1,1,1],"swap":{"generation":1,"owner":null,"voter":18446744073709551615,"holder":null,"floor":null}}"#;
-    let record = Record { voter: Some(NodeId(u64::MAX)), ..Record::default().emptied() };
+    let record =
+        WitnessRecord { voter: Some(NodeId(u64::MAX)), ..WitnessRecord::default().emptied() };
     let read: messages::Request = serde_json::from_str(request).unwrap();
     assert_eq!(read.question, swap(record));
     let written = String::from_utf8(messages::encode(&read)).unwrap();

@@ -52,7 +52,7 @@ impl World {
         let Self { left, .. } = self;
         let state = &self.nodes[node];
         let database = &state.database;
-        if state.app == App::Idle && state.habit == Habit::LeavesWal && !database.gate.is_written()
+        if state.app == App::Idle && state.habit == Habit::LeavesWal && !database.gate.has_writer()
         {
             actions.push(Action::LastCheckpoint(node));
         }

@@ -39,10 +39,10 @@ impl World {
             now,
             mode: state.habit.mode(),
             term: state.raft.term,
-            in_touch: true,
-            closed: false,
+            reaches_quorum: true,
+            is_closed_to_writers: false,
             applied: state.applied() as u64,
-            has_leftovers: is_dirty && sees_leftovers,
+            has_uncommitted_changes: is_dirty && sees_leftovers,
             ticket: Ticket { boot: Boot(state.boot), number: state.tickets + 1 },
             lock_wait: Duration::ZERO,
             turn: Duration::ZERO,
@@ -390,7 +390,7 @@ impl World {
 
     /// A new leader asks. What is held is held from it now.
     pub fn held_from(&mut self, node: usize, term: u64) -> Option<Ticket> {
-        let ticket = self.nodes[node].database.gate.held_from(term)?;
+        let ticket = self.nodes[node].database.gate.report_to_new_leader(term)?;
         // Until the leader has said so.
         self.lost.insert((term, node), ticket);
         Some(ticket)

@@ -107,7 +107,7 @@ impl World {
         let entry = self.nodes[node].raft.log[index - 1].clone();
         let id = EntryId { term: entry.term, index: index as u64 };
         match entry.command {
-            None => Arc::make_mut(&mut self.nodes[node].machine).pass(id),
+            None => Arc::make_mut(&mut self.nodes[node].machine).skip(id),
             Some(command) => {
                 let judged = self.as_judged(node, &command);
                 let machine = Arc::make_mut(&mut self.nodes[node].machine);
@@ -167,7 +167,7 @@ impl World {
         for (at, entry) in self.nodes[node].raft.log.iter().take(AT_REST).enumerate() {
             let id = EntryId { term: entry.term, index: at as u64 + 1 };
             match &entry.command {
-                None => machine.pass(id),
+                None => machine.skip(id),
                 Some(command) => drop(machine.apply(id, command)),
             }
         }

@@ -309,7 +309,7 @@ impl World {
         let creator = TransactionId { node: NodeId(9), boot, sequence: 1 };
         let created = commit(creator, None, Position::EMPTY, position(1, 0));
         let mut machine = State::default();
-        machine.pass(EntryId { term: 1, index: 1 });
+        machine.skip(EntryId { term: 1, index: 1 });
         machine.apply(EntryId { term: 1, index: 2 }, &created);
         let log = vec![
             Entry { term: 1, command: None, meant_for: 1 },

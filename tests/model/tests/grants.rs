@@ -10,7 +10,7 @@ use std::time::Duration;
 use litefs_py_base::applications::{ApplicationOptions, InstanceReport};
 use litefs_py_base::{Boot, EntryId, NodeId, TransactionId};
 use litefs_py_logic::cluster::applications::{
-    ApplicationChange, Decision, Fenced, Guard, Report, Scheduler,
+    ApplicationChange, Decision, FenceConfirmation, Guard, Report, Scheduler,
 };
 use litefs_py_logic::cluster::{Change, State};
 use stateright::{Checker, HasDiscoveries, Model, Property};
@@ -120,13 +120,15 @@ impl World {
             with: [].into(),
         };
         self.machines[node].answer = loop {
-            match self.scheduler.hear(self.now, self.state.applications(), &report) {
+            match self.scheduler.handle_report(self.now, self.state.applications(), &report) {
                 Ok(Decision::Change(change)) => self.commit(change),
                 Ok(Decision::Fence) => {
                     self.machines[node].fences += 1;
                     let index = self.state.applications().get(NAME).map_or(0, |one| one.index);
-                    report.fenced =
-                        Some(Fenced { index, first: id(node, self.machines[node].fences) });
+                    report.fenced = Some(FenceConfirmation {
+                        index,
+                        first: id(node, self.machines[node].fences),
+                    });
                 }
                 Ok(Decision::Renew(epoch)) => break Some((epoch, self.now)),
                 Ok(Decision::Wait) | Err(_) => break None,

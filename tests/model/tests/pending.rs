@@ -100,7 +100,7 @@ enum Action {
 }
 
 fn name(database: usize) -> DatabaseName {
-    DatabaseName::of_path(DATABASES[database]).unwrap()
+    DatabaseName::from_path(DATABASES[database]).unwrap()
 }
 
 fn id(sequence: u64) -> TransactionId {
@@ -214,7 +214,8 @@ impl World {
     /// The next daemon has the counters, the WALs and the id of the sent bundle.
     fn crash(&mut self) {
         let sent = self.sent_sequence.map_or_default(|_| self.sent_frames());
-        self.pending = Pending::resume(self.pending.made(), self.pending.progress().settled);
+        self.pending =
+            Pending::resume(self.pending.newest_change(), self.pending.progress().settled);
         for (database, frame) in &sent {
             self.pending.add_sent_commit(&name(*database), frames(*frame), Duration::ZERO);
         }
@@ -254,7 +255,7 @@ impl Model for Commits {
             has_crashed: false,
             has_late_entry: false,
         };
-        let tree = Commit { database: DatabaseName::of_tree(), ..commit(id(3), 0, 0) };
+        let tree = Commit { database: DatabaseName::tree(), ..commit(id(3), 0, 0) };
         for first in [commit(id(1), 0, 0), commit(id(2), 1, 0), tree] {
             world.state.apply(world.next_entry(), &Command::Commit(first));
         }
@@ -299,7 +300,9 @@ impl Model for Commits {
                     Made::Record => next.pending.add_record(),
                 }
             }
-            Action::Answer => next.answer = Some((world.pending.made(), world.history.len())),
+            Action::Answer => {
+                next.answer = Some((world.pending.newest_change(), world.history.len()))
+            }
             Action::TakeBundle => {
                 next.pending.send(Duration::ZERO)?;
                 let with_base = |(at, frame): (usize, u32)| (at, world.heads[at].0, frame);

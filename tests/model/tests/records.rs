@@ -140,10 +140,10 @@ impl World {
             }
             Proposal::Tree { base_txid, .. } => Command::Commit(Commit {
                 id,
-                database: DatabaseName::of_tree(),
+                database: DatabaseName::tree(),
                 incarnation: self
                     .state
-                    .database(&DatabaseName::of_tree())
+                    .database(&DatabaseName::tree())
                     .map(|tree| tree.incarnation),
                 base: position(base_txid),
                 new: position(base_txid + 1),

@@ -302,7 +302,7 @@ impl World {
 
     fn leader(&self) -> Option<usize> {
         self.nodes()
-            .find(|node| self.up(*node).is_some_and(|up| up.raft.leadership().borrow().me_leading))
+            .find(|node| self.up(*node).is_some_and(|up| up.raft.leadership().borrow().is_leader))
     }
 
     // ---- what happens ---------------------------------------------------------------------------

@@ -5,7 +5,7 @@ use std::io;
 use std::time::Duration;
 
 use litefs_py_base::{EntryId, NodeId};
-use litefs_py_witness::{Answer, Caller, Lender, Question, Recognition, Record};
+use litefs_py_witness::{Answer, Caller, Lender, Question, Recognition, WitnessRecord};
 
 use super::{MILLI, SECOND};
 use crate::is_without;
@@ -18,7 +18,7 @@ const SILENCE_MAX: u64 = 5 * SECOND;
 /// What the witness's disk has.
 #[derive(Clone, Default)]
 pub struct Stored {
-    record: Record,
+    record: WitnessRecord,
     /// The last committed entry that a node had reported before the record was written.
     reported: Option<EntryId>,
 }
@@ -58,7 +58,7 @@ impl WitnessMachine {
         }
     }
 
-    pub fn record(&self) -> &Record {
+    pub fn record(&self) -> &WitnessRecord {
         self.lender.record()
     }
 

@@ -362,11 +362,11 @@ fn page_first(hold: &mut Hold, page: u32, commit: u32, fill: u8) -> Result<WalEv
 #[test]
 fn transactions_of_exclusive_use_are_found_if_the_page_comes_first() {
     let mut hold = Hold::new();
-    hold.capture.writer_is_alone();
+    hold.capture.set_exclusive_writer();
     assert!(matches!(page_first(&mut hold, 1, 9, 1).unwrap(), WalEvent::CommitPoint(_)));
     assert!(matches!(page_first(&mut hold, 2, 9, 2), Err(CaptureError::SecondTransaction { .. })));
     hold.capture = hold.capture.next();
-    hold.capture.writer_is_alone();
+    hold.capture.set_exclusive_writer();
     let WalEvent::CommitPoint(second) = page_first(&mut hold, 2, 9, 2).unwrap() else { panic!() };
     assert_eq!(second.latest, [(2, 2)]);
 }
@@ -379,7 +379,7 @@ fn a_page_that_comes_first_does_not_complete_the_commit_frame_of_a_failed_transa
     let at = frame_offset(PAGE, 2);
     hold.write(at, &rewritten_header(7, 9, 1)).unwrap();
     let mut hold = hold.again();
-    hold.capture.writer_is_alone();
+    hold.capture.set_exclusive_writer();
     let WalEvent::CommitPoint(found) = page_first(&mut hold, 3, 9, 3).unwrap() else { panic!() };
     assert_eq!(found.latest, [(3, 2)]);
 }
@@ -396,7 +396,7 @@ fn padding_of_a_spilled_commit_is_recognised_if_the_page_comes_first() {
         hold.tip = next;
     }
     assert_eq!(page_first(&mut hold, 2, 2, 2).unwrap(), WalEvent::Repeat);
-    assert!(!hold.capture.missed(Some(hold.tip)));
+    assert!(!hold.capture.has_missed_commit(Some(hold.tip)));
 }
 
 /// no-lost-ack: after a savepoint was rolled back, SQLite before 3.54 goes on from the checksum of a discarded frame.
@@ -408,7 +408,7 @@ fn a_commit_of_exclusive_use_counts_whatever_its_checksum() {
         let mut hold = hold.again();
         hold.tip.checksum = (1, 2);
         if is_alone {
-            hold.capture.writer_is_alone();
+            hold.capture.set_exclusive_writer();
         }
         assert_eq!(matches!(hold.frame(2, 9, 2).unwrap(), WalEvent::CommitPoint(_)), is_alone);
     }

@@ -27,7 +27,7 @@ mod trials;
 pub use history::{Destination, History, NoRollback, Rollback, oldest_kept};
 pub use instances::{Instance, InstanceGoal, InstanceStep, Instances};
 pub use operation::{Operation, OperationStep, Worker};
-pub use scheduler::{Decision, Fenced, Report, Scheduler};
+pub use scheduler::{Decision, FenceConfirmation, Report, Scheduler};
 pub use steps::OperationConflict;
 pub(super) use table::with_histories;
 pub use table::{

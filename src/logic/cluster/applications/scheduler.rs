@@ -81,8 +81,7 @@ const BACKOFF_UNIT: Duration = Duration::from_millis(250);
 /// A node's statement that it has fenced all open files in the application's directory, so that no earlier instance
 /// writes again.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
-// RENAME Fenced -> FenceConfirmation
-pub struct Fenced {
+pub struct FenceConfirmation {
     /// The application's `index` at the time when the node fenced them.
     pub index: u64,
     /// The node's next transaction. Neither it nor any later one was made through the fenced files.
@@ -119,7 +118,7 @@ pub struct Report {
     #[serde(default)]
     pub disk_steady_ms: u64,
     /// The node's answer to [`Decision::Fence`].
-    pub fenced: Option<Fenced>,
+    pub fenced: Option<FenceConfirmation>,
     /// The applications that have to run on the same machine.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub with: BTreeSet<String>,
@@ -258,14 +257,12 @@ impl Scheduler {
 
     /// Renews the lease of the process that carries out an operation. Returns whether it keeps that lease, provided
     /// that a quorum confirms this leader afterwards.
-    // RENAME hear_worker -> renew_worker_lease
-    pub fn hear_worker(&mut self, now: Duration, name: &str, worker: Worker) -> bool {
+    pub fn renew_worker_lease(&mut self, now: Duration, name: &str, worker: Worker) -> bool {
         self.trials.renew(now, name, worker)
     }
 
     /// Decides what follows from a guard's report. The first report for an unknown application creates it.
-    // RENAME hear -> handle_report
-    pub fn hear(
+    pub fn handle_report(
         &mut self,
         now: Duration,
         apps: &Applications,
@@ -449,7 +446,7 @@ impl Scheduler {
         {
             return decision;
         }
-        let Some(Fenced { first, .. }) = fence else { return Decision::Fence };
+        let Some(FenceConfirmation { first, .. }) = fence else { return Decision::Fence };
         if application.instances.is_none() {
             return propose(Step::Grant(first));
         }
@@ -544,7 +541,7 @@ impl Scheduler {
             }
             let Some(step) = self.due_step(now, apps, name, application) else { continue };
             if let Step::Move(planned) = step {
-                partner_moves.extend(self.followers(apps, name, planned));
+                partner_moves.extend(self.partner_moves(apps, name, planned));
             }
             changes.push(change(name, application, step));
         }

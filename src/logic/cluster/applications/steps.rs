@@ -34,7 +34,7 @@ use litefs_py_base::releases::{
 /// Why a step of an operation is refused.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum OperationConflict {
-    #[error("another {} is under way", .0.word())]
+    #[error("another {} is under way", .0.as_str())]
     Busy(ReleaseKind),
     #[error("it was changed on another machine at the same time; try again")]
     Outdated,

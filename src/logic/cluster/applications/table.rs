@@ -174,8 +174,7 @@ impl ApplicationChange {
 
     /// Stamps the step of an operation with the proposer's time. Other changes have no time.
     #[must_use]
-    // RENAME at -> with_time
-    pub fn at(mut self, unix_ms: i64) -> Self {
+    pub fn with_time(mut self, unix_ms: i64) -> Self {
         if let Self::Operation { time_ms, .. } = &mut self {
             *time_ms = unix_ms;
         }
@@ -220,7 +219,7 @@ pub enum Conflict {
     InUse,
     #[error("this guard has run under another history of the cluster; start it again")]
     History,
-    #[error("its {} is under way; wait for the end, which litefs-py app history shows", .0.word())]
+    #[error("its {} is under way; wait for the end, which litefs-py app history shows", .0.as_str())]
     Operation(ReleaseKind),
 }
 

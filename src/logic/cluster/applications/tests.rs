@@ -95,12 +95,12 @@ impl Leader {
 
     fn try_hear(&mut self, mut report: Report) -> Result<Option<u64>, Conflict> {
         loop {
-            match self.scheduler.hear(self.now, self.state.applications(), &report)? {
+            match self.scheduler.handle_report(self.now, self.state.applications(), &report)? {
                 Decision::Change(change) => self.commit(change).unwrap(),
                 Decision::Fence => {
                     let first = self.next_id(report.node.0);
                     let index = self.state.applications().get(&report.name).unwrap().index;
-                    report.fenced = Some(Fenced { index, first });
+                    report.fenced = Some(FenceConfirmation { index, first });
                 }
                 Decision::Renew(epoch) => return Ok(Some(epoch)),
                 Decision::Wait => return Ok(None),
@@ -126,7 +126,7 @@ impl Leader {
 
     /// Whether a transaction on the newest state of the database is accepted.
     fn writes_as(&mut self, id: TransactionId, path: &str) -> bool {
-        let database = DatabaseName::of_path(path).unwrap();
+        let database = DatabaseName::from_path(path).unwrap();
         let present = self.state.database(&database).copied();
         let base = present.map_or(Position::EMPTY, |present| present.position);
         let commit = Commit {
@@ -161,7 +161,7 @@ fn only_the_holder_changes_the_databases_in_the_directory() {
     leader.hear(idle(1)).unwrap();
     assert!(leader.writes(1, "web/data/app.db") && !leader.writes(2, "web/data/app.db"));
     assert!(!leader.writes(2, "web/new.db") && leader.writes(2, "web2/app.db"));
-    let database = DatabaseName::of_path("web/data/app.db").unwrap();
+    let database = DatabaseName::from_path("web/data/app.db").unwrap();
     let incarnation = leader.state.database(&database).unwrap().incarnation;
     let delete = Command::Delete { id: leader.next_id(2), database, incarnation };
     assert_eq!(leader.state.apply(leader.next_entry(), &delete), Effect::Refused(Refusal::Grant));

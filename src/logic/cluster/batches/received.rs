@@ -72,7 +72,7 @@ impl ReceivedBatches {
     /// Continues from a state, as after a Raft snapshot, in place of the entries before it. Its batches are shown only
     /// on its own tree or a later one, because this node may have missed earlier batches.
     pub fn take_state(&mut self, state: &State) {
-        let tree = state.database(&DatabaseName::of_tree());
+        let tree = state.database(&DatabaseName::tree());
         let tree_txid = tree.map_or(0, |tree| tree.position.txid.0);
         // Only the snapshot of another history has an older tree.
         if tree_txid < self.needed_txid {
@@ -134,8 +134,7 @@ impl ReceivedBatches {
     }
 
     /// Returns the newest record that the log has from this node in this directory.
-    // RENAME last_of -> last_record
-    pub fn last_of(&self, node: NodeId, directory: &str) -> Option<LastRecord> {
+    pub fn last_record(&self, node: NodeId, directory: &str) -> Option<LastRecord> {
         self.last_records.get(&node)?.get(directory).copied()
     }
 }

@@ -57,7 +57,7 @@ impl Log {
     fn first_commit(&self, name: &str) -> Commit {
         Commit {
             id: self.id(1),
-            database: DatabaseName::of_path(name).unwrap_or_else(|_| DatabaseName::of_tree()),
+            database: DatabaseName::from_path(name).unwrap_or_else(|_| DatabaseName::tree()),
             incarnation: None,
             base: Position::EMPTY,
             new: Position { txid: Txid(1), checksum: Checksum(Checksum::FLAG | 5) },

@@ -15,7 +15,7 @@ fn acquire(node: NodeId, session: &str, now_ms: u64) -> LeaseChange {
     LeaseChange::Acquire { node, session: session.into(), ttl_ms: 3000, now_ms }
 }
 
-fn end(node: NodeId, session: &str, end: End, now_ms: u64) -> LeaseChange {
+fn end(node: NodeId, session: &str, end: SessionEnd, now_ms: u64) -> LeaseChange {
     LeaseChange::End { node, session: session.into(), end, now_ms }
 }
 
@@ -34,12 +34,12 @@ fn only_the_chosen_node_takes_a_free_lease() {
     assert_eq!(lease.holder().unwrap().tenure, 1);
     // Repeating the request changes nothing, but a different session of the same node is refused.
     done(&mut lease, &acquire(A, "s", 2));
-    assert_eq!(lease.tenures(), 1);
+    assert_eq!(lease.primary_count(), 1);
     assert_eq!(lease.change(&acquire(A, "u", 3)), Err(Refused::LeaseHeld));
     done(&mut lease, &choose(B));
     assert_eq!(lease.change(&acquire(B, "t", 3)), Err(Refused::LeaseHeld));
-    assert_eq!(lease.change(&end(A, "t", End::Died, 4)), Err(Refused::SessionUnknown));
-    done(&mut lease, &end(A, "s", End::Died, 5));
+    assert_eq!(lease.change(&end(A, "t", SessionEnd::Died, 4)), Err(Refused::SessionUnknown));
+    done(&mut lease, &end(A, "s", SessionEnd::Died, 5));
     // After the lease has ended, nobody gets it until a node is chosen.
     assert_eq!(lease.change(&acquire(A, "u", 6)), Err(Refused::NotChosen));
     assert_eq!(lease.change(&acquire(B, "t", 6)), Err(Refused::NotChosen));
@@ -63,9 +63,9 @@ fn a_session_is_handed_over() {
     assert_eq!((last.before, last.vacant_ms), (Some(A), 0));
     // The previous holder no longer counts, and ending its session does not affect the new holder.
     assert!(!lease.is_free_for(A, "t"));
-    assert_eq!(lease.change(&end(A, "s", End::Died, 3)), Err(Refused::SessionUnknown));
+    assert_eq!(lease.change(&end(A, "s", SessionEnd::Died, 3)), Err(Refused::SessionUnknown));
     assert_eq!(lease.holder().unwrap().node, B);
-    done(&mut lease, &end(B, "s", End::Died, 4));
+    done(&mut lease, &end(B, "s", SessionEnd::Died, 4));
 }
 
 #[test]
@@ -92,7 +92,7 @@ fn changes() -> impl Strategy<Value = LeaseChange> {
         (node, session, 0..99_u64).prop_map(|(node, session, now)| end(
             node,
             &session,
-            End::Expired,
+            SessionEnd::Expired,
             now
         )),
     ]
@@ -128,8 +128,8 @@ proptest! {
                 }
                 (None, None) => {}
             }
-            let tenures = before.tenures() + u64::from(is.is_some());
-            prop_assert_eq!(lease.tenures(), tenures);
+            let tenures = before.primary_count() + u64::from(is.is_some());
+            prop_assert_eq!(lease.primary_count(), tenures);
         }
     }
 }

@@ -1,5 +1,5 @@
 use super::*;
-use crate::cluster::Root;
+use crate::cluster::RootCertificate;
 
 const SECRET: [u8; 32] = [7; 32];
 const KEY: [u8; 32] = [9; 32];
@@ -9,7 +9,7 @@ fn token(id: &str, expires: u64) -> Change {
         id: id.into(),
         secret_sha256: SECRET,
         expires,
-        part: Part::Voter,
+        part: IntendedRole::Voter,
         now: 1000,
     }
 }
@@ -25,7 +25,7 @@ fn admit(token: &str, node: u64, name: &str, now: u64) -> Change {
     }
 }
 
-fn register(node: u64, name: &str, part: Part) -> Change {
+fn register(node: u64, name: &str, part: IntendedRole) -> Change {
     let record = Node { name: name.into(), address: "h:1".into(), part };
     Change::Register { node: NodeId(node), record }
 }
@@ -40,7 +40,7 @@ fn a_token_lets_one_node_in() {
     assert_eq!(registry.change(&admit("a", 4, "n4", 1100)), Err(Refused::TokenExpired));
     assert_eq!(registry, before, "a refused change changes nothing");
     registry.change(&admit("a", 4, "n4", 1099)).unwrap();
-    assert_eq!(registry.part(NodeId(4)), Some(Part::Voter));
+    assert_eq!(registry.intended_role(NodeId(4)), Some(IntendedRole::Voter));
     let used = TokenState::Used { node: NodeId(4), key_sha256: KEY };
     assert_eq!(registry.tokens()["a"].state, used);
     assert_eq!(registry.change(&admit("a", 5, "n5", 1099)), Err(Refused::TokenUsed));
@@ -69,8 +69,8 @@ fn names_and_numbers_are_given_once() {
     assert_eq!(registry.change(&admit("b", 4, "n5", 1000)), Err(Refused::NumberTaken));
     // A token stays unused if the join was refused.
     registry.change(&admit("b", 5, "n5", 1000)).unwrap();
-    registry.change(&register(5, "n5", Part::Removed)).unwrap();
-    assert_eq!(registry.change(&register(5, "n5", Part::Voter)), Err(Refused::NumberTaken));
+    registry.change(&register(5, "n5", IntendedRole::Removed)).unwrap();
+    assert_eq!(registry.change(&register(5, "n5", IntendedRole::Voter)), Err(Refused::NumberTaken));
     // The name can be used again, but the number cannot.
     registry.change(&admit("c", 6, "n5", 1000)).unwrap();
     assert_eq!(registry.change(&admit("d", 5, "n9", 1000)), Err(Refused::NumberTaken));
@@ -97,7 +97,10 @@ fn expired_tokens_are_forgotten_and_the_number_of_tokens_is_limited() {
 #[test]
 fn both_authorities_are_trusted_during_a_rotation() {
     use crate::cluster::Rotation;
-    let root = |name: &str| Root { certificate_pem: format!("{name}\n"), key_pem: "secret".into() };
+    let root = |name: &str| RootCertificate {
+        certificate_pem: format!("{name}\n"),
+        key_pem: "secret".into(),
+    };
     let mut authority = Authority { signs: root("one"), rotation: None };
     assert_eq!(authority.trusted_pem(), "one\n");
     authority.rotation = Some(Rotation::Spreading { next: root("two") });

@@ -313,7 +313,7 @@ proptest! {
 fn a_bundle_is_accepted_whole_and_only_in_its_epoch() {
     use crate::cluster::applications::Step;
     let of = |database: &str, sequence, incarnation, base| Commit {
-        database: DatabaseName::of_path(format!("web/{database}")).unwrap(),
+        database: DatabaseName::from_path(format!("web/{database}")).unwrap(),
         ..transaction(sequence, incarnation, base)
     };
     let mut state = State::default();
@@ -369,11 +369,11 @@ fn the_files_are_imported_once_before_any_change_of_them_and_all_of_it_is_stored
         cursors: [("a".to_owned(), 3), ("b".to_owned(), 4)].into(),
         ..Default::default()
     };
-    let claim = crate::cluster::Claim { term: 1, random: 2 };
+    let claim = crate::cluster::BackupClaim { term: 1, random: 2 };
     let changes = [
         raised(imported.clone()),
         Change::Cursors([("a".to_owned(), 9)].into()),
-        Change::Claims(Claims::of(claim)),
+        Change::Claims(BackupClaims::from_claim(claim)),
         Change::Settings([("webhooks".to_owned(), "null".to_owned())].into()),
         raised(imported),
         Change::Raise { version: ClusterVersion(6), imported: Box::default() },

@@ -133,7 +133,7 @@ fn a_node_that_was_not_heard_keeps_what_it_was_given_since() {
     assert_eq!(locks.tick(ms(0)), [], "the hearing is over by time");
     assert_eq!(ask(&mut locks, 0, 1, 1), [grant(1, 1)]);
     assert_eq!(ask(&mut locks, 1, 2, 1), [recall(1, 1)]);
-    assert_eq!(locks.not_heard(ms(2), NodeId(1)), []);
+    assert_eq!(locks.stop_awaiting_report(ms(2), NodeId(1)), []);
     assert_eq!(locks.holder(&db(0)), Some(NodeId(1)));
 }
 
@@ -212,10 +212,10 @@ fn a_lock_survives_a_restart_of_its_node() {
     ask(&mut locks, 0, 1, 1);
     assert_eq!(locks.node_left(ms(1), NodeId(1), Duration::from_secs(1)), []);
     assert_eq!(ask(&mut locks, 2, 2, 1), [], "nobody is there to be asked for it");
-    assert!(locks.awaits(NodeId(1)));
+    assert!(locks.awaits_return_of(NodeId(1)));
     let returned = locks.node_returned(ms(300), NodeId(1), &held(1));
     assert_eq!((returned.lost, returned.actions), (vec![], vec![recall(1, 1)]));
-    assert!(!locks.awaits(NodeId(1)));
+    assert!(!locks.awaits_return_of(NodeId(1)));
     assert_eq!(release(&mut locks, 301, 1, 1), [grant(2, 1)]);
 }
 
@@ -247,7 +247,7 @@ fn after_the_death_of_the_leader() -> WriteLocks {
     locks.node_left(ms(0), NodeId(1), Duration::from_secs(1));
     locks.first_entry_applied(ms(0));
     locks.reclaim(ms(1), NodeId(2), &[]);
-    assert!(locks.is_open() && locks.awaits(NodeId(1)));
+    assert!(locks.is_open() && locks.awaits_return_of(NodeId(1)));
     locks
 }
 

@@ -91,7 +91,7 @@ impl Applier {
         self.index.grow(regions_for(tip.frame));
         let numbers: Vec<u32> = pages.iter().map(|(page, _)| *page).collect();
         append(&self.index, first, &numbers).unwrap();
-        write_header(&self.index, &IndexHeader::of_tip(&tip, header.change + 1)).unwrap();
+        write_header(&self.index, &IndexHeader::from_tip(&tip, header.change + 1)).unwrap();
         self.lock.execute_batch("ROLLBACK").unwrap();
     }
 }

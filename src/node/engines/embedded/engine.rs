@@ -34,7 +34,7 @@ use litefs_py_base::{DatabaseName, NodeId};
 use litefs_py_commit::Uploads;
 use litefs_py_config::{ChangeError, Config, ConfigView, shared_digests};
 use litefs_py_files::Files;
-use litefs_py_members::Named;
+use litefs_py_members::RosterEntry;
 use litefs_py_mesh::Call;
 use litefs_py_raft::{DatabaseTransfer, Stage};
 
@@ -152,7 +152,7 @@ impl EmbeddedEngine {
         let raft = self.context.raft.status();
         let known = self.context.peers.known();
         // The list of a new node is from its configuration, in which every member votes.
-        let me = self.context.peers.me();
+        let me = self.context.peers.own_id();
         let is_new =
             known.index.is_none() && !self.context.raft.membership().borrow().voters.contains(&me);
         let role = |id: &NodeId| match leader {
@@ -164,7 +164,7 @@ impl EmbeddedEngine {
         known
             .members
             .iter()
-            .map(|(id, Named { name, address })| {
+            .map(|(id, RosterEntry { name, address })| {
                 let progress = raft.peers.get(id);
                 let matched = progress.and_then(|progress| progress.matched);
                 let health = self.services.health.member(*id);
@@ -272,7 +272,7 @@ impl EmbeddedEngine {
                 Stage::Receiving => SnapshotStage::Receiving,
                 Stage::Installing => SnapshotStage::Installing,
             },
-            bytes: transfer.of,
+            bytes: transfer.total,
             done: transfer.done,
             there_before: transfer.before,
             running_ms: u64::try_from(transfer.since.as_millis()).unwrap_or(u64::MAX),
@@ -431,8 +431,8 @@ impl Engine for EmbeddedEngine {
             snapshots_sent: value(&counters.snapshots_sent),
             snapshots_received: value(&counters.snapshots_received),
             set_aside: value(&counters.set_aside),
-            rotten: value(&counters.rotten),
-            mended: value(&counters.mended),
+            corrupt_pages: value(&counters.corrupt_pages),
+            repaired_pages: value(&counters.repaired_pages),
             log_bytes: raft.log_bytes,
             machine: self.machine.last(),
         }
@@ -557,7 +557,7 @@ impl Engine for EmbeddedEngine {
     fn check(&self, database: DatabaseName, timeout: Duration) -> BoxedFuture<'_, CheckedDatabase> {
         Box::pin(async move {
             let known = self.context.peers.known();
-            let copies = known.members.iter().map(async |(id, Named { name, .. })| {
+            let copies = known.members.iter().map(async |(id, RosterEntry { name, .. })| {
                 let copy = if *id == self.id {
                     let read = self.services.scrubber.check_copy(database.clone(), timeout / 2);
                     let late = |_| Copy::Unread { why: format!("not read within {timeout:?}") };

@@ -89,7 +89,7 @@ async fn disconnect_programs(paused: PausedMount, databases: Arc<AllDatabases>, 
     let let_go = move || {
         fd_store::end_inherited_mount(paused.path(), &why);
         for database in databases.all() {
-            database.everybody_left();
+            database.close_all_handles();
         }
     };
     if let Err(error) = run_blocking(let_go).await {

@@ -35,7 +35,7 @@ use crate::{fd_store, sd_status};
 use litefs_py_api as api;
 use litefs_py_base::accounts;
 use litefs_py_base::engine::BackupRequest;
-use litefs_py_commit::{AllDatabases, Intake, Uploads, before_stopping};
+use litefs_py_commit::{AllDatabases, UploadImporter, Uploads, before_stopping};
 use litefs_py_config::{Config, LogLevel};
 use litefs_py_files::Files;
 use litefs_py_mount::{MountWatch, PausedMount, end_by_force};
@@ -102,7 +102,7 @@ pub async fn run(
     parts.context.tasks.spawn(watch_lag(engine, raft, config.data_dir.clone()));
 
     let mut mount_ended = mount.ended();
-    let mount_watch = MountWatch::of(&mount);
+    let mount_watch = MountWatch::new(&mount);
     parts.context.tasks.spawn(Arc::clone(&services.health.disk).watch_mount(mount_watch.clone()));
     let mount_is_gone = async {
         tokio::select! {
@@ -162,7 +162,7 @@ pub async fn run(
     let unmount = move || {
         let unmounted = mount.stop();
         for database in used.all() {
-            database.everybody_left();
+            database.close_all_handles();
         }
         unmounted
     };
@@ -243,7 +243,8 @@ fn start_engine(
     // This cannot fail, because nothing else sets the cell.
     let _ = parts.context.files.set(Arc::clone(&files));
     let databases = Arc::clone(&parts.context.databases);
-    let intake: Arc<dyn Intake> = Arc::new(TreeIntake { databases, files: Arc::clone(&files) });
+    let intake: Arc<dyn UploadImporter> =
+        Arc::new(TreeIntake { databases, files: Arc::clone(&files) });
     let uploads = Uploads::open(&parts.directory.part("imports"), intake);
     let uploads = uploads.map_err(NodeError::io("create the directory for imports"))?;
     Ok(EmbeddedEngine::new(config, &parts.context, services, uploads, Some(files)))

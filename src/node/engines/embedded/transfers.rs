@@ -19,7 +19,7 @@ use litefs_py_base::transfer::{
     Diverged, Export, FilePermissions, Imported, TransferError, Transfers, Upload, UploadId,
     Uploaded,
 };
-use litefs_py_commit::{AllDatabases, Intake};
+use litefs_py_commit::{AllDatabases, UploadImporter};
 use litefs_py_files::{Files, Permissions};
 
 impl Transfers for EmbeddedEngine {
@@ -141,12 +141,12 @@ pub(super) struct TreeIntake {
     pub files: Arc<Files>,
 }
 
-impl Intake for TreeIntake {
+impl UploadImporter for TreeIntake {
     fn must_be_free(&self, name: &DatabaseName) -> Result<(), TransferError> {
         self.databases.must_be_free(name)
     }
 
-    fn take_in(
+    fn import_upload(
         self: Arc<Self>,
         id: UploadId,
         upload: Upload,
@@ -162,7 +162,7 @@ impl Intake for TreeIntake {
                     TransferError::Unavailable(format!("cannot create {name}: {error}"))
                 })?;
             }
-            let imported = Arc::clone(&self.databases).take_in(id, upload, data).await;
+            let imported = Arc::clone(&self.databases).import_upload(id, upload, data).await;
             // An import that is only unavailable may still be committed, and needs its entry then.
             if !matches!(imported, Ok(_) | Err(TransferError::Unavailable(_)))
                 && let Some(entry) = new_entry

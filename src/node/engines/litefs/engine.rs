@@ -34,10 +34,10 @@ use litefs_py_base::transfer::{
     Diverged, Export, Imported, TransferError, Transfers, Upload, UploadId, Uploaded,
 };
 use litefs_py_base::{DatabaseName, Incarnation, Position};
-use litefs_py_commit::{Intake, Uploads, look_through};
+use litefs_py_commit::{UploadImporter, Uploads, verify_upload};
 use litefs_py_config::{ChangeError, Config, ConfigView, JournalPolicy};
 use litefs_py_litefs::{Litefs, LitefsShape, Positions, holds_all_of, litefs_shape};
-use litefs_py_logic::cluster::Tenure;
+use litefs_py_logic::cluster::PrimaryPeriod;
 use litefs_py_supervision::Tasks;
 
 /// How often the files of changed databases are read.
@@ -87,7 +87,7 @@ impl LitefsEngine {
     }
 
     /// Converts the history of the lease into the API's changes of the leader.
-    fn leader_changes(&self, tenures: &VecDeque<Tenure>) -> Vec<LeaderChange> {
+    fn leader_changes(&self, tenures: &VecDeque<PrimaryPeriod>) -> Vec<LeaderChange> {
         let name = |id| self.common.name_of(id);
         let changes = tenures.iter().map(|tenure| LeaderChange {
             term: tenure.number,
@@ -106,7 +106,7 @@ impl LitefsEngine {
     async fn watch_files(self: Arc<Self>) {
         loop {
             let directory = self.litefs.settings().directory.clone();
-            let seen = self.litefs.seen();
+            let seen = self.litefs.cached_status();
             let known = self.shapes.lock().clone();
             let read = tokio::task::spawn_blocking(move || {
                 let one = |(name, at): (String, Position)| {
@@ -136,7 +136,7 @@ impl Engine for LitefsEngine {
     /// Takes the common status, and replaces Raft's leader and lag by LiteFS's primary and lag.
     fn status(&self) -> Status {
         let mut status = self.common.own_status();
-        let seen = self.litefs.seen();
+        let seen = self.litefs.cached_status();
         let lease = self.litefs.lease();
         let holder = lease.holder().map(|holder| holder.node);
         // What LiteFS reported is some moments old; the lease is up to date.
@@ -146,7 +146,7 @@ impl Engine for LitefsEngine {
         status.members = self.common.members(holder);
         status.lag_ms =
             self.litefs.lag().map(|lag| u64::try_from(lag.as_millis()).unwrap_or(u64::MAX));
-        status.not_ready.extend(self.litefs.troubles());
+        status.not_ready.extend(self.litefs.failures());
         let mounted = self.litefs.mounted();
         if seen.running && !mounted {
             status.not_ready.push("LiteFS has not mounted yet".to_owned());
@@ -183,7 +183,7 @@ impl Engine for LitefsEngine {
                 behind: 0,
             })
         };
-        Ok(self.litefs.seen().positions.into_iter().filter_map(one).collect())
+        Ok(self.litefs.cached_status().positions.into_iter().filter_map(one).collect())
     }
 
     /// The directory and all its files have the same permissions.
@@ -197,7 +197,7 @@ impl Engine for LitefsEngine {
 
     fn metrics(&self) -> Metrics {
         Metrics {
-            leader_changes: self.litefs.lease().tenures(),
+            leader_changes: self.litefs.lease().primary_count(),
             set_aside: self.litefs.number_set_aside(),
             ..self.common.metrics()
         }
@@ -332,7 +332,7 @@ impl Transfers for LitefsEngine {
     ) -> BoxedFuture<'_, Result<Export, TransferError>> {
         Box::pin(async move {
             let unavailable = |why: String| TransferError::Unavailable(why);
-            let seen = self.litefs.seen();
+            let seen = self.litefs.cached_status();
             if !seen.positions.contains_key(database.as_str()) {
                 return Err(TransferError::Missing(format!("there is no database {database}")));
             }
@@ -372,12 +372,12 @@ pub struct LitefsIntake {
     pub as_wal: bool,
 }
 
-impl Intake for LitefsIntake {
+impl UploadImporter for LitefsIntake {
     fn must_be_free(&self, name: &DatabaseName) -> Result<(), TransferError> {
         self.litefs.must_be_free(name)
     }
 
-    fn take_in(
+    fn import_upload(
         self: Arc<Self>,
         _id: UploadId,
         upload: Upload,
@@ -385,7 +385,7 @@ impl Intake for LitefsIntake {
     ) -> BoxFuture<'static, Result<Imported, TransferError>> {
         Box::pin(async move {
             let name = upload.database.clone();
-            let looked = tokio::task::spawn_blocking(move || look_through(&upload, &data));
+            let looked = tokio::task::spawn_blocking(move || verify_upload(&upload, &data));
             let outside = match looked.await {
                 Ok(outside) => outside?,
                 Err(_) => {

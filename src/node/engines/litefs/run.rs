@@ -65,7 +65,7 @@ pub fn build(
     let data = directory.path().to_owned();
     let protects = config.mount.immutable == Immutable::Auto;
     Ok(Some(Litefs::new(LitefsParts {
-        me: NodeId(config.node.id),
+        node_id: NodeId(config.node.id),
         mesh: mesh.clone(),
         raft: Arc::clone(raft),
         settings: Settings::new(
@@ -141,7 +141,7 @@ pub async fn run(
     parts.context.tasks.announce_stop();
     // Another node becomes primary first, so that writes elsewhere go on while the application here stops.
     // LiteFS stops last: the application still uses its mount.
-    litefs.give_up(HANDOVER_TIMEOUT).await;
+    litefs.retire(HANDOVER_TIMEOUT).await;
     application.stop(signal).await;
     litefs.stop().await;
     parts.hand_over().await;

@@ -171,7 +171,7 @@ pub async fn receive_pages(
             sender.send(encode(&Reply::RoundReceived)).await?;
             let done = progress.now();
             tracing::info!(
-                database = %done.database, from, bytes = done.of,
+                database = %done.database, from, bytes = done.total,
                 there_before = done.before, seconds = done.since.as_secs_f32(),
                 "a database came from another node"
             );

@@ -80,7 +80,7 @@ impl Pages for Held {
 }
 
 impl Replica for Node {
-    fn begins(&self, _: &State) -> io::Result<()> {
+    fn on_replay_start(&self, _: &State) -> io::Result<()> {
         Ok(())
     }
 

@@ -95,8 +95,7 @@ impl<'a> Partners<'a> {
 
 impl Scheduler {
     /// Returns the changes that take an application's partners along with its move.
-    // RENAME followers -> partner_moves
-    pub fn followers(
+    pub fn partner_moves(
         &self,
         apps: &Applications,
         name: &str,

@@ -258,12 +258,12 @@ fn a_worker_whose_lapse_was_proposed_is_not_renewed() {
     leader.begin(ReleaseKind::Update);
     leader.pass(0);
     leader.now += Duration::from_millis(WORKER_LEASE_MS);
-    assert!(leader.scheduler.hear_worker(leader.now, "web", COMMAND));
+    assert!(leader.scheduler.renew_worker_lease(leader.now, "web", COMMAND));
     leader.pass(WORKER_LEASE_MS);
     assert!(leader.operation().is_some());
     leader.now += Duration::from_secs(1);
     assert!(!leader.scheduler.tick(leader.now, leader.state.applications()).is_empty());
-    assert!(!leader.scheduler.hear_worker(leader.now, "web", COMMAND));
+    assert!(!leader.scheduler.renew_worker_lease(leader.now, "web", COMMAND));
 }
 
 #[test]

@@ -71,7 +71,7 @@ impl Site {
         let planned = scheduler
             .plan_move(*now, state.applications(), (name, application), Some(NodeId(to)))?
             .unwrap();
-        let mut changes = scheduler.followers(state.applications(), name, planned);
+        let mut changes = scheduler.partner_moves(state.applications(), name, planned);
         changes.push(ApplicationChange::Step {
             name: name.into(),
             base: application.index,

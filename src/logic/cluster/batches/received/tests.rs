@@ -13,7 +13,7 @@ fn records(last_number: i64) -> Command {
 fn tree(txid: u64) -> Command {
     Command::Commit(Commit {
         id: ID,
-        database: DatabaseName::of_tree(),
+        database: DatabaseName::tree(),
         incarnation: None,
         base: Position::EMPTY,
         new: Position { txid: Txid(txid), checksum: Checksum(Checksum::FLAG) },
@@ -59,5 +59,5 @@ fn a_node_whose_tree_lags_keeps_the_batches_that_the_state_has_dropped() {
 #[test]
 fn a_batch_that_was_overtaken_does_not_lower_the_last_number() {
     let batches = received(&[tree(1), records(20), records(10)]);
-    assert_eq!(batches.last_of(ID.node, "web").map(|last| last.number), Some(20));
+    assert_eq!(batches.last_record(ID.node, "web").map(|last| last.number), Some(20));
 }
