@@ -1,4 +1,4 @@
-# A node and an application that fails over. Use the same file on each machine; docs/applications/one-machine-at-a-time.md has the steps.
+# A node and an application that fails over. Use the same file on each machine; docs/applications/compose.md has the steps.
 name: litefs-py
 
 services:

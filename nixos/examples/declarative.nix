@@ -1,4 +1,4 @@
-# One machine of three whose configuration and certificates are the operator's (docs/install/cluster.md,
+# One machine of three whose configuration and certificates are the operator's (docs/reference/requirements.md,
 # "Your own certificates").
 { ... }:
 {

@@ -35,7 +35,7 @@ in
       ];
       default = "embedded";
       description = ''
-        What replicates the databases: the daemon, or LiteFS under it (docs/reference/litefs.md). All machines of a
+        What replicates the databases: the daemon, or LiteFS under it (docs/install/litefs.md). All machines of a
         cluster need the same.
       '';
     };

@@ -49,7 +49,7 @@ BLOCKS = [block for page in PAGES if page not in OTHERS for block in blocks(page
 # Blocks are identified by how they begin.
 SHOWN = [
     *("clients", "litefs-py: cluster", "event: position", "[app] At risk"),
-    *("application (anything", "data_dir/", "/mnt/backup/app/"),
+    *("application (anything", "/mnt/backup/app/"),
 ]
 ELSEWHERE = {
     "make demo": "the step demo of `make verify` runs it, and CI runs `make test`",
@@ -219,7 +219,7 @@ def test_a_page_sets_up_three_nodes_from_scratch(places, page):
     for place in places.values():
         assert place.is_ready()
     assert page != "docs/install/cluster.md" or said.endswith("\nhello\n")
-    if page == "docs/reference/litefs.md":
+    if page == "docs/install/litefs.md":
         assert said.endswith("\nhello\n")
         assert places["n2"].sh("cat /litefs/.primary").stdout.strip() == "n1"
         # The fixture `cluster` then sets up the default engine again.

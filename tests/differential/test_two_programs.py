@@ -1,4 +1,13 @@
-"""no-lost-ack for any program: a call on the mount succeeds only if it does what it does on a local disk."""
+"""no-lost-ack for any program: a call on the mount succeeds only if it does what it does on a local disk.
+
+Two programs take turns on one file, as a plan (plans.py) says. The second one runs on the same node or on another, and has
+either the directory, or only the file, bound as into a container. Each plan runs in a local directory and then on the mount,
+with a barrier before each call. At the end, a third node reads the file. verdicts.py says when a run has failed. Plans leave
+out what loses data on a disk too, such as two WALs for one bound file.
+
+CI runs one seed, and each pair of programs in at least one of the four arrangements. `make torture` runs all four with three
+new seeds. When a plan fails, add it to `KNOWN` without the calls that do not matter.
+"""
 
 import os
 from functools import partial

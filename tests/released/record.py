@@ -5,6 +5,11 @@
 
 Needs root, /dev/fuse and python/.venv (`make setup`); five minutes. VERSION is Cargo.toml's unless it is named.
 What is there stays as it is: it is what people have.
+
+A release's directory has three nodes and their backups. Depending on the release, it also has a pair with a witness, a seed,
+a flat cluster, one that was killed with unfinished work, one with the releases of an application, and one whose version was
+never raised. For each release whose manual still binds us, it lists the commands, settings, routes, metrics, exit codes,
+package files, NixOS options and Python names that the manual shows, one on each line.
 """
 
 import argparse

@@ -4,7 +4,7 @@
     litefs_run.py --seed 1 --seconds 300 [--round 60] [--faults kill-litefs,primary-cut]
     litefs_run.py --faults planned        of which nothing may be lost
 
-What is promised there is in docs/reference/litefs.md, and how it is judged in litefs_judge.py. What it found is in
+What is promised there is in docs/install/litefs.md, and how it is judged in litefs_judge.py. What it found is in
 target/torture/litefs-seed-N. The exit code is 1 if anything was wrong.
 """
 

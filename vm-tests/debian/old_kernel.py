@@ -2,7 +2,7 @@
 # guests: n3
 # wants: debian12
 # engines: embedded
-# n3 is a guest with the kernel of Debian 12, which has no FUSE passthrough. The scenario shows what docs/install/cluster.md says
+# n3 is a guest with the kernel of Debian 12, which has no FUSE passthrough. The scenario shows what docs/reference/requirements.md says
 # about such kernels. The lease is long, because the guest is emulated.
 GUARD = "litefs-py run web --data /litefs/web --lease 20s -- sh -c"
 APPLICATION = "exec 3>> /litefs/web/starts; hostname >&3; sync /litefs/web/starts; exec sleep 3600"
