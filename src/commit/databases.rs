@@ -1,12 +1,12 @@
 //! [`AllDatabases`], the entry point of the write path for the FUSE mount, for Raft and for the node's services.
 //!
-//! It is mostly a facade. It starts the databases, creates and deletes them for the mount, and hands out short-lived views
-//! for each other job. Its comments use these terms:
+//! It is mostly a facade. It starts the databases, creates and deletes them for the mount, and hands out short-lived
+//! views for each other job. Its comments use these terms:
 //!
 //! - A *verdict* is the Raft log's decision to accept or refuse a proposal. A *pending* commit has returned to its
 //!   application before that, as it does with write-behind, and the frames of such commits are the WAL's *tail*.
-//! - A *lost* database has damaged or missing files, and is fetched from another node. Files that are *set aside* are moved
-//!   out of the way and kept for the operator.
+//! - A *lost* database has damaged or missing files, and is fetched from another node. Files that are *set aside* are
+//!   moved out of the way and kept for the operator.
 //! - The *arbiter* is the leader's table of the cluster-wide write locks.
 
 use std::collections::BTreeMap;
@@ -19,26 +19,22 @@ use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use super::announced_changes::AnnouncedChanges;
-use super::announcements::{AnnouncementListener, Announcements};
+use super::announcements::{AnnouncedChanges, AnnouncementListener, Announcements};
 use super::catalog::Catalog;
 use super::closing::Closing;
 use super::cluster_view::ClusterView;
-use super::consensus::arbiter::{Arbiter, Holder};
-use super::consensus::callers::Caller;
+use super::consensus::arbiter::{Arbiter, LocalHolder};
 use super::consensus::propose::Event;
-use super::consensus::wait_limit::WaitLimit;
-use super::database::{Database, Names, Shared, resume};
+use super::consensus::wait_limit::{Caller, WaitLimit};
+use super::database::{Database, NodeNames, Shared, resume};
 use super::file_api::{self, DatabaseFiles, Errno, Reply};
-use super::log_entries::LogEntries;
 use super::member_survey::MemberSurvey;
 use super::ordinary_files::OrdinaryFiles;
-use super::own_database::OwnDatabases;
-use super::own_proposals::OwnProposals;
+use super::own_database::{OwnDatabases, OwnProposals};
+use super::replica::LogEntries;
 use super::settings::STALL_TIMEOUT;
-use super::transfer::check::check;
 use super::transfer::diverged::DivergedData;
-use super::transfer::export::export;
+use super::transfer::export::{check, export};
 use super::transfer::import::{Import, ImportedFrom, look_through, prepare_file};
 use super::transfer::lost::LostDatabases;
 use super::transfer::repair::PageRepair;
@@ -85,9 +81,9 @@ impl AllDatabases {
         shared: &Arc<Shared>,
         store: Store,
         found: Vec<Arc<store::Database>>,
-        names: Names,
+        names: NodeNames,
     ) -> Arc<Self> {
-        shared.name_nodes_by(names);
+        shared.set_node_names(names);
         let catalog = Arc::new(Catalog::new(shared, store, found));
         Arc::new(Self {
             ordinary_files: OrdinaryFiles::new(Arc::clone(&catalog)),
@@ -138,7 +134,7 @@ impl AllDatabases {
 
     /// Creates the leader's side of the write locks for these databases.
     pub fn with_arbiter(&self, clock: Arc<dyn Clock>) -> Arc<Arbiter> {
-        let holder: Weak<dyn Holder> = Arc::downgrade(&self.catalog) as _;
+        let holder: Weak<dyn LocalHolder> = Arc::downgrade(&self.catalog) as _;
         let last_index = {
             let catalog = Arc::downgrade(&self.catalog);
             Arc::new(move |name: &_| {
@@ -169,8 +165,8 @@ impl AllDatabases {
     /// Returns the databases whose files are of another history than `log`, which is the state of this node's own log.
     /// Programs cannot use them from now on. It blocks the thread.
     ///
-    /// That can happen because a snapshot brings files that are ahead of the log, and a quorum that is restored from older
-    /// copies may then continue that log differently.
+    /// That can happen because a snapshot brings files that are ahead of the log, and a quorum that is restored from
+    /// older copies may then continue that log differently.
     pub fn compare_with_log(&self, log: &State) -> Vec<DatabaseName> {
         if self.shared().applied.borrow().index >= log.applied().index {
             let foreign = self.all().into_iter().filter(|one| one.compare_with_log(log));
@@ -195,8 +191,8 @@ impl AllDatabases {
         self.shared().applied.subscribe()
     }
 
-    /// Marks the node as catching up: its readers do not yet see everything that was committed when it started. A program
-    /// may then see older data than it saw on this node before.
+    /// Marks the node as catching up: its readers do not yet see everything that was committed when it started. A
+    /// program may then see older data than it saw on this node before.
     pub fn begin_catching_up(&self) {
         self.catching_up.store(true, Ordering::Release);
     }
@@ -221,9 +217,9 @@ impl AllDatabases {
         self.catalog.find(name)
     }
 
-    /// Forbids all database handles that are open in a directory to write again, so that an old instance of an application
-    /// cannot overwrite a later one. Returns an id that is above those of all transactions that were made through these
-    /// handles. It blocks the thread.
+    /// Forbids all database handles that are open in a directory to write again, so that an old instance of an
+    /// application cannot overwrite a later one. Returns an id that is above those of all transactions that were made
+    /// through these handles. It blocks the thread.
     pub fn fence_directory(&self, directory: &str) -> TransactionId {
         for database in self.catalog.databases_in(directory) {
             database.fence_open_handles();
@@ -236,8 +232,8 @@ impl AllDatabases {
         check(&self.catalog, name, timeout)
     }
 
-    /// Begins to read a consistent image of a database. `directory` takes a temporary copy if one is needed. It blocks the
-    /// thread.
+    /// Begins to read a consistent image of a database. `directory` takes a temporary copy if one is needed. It blocks
+    /// the thread.
     ///
     /// # Errors
     /// The database does not exist, it stays busy for longer than `timeout`, or the disk is full.
@@ -302,7 +298,7 @@ impl AllDatabases {
     /// Passes the keys of each such announced change, which identify the files and names, to `listener`. Only the first
     /// call counts.
     pub fn listen_to_announcements(&self, listener: AnnouncementListener) {
-        let _ = self.announcements.on_hearing.set(listener);
+        let _ = self.announcements.listener.set(listener);
     }
 
     /// Reads and commits through the daemon's own SQLite connections.
@@ -357,7 +353,7 @@ impl file_api::Databases for AllDatabases {
         if self.shared().is_read_only_for(name) && self.find(name).is_none() {
             return Err(Errno(libc::EROFS));
         }
-        self.catalog.make(name).map(|database| database as Arc<dyn DatabaseFiles>)
+        self.catalog.find_or_create_logged(name).map(|database| database as Arc<dyn DatabaseFiles>)
     }
 
     fn unlink(&self, name: &DatabaseName, thread: u32, reply: Reply<()>) {
@@ -377,7 +373,8 @@ impl file_api::Databases for AllDatabases {
         let gone = name.clone();
         let make = move |id| Command::Delete { id, database: gone, incarnation };
         let mut reply = Some(reply);
-        // A pending commit behind the deletion would be refused, and with it all commits that are sent together with it.
+        // A pending commit behind the deletion would be refused, and with it all commits that are sent together with
+        // it.
         let no_tail = database.suspend_pending();
         let on_event = Box::new(move |_, event| {
             let _until_the_verdict = &no_tail;
@@ -430,11 +427,17 @@ impl Intake for AllDatabases {
         data: PathBuf,
     ) -> BoxFuture<'static, Result<Imported, TransferError>> {
         Box::pin(async move {
-            let me = Arc::clone(&self);
+            let this = Arc::clone(&self);
             let what = upload.clone();
             let prepared = tokio::task::spawn_blocking(move || {
                 let file = look_through(&what, &data)?;
-                prepare_file(me.shared(), &what.database, &file, id.as_str(), ImportedFrom::Upload)
+                prepare_file(
+                    this.shared(),
+                    &what.database,
+                    &file,
+                    id.as_str(),
+                    ImportedFrom::Upload,
+                )
             });
             let stopped = |_| TransferError::Unavailable("the node is stopping".to_owned());
             let prepared = prepared.await.map_err(stopped).flatten()?;

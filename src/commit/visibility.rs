@@ -1,22 +1,24 @@
 //! Waits until readers on this node see what the Raft log has committed.
 //!
-//! Reads are local, so a node can be behind in two ways: its log may not have applied an entry yet, and an applied entry may
-//! still wait in its database's queue, for example behind a local writer. A database *shows* an entry when a new reader sees
-//! it. A *barrier* waits until all databases show everything that was committed before it began, which makes the following
-//! reads linearizable. [`Visibility`] has the barrier and several narrower waits.
+//! Reads are local, so a node can be behind in two ways: its log may not have applied an entry yet, and an applied
+//! entry may still wait in its database's queue, for example behind a local writer. A database *shows* an entry when a
+//! new reader sees it. A *barrier* waits until all databases show everything that was committed before it began, which
+//! makes the following reads linearizable. [`Visibility`] has the barrier and several narrower waits.
 //!
-//! The *tree* is the internal database of directories and ordinary files. A *pending* commit is one that write-behind has
-//! answered before the log has it.
+//! The *tree* is the internal database of directories and ordinary files. A *pending* commit is one that write-behind
+//! has answered before the log has it.
 //!
 //! # Rules
 //! - **Applied means visible.** A transaction counts as applied only when a new reader sees it. Without this, a barrier
 //!   returns, and the read after it is stale.
 
+use std::collections::HashMap;
 use std::pin::pin;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures::future::OptionFuture;
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::catalog::Catalog;
@@ -61,8 +63,8 @@ impl<'a> Visibility<'a> {
         Self { catalog }
     }
 
-    /// Waits until a new reader on this node sees all that was committed before the call. Returns the index of the log entry
-    /// that it waited for.
+    /// Waits until a new reader on this node sees all that was committed before the call. Returns the index of the log
+    /// entry that it waited for.
     ///
     /// # Errors
     /// The error names the step that did not finish within `timeout`.
@@ -73,7 +75,7 @@ impl<'a> Visibility<'a> {
             return Ok(index);
         }
         let late =
-            self.catalog.unshown().into_iter().find(|database| !database.state().shows(index));
+            self.catalog.lagging().into_iter().find(|database| !database.state().shows(index));
         let name = late.map_or_else(|| "a database".to_owned(), |late| late.name.to_string());
         Err(BarrierError::NotShown { name, index })
     }
@@ -94,8 +96,8 @@ impl<'a> Visibility<'a> {
         shown.map_err(|_| BarrierError::NotShown { name: name.to_string(), index })
     }
 
-    /// The first half of a barrier: asks the leader for its commit index, waits until this node's log has applied that, and
-    /// returns it. It does not wait for the databases, which a program may hold back.
+    /// The first half of a barrier: asks the leader for its commit index, waits until this node's log has applied that,
+    /// and returns it. It does not wait for the databases, which a program may hold back.
     pub async fn until_applied(self, timeout: Duration) -> Result<u64, BarrierError> {
         let shared = self.catalog.shared();
         let deadline = Instant::now() + timeout;
@@ -126,14 +128,14 @@ impl<'a> Visibility<'a> {
 
     /// The second half of a barrier: waits until all databases show the entry of this index, which the log has applied.
     pub async fn until_all_show(self, index: u64) {
-        for database in self.catalog.unshown() {
+        for database in self.catalog.lagging() {
             database.state().until_shown(index).await;
         }
     }
 
     /// How long the oldest applied entry of any database has been waiting to become visible.
     pub fn delay(self) -> Duration {
-        self.catalog.unshown().iter().map(|database| database.delay()).max().unwrap_or_default()
+        self.catalog.lagging().iter().map(|database| database.delay()).max().unwrap_or_default()
     }
 
     /// Waits until this node shows the transaction `txid` of a database, but no longer than `timeout`.
@@ -171,8 +173,8 @@ impl<'a> Visibility<'a> {
             shared.runtime.spawn(async move { tokio::time::timeout(timeout, shown).await }).await;
     }
 
-    /// Waits until the databases in an application's directory show everything up to this entry of the log, so that a new
-    /// instance of the application reads no old data.
+    /// Waits until the databases in an application's directory show everything up to this entry of the log, so that a
+    /// new instance of the application reads no old data.
     pub async fn until_directory_shows(self, directory: &str, index: u64) {
         // It fails only when the node stops.
         let _ =
@@ -184,8 +186,8 @@ impl<'a> Visibility<'a> {
         }
     }
 
-    /// If a database at this path was deleted recently, waits until the tree shows all entries before that deletion. Until
-    /// then, a lookup would find an empty file in its place.
+    /// If a database at this path was deleted recently, waits until the tree shows all entries before that deletion.
+    /// Until then, a lookup would find an empty file in its place.
     ///
     /// # Errors
     /// The tree has not caught up in time.
@@ -210,8 +212,8 @@ impl<'a> Visibility<'a> {
     /// Blocks until the tree's pages contain all committed changes of files, and returns whether they do. For any other
     /// database, it returns true at once.
     ///
-    /// Some changes of files are logged as separate records, which a later transaction *folds* into the tree. A copy of the
-    /// tree has only its pages, so it has to wait for that. Without a quorum, nobody can fold.
+    /// Some changes of files are logged as separate records, which a later transaction *folds* into the tree. A copy of
+    /// the tree has only its pages, so it has to wait for that. Without a quorum, nobody can fold.
     pub(crate) fn wait_for_fold_of(self, name: &DatabaseName, timeout: Duration) -> bool {
         let shared = self.catalog.shared();
         let index = shared.applied.borrow().index;
@@ -227,6 +229,43 @@ impl<'a> Visibility<'a> {
             std::thread::sleep(FOLD_POLL_INTERVAL);
         }
         true
+    }
+}
+
+/// Lists the databases whose readers do not yet see all that the log has applied, so that a barrier need not look at
+/// thousands of others.
+///
+/// `D` is the database, which lists itself here while it holds its own mutex. So nothing here calls a database.
+pub struct LaggingDatabases<D> {
+    /// The lagging databases, by their slot, which is their number in the store.
+    databases: Mutex<HashMap<u64, Arc<D>>>,
+    /// The tree, for which the other databases wait so that no row appears before its file.
+    tree: Mutex<Weak<D>>,
+}
+
+impl<D> LaggingDatabases<D> {
+    pub fn new() -> Self {
+        Self { databases: Mutex::default(), tree: Mutex::default() }
+    }
+
+    pub fn add(&self, slot: u64, database: &Arc<D>) {
+        self.databases.lock().insert(slot, Arc::clone(database));
+    }
+
+    pub fn remove(&self, slot: u64) {
+        self.databases.lock().remove(&slot);
+    }
+
+    pub fn all(&self) -> Vec<Arc<D>> {
+        self.databases.lock().values().cloned().collect()
+    }
+
+    pub fn set_tree(&self, tree: &Arc<D>) {
+        *self.tree.lock() = Arc::downgrade(tree);
+    }
+
+    pub fn tree(&self) -> Option<Arc<D>> {
+        self.tree.lock().upgrade()
     }
 }
 
@@ -263,5 +302,19 @@ mod tests {
         assert!(
             matches!(barrier, Err(BarrierError::NotShown { name, index: 1 }) if name == "app.db")
         );
+    }
+
+    #[test]
+    fn a_listed_database_is_kept_alive_but_the_tree_is_not() {
+        let lagging = LaggingDatabases::new();
+        let database = Arc::new("tree");
+        lagging.set_tree(&database);
+        lagging.add(3, &database);
+        lagging.remove(4);
+        drop(database);
+        assert_eq!(lagging.all(), [Arc::new("tree")]);
+        lagging.remove(3);
+        assert!(lagging.all().is_empty());
+        assert_eq!(lagging.tree(), None);
     }
 }

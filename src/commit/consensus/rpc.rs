@@ -1,12 +1,12 @@
-//! The remote procedure calls that the write path makes between nodes, with their wire format. [`crate::Service`] answers
-//! them.
+//! The remote procedure calls that the write path makes between nodes, with their wire format. [`crate::Service`]
+//! answers them.
 //!
 //! They propose transactions to the Raft leader, manage the cluster-wide write lock of each database, send large
 //! transactions ahead as *staged* files, and ask what programs on another node are doing.
 //!
-//! In the table below, `Name = 64: Versioned<Request> as N => Versioned<Answer> as M` declares a call. All share the method
-//! number 64. A message is a version byte, the tag `N` or `M` if it has one, and the value in postcard's encoding. So the
-//! tags, and the order of fields and variants, must never change.
+//! In the table below, `Name = 64: Versioned<Request> as N => Versioned<Answer> as M` declares a call. All share the
+//! method number 64. A message is a version byte, the tag `N` or `M` if it has one, and the value in postcard's
+//! encoding. So the tags, and the order of fields and variants, must never change.
 
 use serde::{Deserialize, Serialize};
 
@@ -24,11 +24,11 @@ calls! {
     pub ProposeCall = 64: Versioned<(u64, Command)> as 0 => Versioned<()> as 0;
     /// Asks the leader for the write lock of a database. A repeated request with the same ticket keeps its place in the
     /// queue.
-    pub LockCall = 64: Versioned<Hold> as 1 => Versioned<LockAnswer>;
+    pub LockCall = 64: Versioned<LockTicket> as 1 => Versioned<LockAnswer>;
     /// Tells the leader that the caller releases its lock, or cancels its request for it.
-    pub UnlockCall = 64: Versioned<Hold> as 2 => Versioned<()> as 0;
+    pub UnlockCall = 64: Versioned<LockTicket> as 2 => Versioned<()> as 0;
     /// The leader asks a node to release a lock, because somebody waits for it.
-    pub RecallCall = 64: Versioned<Hold> as 3 => Versioned<()> as 0;
+    pub RecallCall = 64: Versioned<LockTicket> as 3 => Versioned<()> as 0;
     /// The leader of this new term asks a node which locks it holds, so as not to grant them to a second node.
     pub HeldCall = 64: Versioned<u64> as 4 => Versioned<Vec<(DatabaseName, Ticket)>> as 4;
     /// Asks a node to fetch the staged file with this hash and length from the caller, which is about to propose it.
@@ -49,15 +49,17 @@ calls! {
     pub AnnounceRecordsCall = 64: Versioned<(String, i64, Vec<u64>)> as 14 => Versioned<()> as 0;
 }
 
-/// Identifies one node's request for the write lock of a database, and later its hold of it, under the leader of `term`.
+/// Identifies one node's request for the write lock of a database, and later its hold of it, under the leader of
+/// `term`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Hold {
+pub struct LockTicket {
     pub term: u64,
     pub database: DatabaseName,
     pub ticket: Ticket,
 }
 
-/// A type without values. A variant that contains it is a placeholder, which keeps the numbers of the variants after it.
+/// A type without values. A variant that contains it is a placeholder, which keeps the numbers of the variants after
+/// it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Never {}
 

@@ -2,14 +2,14 @@
 //!
 //! Such changes need no answer from the Raft log, so they happen at once: writes and truncations of the database file,
 //! truncations of the WAL and the wal-index, and creating or removing the files beside the database. Each is allowed
-//! only in the situations in which SQLite makes it. Anything else, such as `cp` onto a database, could not be replicated
-//! and is refused. The handlers of the FUSE mount's operations call [`PlainWrites`].
+//! only in the situations in which SQLite makes it. Anything else, such as `cp` onto a database, could not be
+//! replicated and is refused. The handlers of the FUSE mount's operations call [`PlainWrites`].
 //!
 //! The *gate* is the state machine with the database's locks, and its `hold` describes the holder of the write lock. An
 //! application *writes alone*, or has *exclusive use*, if it has the database to itself (`locking_mode=EXCLUSIVE`).
 
 use super::monitor::StateMonitor;
-use super::open_transaction::Follow;
+use super::open_transaction::WriteTracker;
 use super::storage::Storage;
 use super::withheld::JournalEnd;
 use super::{exclusive_use, write_checks};
@@ -55,14 +55,15 @@ impl<'a> PlainWrites<'a> {
         }
         let phase = state.gate.hold.as_ref().map(|hold| hold.phase);
         let allowed =
-            match (phase, state.transaction.as_ref().map(|transaction| &transaction.follow)) {
+            match (phase, state.transaction.as_ref().map(|transaction| &transaction.tracker)) {
                 // The tail is the commits that the log has not accepted yet, whose frames exist nowhere else.
                 (Some(Phase::Writing), _) => state.gate.tail == Tail::Empty,
-                (Some(Phase::Committed { .. } | Phase::Pending), Some(Follow::Wal(capture))) => {
-                    capture.tip().is_some_and(|tip| {
-                        len >= frame_offset(tip.page_size, tip.frame.saturating_add(1))
-                    })
-                }
+                (
+                    Some(Phase::Committed { .. } | Phase::Pending),
+                    Some(WriteTracker::Wal(capture)),
+                ) => capture.tip().is_some_and(|tip| {
+                    len >= frame_offset(tip.page_size, tip.frame.saturating_add(1))
+                }),
                 _ => false,
             };
         if allowed { self.storage.set_len(FileKind::Wal, len) } else { Err(Errno(libc::EPERM)) }
@@ -82,7 +83,8 @@ impl<'a> PlainWrites<'a> {
         exclusive_use::continue_after_wal(self.storage, &mut self.state.lock(), owner)
     }
 
-    /// Grows the wal-index, as SQLite does before it maps a new region. It never shrinks, because readers have it mapped.
+    /// Grows the wal-index, as SQLite does before it maps a new region. It never shrinks, because readers have it
+    /// mapped.
     pub fn shm_truncate(self, len: u64) -> Result<(), Errno> {
         if len < self.storage.len_of(FileKind::Shm)? {
             return Err(Errno(libc::EPERM));
@@ -91,7 +93,8 @@ impl<'a> PlainWrites<'a> {
     }
 
     /// Handles a write to the database file. In WAL mode it belongs to a checkpoint. With a rollback journal it belongs
-    /// to a transaction, and goes to the *overlay*, a layer above the file, so that the file never has uncommitted pages.
+    /// to a transaction, and goes to the *overlay*, a layer above the file, so that the file never has uncommitted
+    /// pages.
     pub fn database_write(
         self,
         handle: Handle,
@@ -106,7 +109,7 @@ impl<'a> PlainWrites<'a> {
             write_checks::checkpoint_write(self.storage, &state, offset, data)?;
         } else {
             write_checks::journal_writer(self.storage, &state, Some(handle))?;
-            write_checks::follow_database(self.storage, &mut state, |capture| {
+            write_checks::track_database_change(self.storage, &mut state, |capture| {
                 capture.db_write(offset, data)
             })?;
             let written = self.storage.store().overlay().write(offset, data);
@@ -143,7 +146,7 @@ impl<'a> PlainWrites<'a> {
             if matches!(phase, Phase::Committed { .. }) {
                 return Ok(());
             }
-            write_checks::follow_database(self.storage, &mut state, |capture| {
+            write_checks::track_database_change(self.storage, &mut state, |capture| {
                 capture.db_truncate(len)
             })?;
             let truncated = self.storage.store().overlay().truncate(len);
@@ -151,8 +154,8 @@ impl<'a> PlainWrites<'a> {
         }
     }
 
-    /// Handles the creation of a file beside the database. SQLite creates a journal when it is about to write, and a WAL
-    /// when it finds none. The daemon has made the WAL and the wal-index already.
+    /// Handles the creation of a file beside the database. SQLite creates a journal when it is about to write, and a
+    /// WAL when it finds none. The daemon has made the WAL and the wal-index already.
     pub fn create_companion(self, kind: FileKind, pid: u32) -> Result<(), Errno> {
         match kind {
             FileKind::Database | FileKind::Shm => Ok(()),
@@ -181,7 +184,7 @@ impl<'a> PlainWrites<'a> {
                     );
                     return Err(Errno(libc::EACCES));
                 }
-                if exclusive_use::unasked_write_lock(&state).is_none() {
+                if exclusive_use::implicit_write_lock(&state).is_none() {
                     write_checks::journal_hold(&state)?;
                 }
                 let created = self.storage.store().rollback_journal().create();

@@ -2,17 +2,17 @@
 //!
 //! The daemon can replicate only what SQLite writes under its locks, so any other write is refused with `EPERM` or
 //! `EACCES`. The *capture* ([`litefs_py_logic::capture`]) follows the allowed writes, and finds the changed pages and
-//! the *commit point*, the operation that completes the transaction. A writer whose writes make no sense is *doomed*: it
-//! gets `EIO` until it releases the lock.
+//! the *commit point*, the operation that completes the transaction. A writer whose writes make no sense is *doomed*:
+//! it gets `EIO` until it releases the lock.
 //!
 //! The *gate* is the state machine with the database's locks, and its `hold` describes the holder of the write lock. An
 //! application *writes alone* if it has the database to itself (`locking_mode=EXCLUSIVE`).
 //!
-//! The handlers of writes call these functions with the database's mutex held. Nothing here answers a request or proposes
-//! a transaction.
+//! The handlers of writes call these functions with the database's mutex held. Nothing here answers a request or
+//! proposes a transaction.
 
 use super::exclusive_use;
-use super::open_transaction::{Follow, OpenTransaction};
+use super::open_transaction::{OpenTransaction, WriteTracker};
 use super::state::State;
 use super::storage::{Storage, Wal};
 use super::withheld::JournalEnd;
@@ -23,7 +23,7 @@ use litefs_py_logic::gate::{Hold, Phase};
 use litefs_py_logic::sqlite::wal::HEADER_SIZE;
 
 /// Checks a write to the WAL, and says whether it is the commit point.
-pub fn follow_wal(
+pub fn track_wal_write(
     storage: &Storage,
     state: &mut State,
     writer: Writer<'_>,
@@ -41,7 +41,7 @@ pub fn follow_wal(
         return Err(Errno(libc::EPERM));
     };
     let phase = state.gate.hold.as_ref().map(|hold| hold.phase);
-    let Some(OpenTransaction { follow: Follow::Wal(capture), stage, has_own_index, .. }) =
+    let Some(OpenTransaction { tracker: WriteTracker::Wal(capture), stage, has_own_index, .. }) =
         &mut state.transaction
     else {
         return Err(Errno(libc::EIO));
@@ -65,7 +65,7 @@ pub fn follow_wal(
         // A writer that is alone keeps its lock, so this write is the only sign that its next transaction has begun.
         Err(CaptureError::SecondTransaction { .. }) if committed && alone.is_some() => {
             exclusive_use::begin_next(storage, state, LockFile::Shm)?;
-            follow_wal(storage, state, writer, offset, data)
+            track_wal_write(storage, state, writer, offset, data)
         }
         Ok(event) if has_own_index && offset < HEADER_SIZE as u64 => {
             // The application restarts the WAL, and is about to overwrite frames that the wal-index refers to.
@@ -73,7 +73,8 @@ pub fn follow_wal(
             indexed.map(|()| event).map_err(|error| storage.log().errno(&error))
         }
         Ok(WalEvent::CommitPoint(_)) if committed => {
-            // Others make at most one transaction under one lock, or the log would not know what the second is based on.
+            // Others make at most one transaction under one lock, or the log would not know what the second is based
+            // on.
             tracing::warn!(
                 database = %storage.name(),
                 "a second transaction under one write lock is refused"
@@ -113,9 +114,9 @@ fn wal_writer(state: &mut State, writer: Writer<'_>) -> Option<u32> {
     is_same.then_some(hold.pid)
 }
 
-/// Passes an operation on the rollback journal to the capture, by calling `event`. Returns what the operation means, and
-/// the writer's process id. `end` describes any write as `Zero`.
-pub fn follow_journal(
+/// Passes an operation on the rollback journal to the capture, by calling `event`. Returns what the operation means,
+/// and the writer's process id. `end` describes any write as `Zero`.
+pub fn track_journal_operation(
     storage: &Storage,
     state: &mut State,
     end: &JournalEnd,
@@ -130,32 +131,34 @@ pub fn follow_journal(
         }
         exclusive_use::begin_next(storage, state, LockFile::Database)?;
     }
-    let Some(OpenTransaction { follow: Follow::Journal(follow), .. }) = &mut state.transaction
+    let Some(OpenTransaction { tracker: WriteTracker::Journal(tracker), .. }) =
+        &mut state.transaction
     else {
         return Err(Errno(libc::EIO));
     };
-    Ok((event(&mut follow.capture, end), pid))
+    Ok((event(&mut tracker.capture, end), pid))
 }
 
 /// Passes a change of the database file to the capture of a transaction with a rollback journal.
-pub fn follow_database(
+pub fn track_database_change(
     storage: &Storage,
     state: &mut State,
     event: impl FnOnce(&mut JournalCapture) -> JournalEvent,
 ) -> Result<(), Errno> {
-    let Some(OpenTransaction { follow: Follow::Journal(follow), .. }) = &mut state.transaction
+    let Some(OpenTransaction { tracker: WriteTracker::Journal(tracker), .. }) =
+        &mut state.transaction
     else {
         return Err(Errno(libc::EIO));
     };
-    if let JournalEvent::Refuse(reason) = event(&mut follow.capture) {
+    if let JournalEvent::Refuse(reason) = event(&mut tracker.capture) {
         return Err(refuse_writer(storage, state, 0, &reason));
     }
-    follow.dirty = true;
+    tracker.dirty = true;
     Ok(())
 }
 
-/// Logs why the capture has refused an operation, dooms the writer and returns `EIO`. Any further write would be based on
-/// pages that no other node has. `pid` is logged if nobody holds the lock.
+/// Logs why the capture has refused an operation, dooms the writer and returns `EIO`. Any further write would be based
+/// on pages that no other node has. `pid` is logged if nobody holds the lock.
 pub fn refuse_writer(storage: &Storage, state: &mut State, pid: u32, reason: &Refusal) -> Errno {
     let holder = state.gate.hold.as_ref().map(|hold| hold.pid);
     let kind = if holder.is_some() { "rollback journal" } else { "journal" };
@@ -172,7 +175,7 @@ pub fn checkpoint_write(
     offset: u64,
     data: &[u8],
 ) -> Result<(), Errno> {
-    refuse_if_read_beside(storage, state)?;
+    refuse_if_daemon_reads(storage, state)?;
     if !state.gate.locks().app_checkpoints() {
         storage.log().refuse(
             "write beside the WAL",
@@ -187,7 +190,7 @@ pub fn checkpoint_write(
 
 /// Fails an application's checkpoint while the daemon reads the files without locks, which it has to do beside an
 /// application that has the database to itself.
-fn refuse_if_read_beside(storage: &Storage, state: &State) -> Result<(), Errno> {
+fn refuse_if_daemon_reads(storage: &Storage, state: &State) -> Result<(), Errno> {
     if !state.gate.locks().is_read_beside() {
         return Ok(());
     }
@@ -202,12 +205,13 @@ fn refuse_if_read_beside(storage: &Storage, state: &State) -> Result<(), Errno> 
 
 /// Performs the truncation with which SQLite sets the file's size once it has copied the whole WAL (`walCheckpoint`).
 pub fn checkpoint_truncate(storage: &Storage, state: &State, len: u64) -> Result<(), Errno> {
-    refuse_if_read_beside(storage, state)?;
+    refuse_if_daemon_reads(storage, state)?;
     storage.set_len(FileKind::Database, len)?;
     let has_own_index =
         state.transaction.as_ref().is_some_and(|transaction| transaction.has_own_index);
     // An application with a wal-index in its own memory does not update the shared one.
-    let indexed = if has_own_index { storage.store().exclusive_use().all_is_copied() } else { Ok(()) };
+    let indexed =
+        if has_own_index { storage.store().exclusive_use().all_is_copied() } else { Ok(()) };
     indexed.map_err(|error| storage.log().errno(&error))
 }
 

@@ -1,7 +1,8 @@
 //! Reads a whole database in one read transaction, while applications use it: to export it, or to check it.
 //!
-//! Both see the database at one *position*, its transaction number and checksum. A *lost* database, whose damaged files are
-//! being fetched from another node, cannot be read. One without an *incarnation* has no commit yet, and counts as missing.
+//! Both see the database at one *position*, its transaction number and checksum. A *lost* database, whose damaged files
+//! are being fetched from another node, cannot be read. One without an *incarnation* has no commit yet, and counts as
+//! missing.
 
 use std::fs::{self, File};
 use std::io;
@@ -9,13 +10,14 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::errors::disk;
 use futures::executor::block_on;
 
 use crate::catalog::Catalog;
+use crate::errors::disk_error;
 use crate::retry::retry_while_busy;
 use crate::visibility::Visibility;
 use litefs_py_base::DatabaseName;
+use litefs_py_base::engine::Copy;
 use litefs_py_base::transfer::{Export, TransferError};
 use litefs_py_store::{Image, JournalMode};
 
@@ -31,7 +33,8 @@ pub fn export(
     directory: &Path,
     timeout: Duration,
 ) -> Result<Export, TransferError> {
-    // The tree, the internal database of directories and files, first has to take in the changes that are logged separately.
+    // The tree, the internal database of directories and files, first has to take in the changes that are logged
+    // separately.
     if !Visibility::new(catalog).wait_for_fold_of(name, timeout) {
         let why =
             "the last changes of files are not in the tree yet, which needs a quorum; try again";
@@ -77,6 +80,37 @@ fn copied(
         io::Seek::rewind(&mut file)?;
         Ok(file)
     };
-    let file = copy().map_err(|error| disk(name, &error))?;
+    let file = copy().map_err(|error| disk_error(name, &error))?;
     Ok(Export { position: Some(position), bytes, file: Box::new(file) })
+}
+
+/// Checks that the pages of a database add up to the checksum of its position.
+///
+/// Writers go on, but the WAL is not restarted meanwhile. `timeout` limits only the wait for the read transaction to
+/// begin, and the thread then blocks until every page is read.
+pub fn check(catalog: &Catalog, name: &DatabaseName, timeout: Duration) -> Copy {
+    let begun = retry_while_busy(timeout, || {
+        let Some(database) = catalog.find(name) else { return Ok(Err(Copy::Missing)) };
+        if database.state().is_lost() {
+            let why = "it is being fetched from another node".to_owned();
+            return Ok(Err(Copy::Damaged { why }));
+        }
+        let Some(incarnation) = database.state().incarnation() else {
+            return Ok(Err(Copy::Missing));
+        };
+        let snapshot = database.store().readers().snapshot(catalog.shared().group.me().0, 0)?;
+        Ok(Ok((incarnation, snapshot)))
+    });
+    let (incarnation, mut snapshot) = match begun {
+        Ok(Ok(begun)) => begun,
+        Ok(Err(copy)) => return copy,
+        Err(error) => return Copy::Unread { why: error.to_string() },
+    };
+    let position = snapshot.position;
+    let pages = snapshot.pages;
+    // The last read fails if the pages do not add up to the position's checksum.
+    match io::copy(&mut snapshot, &mut io::sink()) {
+        Ok(_) => Copy::Sound { incarnation, position, pages },
+        Err(error) => Copy::Damaged { why: error.to_string() },
+    }
 }

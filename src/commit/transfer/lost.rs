@@ -1,17 +1,17 @@
 //! Finds the databases whose files do not match the Raft log when the node starts, and fetches them from another node.
 //!
-//! Such a database is *lost*. Its files are *set aside*, that is, moved away and kept for the operator, and a placeholder takes
-//! its name. Until a copy has arrived, opening it fails with EIO, because it must not be mistaken for an empty database. The
-//! cluster goes on writing to it meanwhile, and this node queues those entries. The copy arrives as of some entry, and the
-//! later entries are applied to it before the first open.
+//! Such a database is *lost*. Its files are *set aside*, that is, moved away and kept for the operator, and a
+//! placeholder takes its name. Until a copy has arrived, opening it fails with EIO, because it must not be mistaken for
+//! an empty database. The cluster goes on writing to it meanwhile, and this node queues those entries. The copy arrives
+//! as of some entry, and the later entries are applied to it before the first open.
 //!
 //! The node calls [`LostDatabases`] three times: before the log is replayed, after the replay, and then to fetch. An
 //! *incarnation* identifies one life of a database's name, and is higher for each later one.
 //!
 //! # Rules
-//! - **Files are checked before they are served.** After a recovery, the node compares checksums, and recomputes them if the
-//!   stored ones do not match. A database that still does not match is set aside and fetched again. Without this, a node
-//!   serves a damaged page, and spreads it.
+//! - **Files are checked before they are served.** After a recovery, the node compares checksums, and recomputes them
+//!   if the stored ones do not match. A database that still does not match is set aside and fetched again. Without
+//!   this, a node serves a damaged page, and spreads it.
 
 use std::io;
 use std::sync::Arc;
@@ -19,11 +19,11 @@ use std::time::Duration;
 
 use tokio::time::timeout;
 
-use super::aside::{keep_aside, put_aside};
+use super::diverged::{keep_aside, put_aside};
 use super::snapshots::install_one;
 use crate::catalog::{Catalog, serve_when_ready};
 use crate::database::Database;
-use crate::database::installation::hold_to_apply;
+use crate::database::installation::lock_for_install;
 use litefs_py_base::{DatabaseName, EntryId, Incarnation, NodeId};
 use litefs_py_logic::cluster;
 use litefs_py_raft::IncomingDatabase;
@@ -123,7 +123,7 @@ impl<'a> LostDatabases<'a> {
         for database in self.catalog.all() {
             // This node has no files of it.
             if database.state().is_lost() && database.store().incarnation().is_none() {
-                self.tell_of_lost(&database.name, "its files are missing");
+                self.log_lost(&database.name, "its files are missing");
                 continue;
             }
             match serve_when_ready(&database) {
@@ -148,7 +148,7 @@ impl<'a> LostDatabases<'a> {
         // one.
         self.lose(&database.name, incarnation, bytes)?;
         database.delete();
-        self.tell_of_lost(&database.name, "its files are not what the log says");
+        self.log_lost(&database.name, "its files are not what the log says");
         keep_aside(self.catalog, database, why)
     }
 
@@ -166,7 +166,7 @@ impl<'a> LostDatabases<'a> {
         Ok(())
     }
 
-    fn tell_of_lost(self, name: &DatabaseName, why: &str) {
+    fn log_lost(self, name: &DatabaseName, why: &str) {
         let others = self.catalog.shared().group.others().len();
         if others == 0 {
             tracing::error!(
@@ -251,7 +251,8 @@ impl<'a> LostDatabases<'a> {
             Ok(Ok(entry)) => drop(entry),
             _ => return Err(FetchError::LogBehind { index }),
         }
-        // The copy must not have a row before its file is visible in the tree, the internal database of directories and files.
+        // The copy must not have a row before its file is visible in the tree, the internal database of directories and
+        // files.
         if let Some(tree) = self.catalog.find(&DatabaseName::of_tree()) {
             tree.state().until_shown(index).await;
         }
@@ -271,7 +272,7 @@ fn put_in_place(
     let term = catalog.shared().applied.borrow().term;
     let entry = EntryId { term, index: incoming.index };
     let gone = || io::Error::other("deleted meanwhile");
-    let held = hold_to_apply(database, incoming.incarnation, None, &|| true).ok_or_else(gone)?;
+    let held = lock_for_install(database, incoming.incarnation, None, &|| true).ok_or_else(gone)?;
     install_one(catalog, database, held, incoming, term).map_err(io::Error::other)?;
     database.make_durable(entry).map_err(io::Error::other)
 }
