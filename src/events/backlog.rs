@@ -27,13 +27,13 @@ const RECORDS_MAX: usize = 100_000;
 
 /// A gapless run of events: all those of the log entries after the index `after`, up to and including `until`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct EventBatch {
+pub struct EventRange {
     pub after: u64,
     pub until: u64,
     pub records: Vec<EventRecord>,
 }
 
-impl EventBatch {
+impl EventRange {
     /// Removes the records after this index.
     pub fn end_at(&mut self, index: u64) {
         self.until = self.until.min(index);
@@ -55,11 +55,11 @@ pub struct Backlog {
 impl Backlog {
     /// Creates the backlog of a node whose log continues after `entry`. The `earlier` events, such as those from the
     /// file, are used only if they reach that entry, because there would be a gap otherwise.
-    pub fn begin(entry: EntryId, earlier: Option<EventBatch>) -> Self {
+    pub fn begin(entry: EntryId, earlier: Option<EventRange>) -> Self {
         // Untouched capacity takes no physical memory, and the queue never has to be reallocated.
         let records = VecDeque::with_capacity(RECORDS_MAX);
         let mut backlog = Self { after: entry.index, until: entry, records, ..Self::default() };
-        let reaches = |earlier: &EventBatch| (earlier.after..=earlier.until).contains(&entry.index);
+        let reaches = |earlier: &EventRange| (earlier.after..=earlier.until).contains(&entry.index);
         if let Some(mut earlier) = earlier.filter(reaches) {
             earlier.end_at(entry.index);
             backlog.after = earlier.after;
@@ -110,7 +110,7 @@ impl Backlog {
 
     /// Returns up to `count` events after an index, and more if needed to complete the last one's log entry. Returns
     /// `None` if the backlog does not reach back that far.
-    pub fn records_after(&self, after: u64, count: usize) -> Option<EventBatch> {
+    pub fn records_after(&self, after: u64, count: usize) -> Option<EventRange> {
         if after < self.after {
             return None;
         }
@@ -119,13 +119,13 @@ impl Backlog {
         let until = last.map_or(self.until.index.max(after), |last| last.index);
         let wanted = self.records.range(first..).take_while(|record| record.index <= until);
         let records = wanted.cloned().collect();
-        Some(EventBatch { after, until, records })
+        Some(EventRange { after, until, records })
     }
 
     /// Returns a copy of all events.
-    pub fn all(&self) -> EventBatch {
+    pub fn all(&self) -> EventRange {
         let records = self.records.iter().cloned().collect();
-        EventBatch { after: self.after, until: self.until.index, records }
+        EventRange { after: self.after, until: self.until.index, records }
     }
 
     /// Finds the index of the last entry that brought a database to this position (transaction id and checksum).
@@ -230,7 +230,7 @@ impl EventPayload {
 const MAGIC: &[u8; 8] = b"LFSPYEV1";
 
 /// Stores events durably. The file has [`MAGIC`], the big-endian CRC-32C of the rest, and the events in postcard.
-pub fn write_backlog(path: &Path, records: &EventBatch) -> io::Result<()> {
+pub fn write_backlog(path: &Path, records: &EventRange) -> io::Result<()> {
     let body = postcard::to_vec(records).map_err(io::Error::other)?;
     let crc = crc_fast::crc32_iscsi(&body).to_be_bytes();
     durable::write(path, &[MAGIC.as_slice(), &crc, &body].concat())
@@ -238,7 +238,7 @@ pub fn write_backlog(path: &Path, records: &EventBatch) -> io::Result<()> {
 
 /// Reads the stored events. Returns `None` if the file is missing or damaged, which is harmless, because the other nodes
 /// have the same events.
-pub fn read_backlog(path: &Path) -> Option<EventBatch> {
+pub fn read_backlog(path: &Path) -> Option<EventRange> {
     let bytes = std::fs::read(path).ok()?;
     let (crc, body) = bytes.strip_prefix(MAGIC)?.split_first_chunk()?;
     let is_whole = u32::from_be_bytes(*crc) == crc_fast::crc32_iscsi(body);
@@ -276,7 +276,7 @@ mod tests {
         EventPayload::Position { database, incarnation: Incarnation(2), position: at(txid) }
     }
 
-    fn indexes(records: &EventBatch) -> Vec<u64> {
+    fn indexes(records: &EventRange) -> Vec<u64> {
         records.records.iter().map(|record| record.index).collect()
     }
 
@@ -336,7 +336,7 @@ mod tests {
             EventPayload::Members(vec![member]),
         ];
         let records = (1..).zip(facts).map(|(index, fact)| EventRecord { index, fact }).collect();
-        let records = EventBatch { after: 0, until: 5, records };
+        let records = EventRange { after: 0, until: 5, records };
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("events");
         write_backlog(&path, &records).unwrap();

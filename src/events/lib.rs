@@ -14,6 +14,6 @@ pub mod messages;
 mod webhook;
 
 pub use backlog::{
-    Backlog, EventBatch, EventPayload, EventRecord, Placement, read_backlog, write_backlog,
+    Backlog, EventPayload, EventRange, EventRecord, Placement, read_backlog, write_backlog,
 };
 pub use webhook::{Webhook, WebhookError};

@@ -65,7 +65,9 @@ impl Tree {
     /// Like [`Self::check_grant`], for a change of an entry. The change shows under each of the entry's names, so all
     /// of them are checked. An entry that has lost its last name belongs to no application.
     pub fn check_grant_of(&self, tables: &Tables<'_>, id: FileId) -> Result<()> {
-        if self.databases.cluster().applications().is_empty() {
+        let cluster = self.databases.cluster();
+        // A file can have thousands of names, which need not be read if no application is closed to this node.
+        if cluster.applications().all().all(|(_, it)| it.may_write(cluster.own_id())) {
             return Ok(());
         }
         let Some(entry) = tables.entries().named(id)? else { return Ok(()) };

@@ -208,7 +208,7 @@ fn to_embedded(conversion: &Conversion<'_>) -> Result<Converted, ConvertError> {
     let dbs = unfinished.path.join("dbs");
     durable::sync_directory(&dbs).map_err(io("sync", &dbs))?;
     if part == GroupRole::Founder {
-        found_group(config, &unfinished.path.join("raft"), &state)?;
+        create_group(config, &unfinished.path.join("raft"), &state)?;
     }
     unchanged(&from, &sources)?;
     // If it is interrupted from here on, the same command finishes it.
@@ -272,7 +272,7 @@ fn to_litefs(conversion: &Conversion<'_>) -> Result<Converted, ConvertError> {
             fs::remove_dir_all(&group.path).map_err(io("remove", &group.path))?;
         }
         let (state, _) = initial_state(GroupRole::Founder, NodeId(config.node.id), [])?;
-        found_group(config, &group.path, &state)?;
+        create_group(config, &group.path, &state)?;
     }
     let place = into.join("dbs");
     fs::rename(&unfinished.path, &place).map_err(io("put in place", &place))?;
@@ -372,7 +372,7 @@ pub(super) fn initial_state<'a>(
 }
 
 /// Begins a group with the members that the cluster had last, or else with those of the configuration.
-fn found_group(config: &Config, directory: &Path, state: &State) -> Result<(), ConvertError> {
+fn create_group(config: &Config, directory: &Path, state: &State) -> Result<(), ConvertError> {
     let (members, voters): (Members, BTreeSet<NodeId>) = if let Some(known) = remembered(config) {
         (known.as_members(), known.voters)
     } else {

@@ -19,7 +19,7 @@ use litefs_py_base::console::{
 };
 use litefs_py_base::{DatabaseName, Position};
 use litefs_py_commit::peers::Group;
-use litefs_py_events::{EventBatch, EventPayload, EventRecord, Placement};
+use litefs_py_events::{EventPayload, EventRange, EventRecord, Placement};
 use litefs_py_mesh::{Call, calls};
 
 /// How many events are read at once, and sent to a webhook in one request.
@@ -38,7 +38,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(50);
 
 calls! {
     /// Asks a node for the events after this id, which is big-endian. The answer is `None` if its backlog lacks them.
-    pub EventsCall = 83: Raw<[u8; 8]> => Postcard<Option<EventBatch>>;
+    pub EventsCall = 83: Raw<[u8; 8]> => Postcard<Option<EventRange>>;
 }
 
 /// Whether a subscriber gets the state in place of events that are no longer there.
@@ -115,7 +115,7 @@ impl EventSource {
 
     /// Waits until the log has entries after `id`, and returns their events. Returns `None` if no node has these, or if
     /// the id is beyond all that is committed, and so from another cluster's history.
-    pub async fn records_after(&self, id: u64) -> Option<EventBatch> {
+    pub async fn records_after(&self, id: u64) -> Option<EventRange> {
         let databases = &self.context.databases;
         while id > databases.applied().borrow().index {
             match databases.visibility().until_applied(ANSWER_TIMEOUT).await {
@@ -133,12 +133,12 @@ impl EventSource {
     }
 
     /// Returns the events after `id` from this node's backlog, or `None` if that does not reach back so far.
-    pub fn own_records_after(&self, id: u64) -> Option<EventBatch> {
+    pub fn own_records_after(&self, id: u64) -> Option<EventRange> {
         self.recorder.backlog.lock().records_after(id, BATCH_EVENTS_MAX)
     }
 
     /// Asks the other nodes for the events after `id`, until one has them, all have denied it, or the time is up.
-    async fn fetch_records_after(&self, id: u64) -> Option<EventBatch> {
+    async fn fetch_records_after(&self, id: u64) -> Option<EventRange> {
         let mut deadline = Instant::now() + MEMBER_TIMEOUT;
         let mut unanswered = self.context.peers.others();
         while !unanswered.is_empty() && Instant::now() < deadline {

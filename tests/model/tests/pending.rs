@@ -301,7 +301,7 @@ impl Model for Commits {
                 }
             }
             Action::Answer => {
-                next.answer = Some((world.pending.newest_change(), world.history.len()))
+                next.answer = Some((world.pending.newest_change(), world.history.len()));
             }
             Action::TakeBundle => {
                 next.pending.send(Duration::ZERO)?;
