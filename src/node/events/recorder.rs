@@ -1,7 +1,7 @@
 //! Derives events from the entries of the Raft log, as they are applied.
 //!
 //! Raft applies its log to a [`Replica`], which is the node's databases. [`Recorder`] wraps that replica and passes
-//! every call on. On the way, it adds what each entry did, its [`Fact`]s, to the *backlog*, the list of the newest
+//! every call on. On the way, it adds what each entry did, its [`EventPayload`]s, to the *backlog*, the list of the newest
 //! events from which subscribers and webhooks read. It also broadcasts each change of the applications, for the history
 //! of incidents.
 

@@ -2,7 +2,7 @@
 //! monitor.
 //!
 //! A *receiver* is a destination of messages in the setting `notify`, such as a URL or a command. Only one of the nodes
-//! that reach each other sends. That node has a [`Voice`], and is normally the leader. It calls [`Notifier::notify`]
+//! that reach each other sends. That node is normally the leader. It calls [`Notifier::notify`]
 //! about once a second, and the crate `events` decides what is due.
 //!
 //! The replicated history of incidents also records that a message is on its way, or has arrived, so the next sender

@@ -3,7 +3,7 @@
 //! The history has to work without a quorum, so it is not in the Raft log. Each node stores a copy, and
 //! [`IncidentGossip`] sends it to the others, which merge it into theirs. Every node records the changes of
 //! applications, as it applies them from the log. Problems are found by polling the status, but only one of the nodes
-//! that reach each other records them and sends notifications. That node has the [`Voice`].
+//! that reach each other records them and sends notifications. Its [`ReportingScope`] says on what.
 
 use std::collections::BTreeSet;
 use std::fs::File;

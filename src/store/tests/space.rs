@@ -55,7 +55,7 @@ fn run(command: &mut Command) -> std::io::Result<()> {
 
 /// Reserved space can be written even on a full disk, both by frames of a restarted WAL and by the wal-index.
 #[test]
-fn rule_7_reserved_space_can_be_overwritten_on_btrfs() {
+fn reserved_space_can_be_overwritten_on_btrfs() {
     let disk = Btrfs::new().expect("this test needs root, btrfs-progs and a kernel with btrfs");
     let (store, _) = Store::open(&disk.path(), SystemTime::UNIX_EPOCH).unwrap();
     let database = store.create_slot(&name()).unwrap();
@@ -82,7 +82,7 @@ fn rule_7_reserved_space_can_be_overwritten_on_btrfs() {
 
 /// Space is reserved ahead, and a truncation frees it.
 #[test]
-fn rule_7_space_is_reserved_again_after_the_wal_was_truncated() {
+fn space_is_reserved_again_after_the_wal_was_truncated() {
     let dir = tempfile::tempdir().unwrap();
     let (store, _) = Store::open(dir.path(), SystemTime::UNIX_EPOCH).unwrap();
     let database = store.create_slot(&name()).unwrap();
