@@ -4,9 +4,9 @@
 //!
 //! - The Unix socket needs none, because only root and the service's group can open it.
 //! - A loopback address needs none for requests that change nothing. For [`Access::Details`], the local user also has
-//!   to be root or the node's own.
-//! - Any other address needs one for everything but the health checks and the empty page, and the metrics if they are
-//!   exposed.
+//!   to be root, or the user as whom the node runs.
+//! - Any other address needs one for everything but [`Access::Health`], and [`Access::Metrics`] if the setting
+//!   `api.expose_metrics` is on.
 //!
 //! A valid token is either the one in the file `api.token_file`, or one of the [`Logins`].
 
@@ -74,11 +74,11 @@ impl ListenerKind {
 /// What a request needs access to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Access {
-    /// Whether this node is healthy, and the empty page. That reveals no data.
+    /// The health checks, and the web page as it is before it has loaded any data. Neither reveals anything.
     Health,
     Metrics,
-    /// The node's state, and barriers, which change nothing. The handler removes the names that its [`Viewer`] may not
-    /// learn.
+    /// The node's status, and waiting until the node has caught up with the leader. Neither changes anything. The
+    /// handler removes the names of files that its [`Viewer`], the local user who is asking, may not learn.
     Read,
     /// Reports that change nothing, but may name any database or file.
     Details,
@@ -95,8 +95,10 @@ pub(super) struct AccessPolicy {
     pub logins: Arc<Logins>,
 }
 
-/// Whether the header `Host` names this machine, or an IP address. A page of another site whose name was pointed at a
-/// loopback address (DNS rebinding) names that site, and nobody can register a name without a dot.
+/// Whether the header `Host` is missing, or is an IP address, a name without a dot, or a name below `.localhost`.
+///
+/// This defeats DNS rebinding, where a web site points its own domain at a loopback address, so that a visitor's browser
+/// sends requests to the node. `Host` then has that domain, and a registered domain always contains a dot.
 fn is_for_this_machine(headers: &HeaderMap) -> bool {
     let Some(host) = headers.get(header::HOST) else { return true };
     let Ok(authority) = axum::http::uri::Authority::try_from(host.as_bytes()) else { return false };
@@ -107,8 +109,10 @@ fn is_for_this_machine(headers: &HeaderMap) -> bool {
 
 impl AccessPolicy {
     /// Whether a request is allowed without a token.
-    async fn is_open(&self, access: Access, request: &Parts) -> bool {
+    async fn needs_no_token(&self, access: Access, request: &Parts) -> bool {
         let headers = &request.headers;
+        // The first arm that fits decides. On loopback, a request with a foreign `Host` reaches the last arm, and so is
+        // treated like one from the network.
         match (self.listener, access) {
             (ListenerKind::Socket, _) | (_, Access::Health) => true,
             (ListenerKind::Loopback, Access::Details) if is_for_this_machine(headers) => {
@@ -120,9 +124,9 @@ impl AccessPolicy {
     }
 
     /// Returns the error response for a request that lacks this access, or `None` if the request is allowed.
-    async fn refuse(&self, access: Access, request: &Parts) -> Option<Rejection> {
+    async fn reason_to_refuse(&self, access: Access, request: &Parts) -> Option<Rejection> {
         let headers = &request.headers;
-        if self.is_open(access, request).await
+        if self.needs_no_token(access, request).await
             || bearer(headers).is_some_and(|token| self.logins.is_valid(&token))
         {
             return None;
@@ -146,16 +150,17 @@ impl AccessPolicy {
         }
     }
 
-    /// Refuses a request that lacks this access. Otherwise returns whether the client could also change something, and
-    /// so may see secrets.
+    /// Refuses a request that lacks `access`. Otherwise returns whether the client is an operator: one that would also
+    /// get [`Access::Change`], and so may see secrets in the answer.
     pub async fn admit(&self, access: Access, request: &Parts) -> Outcome<bool> {
-        if let Some(refusal) = self.refuse(access, request).await {
+        if let Some(refusal) = self.reason_to_refuse(access, request).await {
             return Err(refusal);
         }
-        Ok(access == Access::Change
+        let is_operator = access == Access::Change
             || self.listener == ListenerKind::Socket
             || (bearer(&request.headers).is_some()
-                && self.refuse(Access::Change, request).await.is_none()))
+                && self.reason_to_refuse(Access::Change, request).await.is_none());
+        Ok(is_operator)
     }
 }
 
@@ -223,14 +228,16 @@ impl Logins {
 /// Returns the bearer token of a request (RFC 6750, 2.1). The scheme's case does not matter (RFC 9110, 11.1).
 pub(super) fn bearer(headers: &HeaderMap) -> Option<String> {
     let (scheme, token) = headers.get(header::AUTHORIZATION)?.to_str().ok()?.split_once(' ')?;
-    // A script may have copied quotes from the token file, which are removed here. Unlike that file, a header has no
-    // comments.
+    // A script may have copied the token from its file together with the quotes. `text::value` removes those, but also
+    // cuts off a `#` comment, which a header cannot have. So it is applied only to a quoted token.
     let token = token.trim();
     let is_quoted = token.starts_with(['"', '\'']);
     let token = if is_quoted { text::value(token) } else { token };
     scheme.eq_ignore_ascii_case("bearer").then(|| token.to_owned())
 }
 
+// The macro generates a struct and a route from each declaration, and its doc comments go into the OpenAPI document:
+//     Struct = handler: METHOD "/path", Access { parameters } => AnswerType [status: "meaning"];
 requests! {
     /// Create a temporary token for this node
     CreateLogin = create_login: POST "/logins", Change {} => Login [200: "The new token."];
@@ -245,9 +252,9 @@ requests! {
 async fn create_login(_: CreateLogin, context: Context) -> Outcome<Login> {
     // The generator of `rand::random` is cryptographically secure (`rand::rngs::ThreadRng`).
     let token = hex(&rand::random::<[u8; 24]>());
-    let mut all = context.node.policy.logins.0.lock();
-    all.push_front(IssuedToken { hash: Sha256::digest(&token).into(), created: Instant::now() });
-    all.truncate(LOGINS_MAX);
+    let mut logins = context.node.policy.logins.0.lock();
+    logins.push_front(IssuedToken { hash: Sha256::digest(&token).into(), created: Instant::now() });
+    logins.truncate(LOGINS_MAX);
     Ok(Login { token, valid_seconds: VALIDITY.as_secs() })
 }
 
@@ -267,8 +274,8 @@ async fn current_login(_: CheckLogin, Context { node, head, .. }: Context) -> Ou
 
 async fn end_login(_: EndLogin, Context { node, head, .. }: Context) -> Outcome<LoginState> {
     let hash: [u8; 32] = Sha256::digest(bearer(&head.headers).unwrap_or_default()).into();
-    let mut all = node.policy.logins.0.lock();
-    let count = all.len();
-    all.retain(|token| token.hash != hash);
-    Ok(LoginState { is_temporary: all.len() < count })
+    let mut logins = node.policy.logins.0.lock();
+    let count_before = logins.len();
+    logins.retain(|token| token.hash != hash);
+    Ok(LoginState { is_temporary: logins.len() < count_before })
 }

@@ -1,13 +1,12 @@
 //! The HTTP requests about applications, which the cluster runs on one machine and fails over to another.
 //!
-//! Operators send the first group. The rest comes from `litefs-py app` and from the *guard* (`litefs-py run`), the
-//! process that supervises an application on one machine. A guard runs an *instance* while it has a lease from the
-//! leader, and the *epoch* numbers the right to do so. An *operation*, such as an update, takes several steps and makes
-//! a *release*. An *approval* is root's permission for all machines to run one definition of an application. A *ticket*
-//! is a file with a secret name in the node's data directory, which proves that the client is root.
+//! The handlers only validate a request, and pass it to the node's [`Applications`], which does the work. There are
+//! three kinds of clients, and the declarations below are grouped by them:
 //!
-//! Each declaration in `requests!` names its handler, its path, the access that it needs, and its answer. The handlers
-//! only validate, and call the node's [`Applications`].
+//! - Operators, who look at applications, and move, stop or start them.
+//! - The commands `litefs-py app add`, `update` and so on, which change what the cluster runs.
+//! - The *guard* (`litefs-py run`), the process that supervises an application on one machine. The application's
+//!   processes there are an *instance*.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -38,6 +37,8 @@ const LOG_LINES_DEFAULT: u64 = 100;
 const LOG_LINES_MAX: u64 = 1000;
 
 const UNSUPPORTED: &str = "The node cannot run applications.";
+/// An application has *settled* when it is no longer starting or stopping: it runs, is stopped, has failed, or has no
+/// machine that could run it.
 const SETTLED: &str = "The application's status once it has settled or the timeout has passed, or null if it was forgotten.";
 const AFTER_CHANGE: &str = "The applications after the change.";
 
@@ -45,7 +46,12 @@ const AFTER_CHANGE: &str = "The applications after the change.";
 const BY_NAME: [(u16, &str); 2] =
     [(404, "There is no such application."), (412, "The request is refused. The error says why.")];
 
+// The macro generates a struct and a route from each declaration, and its doc comments go into the OpenAPI document:
+//     Struct = handler: METHOD "/path", Access { parameters } => AnswerType [status: "meaning"] + SHARED_STATUSES;
+// `Read` access is enough to see the status. `Change` needs a token or the Unix socket, and also protects secrets.
 requests! {
+    // Requests of operators.
+
     /// The applications, and where they run
     ListApplications = applications: GET "/applications", Read {} => Vec<ApplicationStatus> [200: "The applications."];
 
@@ -103,6 +109,13 @@ requests! {
     Undrain = undrain: DELETE "/members/{name}/drain", Change { name: String, timeout: Timeout }
         => Vec<ApplicationStatus> [200: AFTER_CHANGE] + BY_NAME;
 
+    // Requests of the commands that change an application.
+    //
+    // An *approval* is the Raft log's record of the one definition (the stored description of an application) that all
+    // machines may run. Only root may change it. A client proves to be root with a *ticket*: it creates a file with a
+    // secret name in the node's data directory, and sends that name. An *operation* is an addition, update, rollback or
+    // restore in progress. Each of its steps is logged, and its result is a *release* in the application's history.
+
     /// For litefs-py app: the definitions that root has approved, by application
     ListApprovals = approvals: GET "/approvals", Change {} => Approvals [200: "The approvals.", 412: UNSUPPORTED];
 
@@ -123,6 +136,13 @@ requests! {
     Operate = operate_on_application: POST "/applications/{name}/operation", Change {
         name: String, timeout: Timeout, body: Json<OperationRequest>,
     } => ReleaseHistory [200: "The history after the step."] + BY_NAME;
+
+    // Requests of guards, and of `litefs-py app exec`.
+    //
+    // The leader lets a guard run an instance for as long as it renews a lease. Each such permission has a number, its
+    // *epoch*, which also identifies the instance. An application may commit without waiting for a quorum. Its guard
+    // then holds the application's responses back from the clients, and sends `SettleChanges` to learn when they are
+    // safe.
 
     /// For litefs-py run: report on this machine's instance, and renew its lease
     ReportInstance = report_application: POST "/applications/{name}/reports", Change { name: String, body: Json<GuardReport> }
@@ -191,7 +211,8 @@ impl Context {
     }
 }
 
-/// The answer to a request that waits until an application has settled.
+/// The result of a handler that waits until the application is no longer starting or stopping. `None` means that the
+/// cluster has forgotten the application, that is, removed it from its state.
 type SettledStatus = Outcome<Option<ApplicationStatus>>;
 
 async fn applications(_: ListApplications, context: Context) -> Outcome<Vec<ApplicationStatus>> {
@@ -295,11 +316,13 @@ async fn connect_to_application(
     request: ConnectToInstance,
     context: Context,
 ) -> Outcome<Reply<Upgraded>> {
-    if !context.header(header::UPGRADE).split(',').any(|one| one.trim() == CHUNKED_TUNNEL) {
+    if !context.header(header::UPGRADE).split(',').any(|protocol| protocol.trim() == CHUNKED_TUNNEL)
+    {
         return Err(Rejection::bad_request(format!(
             "this needs the header \"Upgrade: {CHUNKED_TUNNEL}\""
         )));
     }
+    // The IP address of the forwarded client, from `X-Forwarded-For`.
     let client = context.header(HeaderName::from_static(TUNNEL_CLIENT)).parse().ok();
     let wanted =
         TunnelRequest { epoch: request.epoch, port: request.port.unwrap_or(0) as usize, client };
@@ -315,13 +338,13 @@ async fn exec_in_application(
     Ok(upgrade(context, "tcp", stream, ()))
 }
 
-/// Answers 101, and then copies bytes between the request's connection and `stream`. `kept` is dropped when they have
-/// ended.
+/// Answers 101, and then copies bytes between the request's connection and `stream`. `permit` is held until the copying
+/// ends, so that a tunnel counts toward the node's limit for that long. It is `()` where there is no limit.
 fn upgrade(
     mut context: Context,
     protocol: &'static str,
     mut stream: Box<dyn ByteStream>,
-    kept: impl Send + 'static,
+    permit: impl Send + 'static,
 ) -> Reply<Upgraded> {
     let upgraded = context.head.extensions.remove::<OnUpgrade>();
     tokio::spawn(async move {
@@ -331,7 +354,7 @@ fn upgrade(
             // An error needs no report, because both sides see their connection end.
             let _ = copy_bidirectional(&mut TokioIo::new(client), &mut stream).await;
         }
-        drop(kept);
+        drop(permit);
     });
     let headers = [(header::CONNECTION, "upgrade"), (header::UPGRADE, protocol)];
     Reply::raw((StatusCode::SWITCHING_PROTOCOLS, headers))

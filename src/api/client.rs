@@ -32,7 +32,7 @@ use litefs_py_mesh::http;
 /// How long connecting may take.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// How long a request may take that changes nothing: a little longer than the node gives itself.
+/// How long a request may take that changes nothing. The node gives up after 10 s, and its error should arrive first.
 pub const READ_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// How long a request may take that changes something, or waits for the cluster.
@@ -86,6 +86,7 @@ pub struct Received<T> {
     pub code: StatusCode,
     pub body: Bytes,
     address: Address,
+    /// The type to which [`Self::decode`] decodes the body.
     answer: PhantomData<T>,
 }
 
@@ -133,20 +134,21 @@ impl Client {
         Ok(Received { code, body, address: self.address.clone(), answer: PhantomData })
     }
 
-    /// Downloads a database, and passes each piece to `take` as it arrives. Returns the headers. The timeout applies to
-    /// each piece, and not to the whole.
+    /// Downloads a database, and passes each piece to `on_piece` as it arrives. Returns the headers. The timeout
+    /// applies to each piece, and not to the whole.
     pub async fn download<R: Request<Answer = SqliteFile>, E: From<ClientError>>(
         &self,
         request: &R,
-        mut take: impl FnMut(&[u8]) -> Result<(), E>,
+        mut on_piece: impl FnMut(&[u8]) -> Result<(), E>,
     ) -> Result<HeaderMap, E> {
-        let begun = self.begin(Builder::new().method(R::METHOD), request.encode());
-        let (head, mut body) = self.within(CHANGE_TIMEOUT, begun).await?.into_parts();
+        let response =
+            self.send_and_check_status(Builder::new().method(R::METHOD), request.encode());
+        let (head, mut body) = self.within(CHANGE_TIMEOUT, response).await?.into_parts();
         while let Some(frame) =
             self.within(CHANGE_TIMEOUT, async { Ok(body.frame().await) }).await?
         {
             if let Ok(bytes) = frame.map_err(|error| self.broken(&error))?.into_data() {
-                take(&bytes)?;
+                on_piece(&bytes)?;
             }
         }
         Ok(head.headers)
@@ -167,7 +169,8 @@ impl Client {
         if let Some(ip) = forwarded_for {
             head = head.header(TUNNEL_CLIENT, ip.to_string());
         }
-        let response = self.within(READ_TIMEOUT, self.begin(head, request.encode())).await?;
+        let response =
+            self.within(READ_TIMEOUT, self.send_and_check_status(head, request.encode())).await?;
         Ok(TokioIo::new(hyper::upgrade::on(response).await.map_err(|error| self.broken(&error))?))
     }
 
@@ -179,12 +182,14 @@ impl Client {
         time: Duration,
     ) -> Result<(StatusCode, Bytes), ClientError> {
         let exchange = async {
-            let response = self.begin(Builder::new().method(method), request).await?;
+            let response =
+                self.send_and_check_status(Builder::new().method(method), request).await?;
             Ok((response.status(), self.whole_body(response).await?))
         };
         self.within(time, exchange).await
     }
 
+    /// Runs `work`, and fails with [`ClientError::Timeout`] if it takes longer than `time`.
     async fn within<T>(
         &self,
         time: Duration,
@@ -198,9 +203,9 @@ impl Client {
         http::read_body(response.into_body()).await.map_err(|error| self.broken(&error))
     }
 
-    /// Connects, sends a request, and returns the head of a successful answer. The connection stays open until its body
-    /// is read.
-    async fn begin(
+    /// Connects, sends a request, and returns a successful response whose body is still unread. Any other response
+    /// becomes [`ClientError::Refused`]. `head` has the method and any extra headers.
+    async fn send_and_check_status(
         &self,
         head: Builder,
         request: Outgoing,
@@ -219,6 +224,7 @@ impl Client {
             head = head.header(CONTENT_TYPE, *media_type);
         }
         let body = Full::new(request.body.map_or_default(|(bytes, _)| bytes));
+        // The builder fails for an invalid header or path. The token is the part that users supply without any encoding.
         let request = head.body(body).map_err(|_| ClientError::InvalidToken)?;
         let response = sender.send_request(request).await.map_err(|error| self.broken(&error))?;
         let code = response.status();
@@ -248,6 +254,7 @@ impl Client {
         let connecting = async {
             let stream: Box<dyn ByteStream> = match &self.address {
                 Address::Socket(path) => {
+                    // `ShortPath` leads to the same socket, by a path that fits into the 108 bytes of `sun_path`.
                     Box::new(UnixStream::connect(ShortPath::for_socket(path)?.as_path()).await?)
                 }
                 Address::Tcp(authority) => Box::new(TcpStream::connect(authority).await?),

@@ -1,10 +1,9 @@
 //! The HTTP requests behind the web page and the diagnostic commands: the reports of all members, the history of
 //! incidents, test notifications, the findings of `litefs-py doctor`, and restores from the backup.
 //!
-//! Each declaration in `requests!` names its handler, its path, the access that it needs, and its answer. `Details` is
-//! for requests that change nothing but may name any file. The handlers pass the request to the node's
-//! [`Console`](crate::Console), and choose the status code. A *target* is a bucket or a directory that holds the
-//! backup.
+//! The handlers pass the request to the node's [`Console`](crate::Console), and choose the status code. A *target* is a
+//! bucket or a directory that holds the backup. If only the node may read such a directory, `litefs-py restore` reads it
+//! through the last two requests.
 
 use axum::Json;
 use axum::http::StatusCode;
@@ -20,6 +19,10 @@ use litefs_py_base::engine::StopCheck;
 
 const UNREADABLE: &str = "The node has no such target, or cannot read it.";
 
+// The macro generates a struct and a route from each declaration, and its doc comments go into the OpenAPI document:
+//     Struct = handler: METHOD "/path", Access { parameters } => AnswerType [status: "meaning"];
+// `Change` access needs a token or the Unix socket. `Details` is for requests that change nothing but may name any file,
+// and is also open to root on a loopback address. `Long` gives a `GET` the longer time limit.
 requests! {
     /// The report of each member about itself
     ListNodes = nodes: GET "/nodes", Details {} => Vec<ReportedNode> [200: INFORMATION];
@@ -131,8 +134,9 @@ async fn last_restore(_: GetLastRestore, context: Context) -> Outcome<Option<Res
 async fn restore(request: Restore, context: Context) -> Outcome<Reply<RestoreStatus>> {
     match context.node.console.restore(request.body.0, request.timeout.0).await {
         Ok(RestoreStatus { failure: Some(why), .. }) => Err(Rejection::refused(why)),
+        // The code is 202 if the timeout has passed and the restore goes on, and otherwise 200.
         Ok(status) => Ok(Reply::with_progress(status.is_under_way(), status)),
-        Err(other) => Err(Rejection::new(StatusCode::CONFLICT, other)),
+        Err(other_restore) => Err(Rejection::new(StatusCode::CONFLICT, other_restore)),
     }
 }
 

@@ -49,7 +49,9 @@ const DISCARD_MAX: usize = 1 << 20;
 
 /// What all requests on one listener share: the node, the rules of access, and the limit on streams of events.
 pub(crate) struct ListenerState {
+    /// The part of the node that replicates the databases.
     pub engine: Arc<dyn Engine>,
+    /// The part that provides events, diagnostics and restores, mainly for the web page.
     pub console: Arc<dyn Console>,
     /// `None` if the node has LiteFS as its engine, and so runs no applications.
     pub applications: Option<Arc<dyn Applications>>,
@@ -61,7 +63,8 @@ pub(crate) struct ListenerState {
 pub(crate) struct Context {
     pub node: Arc<ListenerState>,
     pub head: Parts,
-    /// Whether the client could also change something, and so may see secrets.
+    /// Whether the client has a valid token or uses the Unix socket. It could then change anything, and so may see
+    /// secrets.
     pub is_operator: bool,
 }
 
@@ -98,25 +101,28 @@ pub(crate) async fn answer(node: Arc<ListenerState>, route: &Route, request: Req
             Content::Json(_) => read_body(body, BODY_MAX, BODY_TIMEOUT).await?,
             Content::Other(_) => read_body(body, PIECE_MAX, PIECE_TIMEOUT).await?,
         };
+        // The macro `requests!` has generated `handler`, which decodes the fields and calls the route's function.
         (route.handler)(Incoming { parameters, body }, Context { node, head, is_operator }).await
     };
     let late = |_| Err(Rejection::unavailable("the node did not answer in time"));
     let response = timeout(limit, handle).await.unwrap_or_else(late).into_response();
+    // A health check answers `OPTIONS` with the status code of `GET`, but without the body.
     if route.method == Method::OPTIONS { response.map(|_| Body::empty()) } else { response }
 }
 
-/// Returns the parameters in the path and the query. An unknown one is probably misspelled, so it is refused. But a
-/// route without any ignores the query, and a health check ignores unknown ones, because browsers and load balancers
-/// may add their own.
+/// Returns the names and values of the parameters in the path and in the query.
+///
+/// An unknown query parameter is probably misspelled, so it is refused. There are two exceptions, because browsers and
+/// load balancers may add parameters of their own: health checks, and routes that declare no query parameter at all.
 async fn read_parameters(route: &Route, head: &mut Parts) -> Outcome<Vec<(String, String)>> {
     let path =
         RawPathParams::from_request_parts(head, &()).await.map_err(Rejection::bad_request)?;
-    let mut all: Vec<_> =
+    let mut parameters: Vec<_> =
         path.iter().map(|(name, value)| (name.to_owned(), value.to_owned())).collect();
-    let mut known: Vec<_> =
-        route.parameters.iter().filter(|it| it.location == "query").map(|it| it.name).collect();
+    let in_query = route.parameters.iter().filter(|parameter| parameter.location == "query");
+    let mut known: Vec<_> = in_query.map(|parameter| parameter.name).collect();
     if known.is_empty() {
-        return Ok(all);
+        return Ok(parameters);
     }
     known.sort_unstable();
     let Query(query) =
@@ -127,18 +133,19 @@ async fn read_parameters(route: &Route, head: &mut Parts) -> Outcome<Vec<(String
         let why = format!("there is no parameter {name:?}; there are {}", known.join(", "));
         return Err(Rejection::bad_request(why));
     }
-    all.extend(query);
-    Ok(all)
+    parameters.extend(query);
+    Ok(parameters)
 }
 
+/// Reads a whole body of at most `bytes_max` bytes, within the time `limit`.
 async fn read_body(body: Body, bytes_max: usize, limit: Duration) -> Outcome<Bytes> {
-    let too_long = |or: &str| {
+    let too_long = |suffix: &str| {
         Rejection::new(
             StatusCode::PAYLOAD_TOO_LARGE,
-            format!("the body is longer than {bytes_max} bytes{or}"),
+            format!("the body is longer than {bytes_max} bytes{suffix}"),
         )
     };
-    // If its announced length is too long already, the answer does not wait for it.
+    // If `Content-Length` is above the limit, refuse at once, and discard the body in the background.
     if body.size_hint().lower() > bytes_max as u64 {
         tokio::spawn(timeout(DISCARD_TIMEOUT, discard(body, bytes_max + DISCARD_MAX)));
         return Err(too_long(""));

@@ -58,6 +58,9 @@ impl Streams {
     }
 }
 
+// The macro generates a struct and a route from each declaration, and its doc comments go into the OpenAPI document:
+//     Struct = handler: METHOD "/path", Access { parameters } => AnswerType [status: "meaning"];
+// `Read` access needs a token only on an address other than loopback.
 requests! {
     /// Follow transactions, leaders, members, applications, incidents and this node's health
     FollowEvents = events: GET "/events", Read {
@@ -70,7 +73,8 @@ requests! {
     } => ServerSentEvents [200: "Server-sent events. The data of each is an Event."];
 }
 
-/// The route, with the header that a browser sends when it reconnects.
+/// Returns the route, with the header `Last-Event-ID` added to its `OpenAPI` description. A browser sends that header
+/// when it reconnects, and `requests!` cannot declare headers.
 pub(crate) fn all_routes() -> Vec<Route> {
     let mut all = routes();
     for route in &mut all {
@@ -92,18 +96,21 @@ impl Body for ServerSentEvents {
     const CONTENT: Content = Content::Other("text/event-stream");
 }
 
+/// Subscribes to the node's events, and answers with a stream that lasts until the client leaves or the API stops.
 async fn events(request: FollowEvents, context: Context) -> Outcome<Reply<ServerSentEvents>> {
+    // The local user who is asking decides which databases the stream may name. An unknown user is refused.
     let viewer = context.viewer().await.known()?;
     let Context { node, head, .. } = context;
-    // The header overrides the query, because a browser sends both when it reconnects.
-    let last_id = head.headers.get("last-event-id").filter(|id| !id.is_empty());
-    let start = match last_id
-        .map(|id| String::from_utf8_lossy(id.as_bytes()).into_owned())
-        .or(request.after)
-    {
+
+    // Find where to resume. The header overrides the query, because a browser sends both when it reconnects.
+    let header_id = head.headers.get("last-event-id").filter(|id| !id.is_empty());
+    let header_id = header_id.map(|id| String::from_utf8_lossy(id.as_bytes()).into_owned());
+    let start = match header_id.or(request.after) {
         None => EventStart::Now,
         Some(after) => read_start(&after, &request.database).map_err(Rejection::bad_request)?,
     };
+
+    // Subscribe, unless this listener has too many streams.
     let permit = Arc::clone(&node.streams.permits).try_acquire_owned().map_err(|_| {
         Rejection::unavailable(format!(
             "this node has {STREAMS_MAX} streams of events already; ask another one"
@@ -111,10 +118,15 @@ async fn events(request: FollowEvents, context: Context) -> Outcome<Reply<Server
     })?;
     let filter = EventFilter { databases: request.database, types: request.r#type };
     let batches = node.console.events(start, filter).await;
-    let frames = Frames { batches, engine: Arc::clone(&node.engine), viewer, _permit: permit };
-    let frames = stream::unfold(frames, async |mut frames| Some((frames.next().await?, frames)));
+    let subscription =
+        Subscription { batches, engine: Arc::clone(&node.engine), viewer, _permit: permit };
+
+    // The first frame sets the browser's delay for reconnecting. All others come from the subscription.
+    let frame_lists = stream::unfold(subscription, async |mut subscription| {
+        Some((subscription.next_frames().await?, subscription))
+    });
     let retry = sse::Event::default().retry(RECONNECT_DELAY);
-    let frames = stream::iter([retry]).chain(frames.flat_map(stream::iter));
+    let frames = stream::iter([retry]).chain(frame_lists.flat_map(stream::iter));
     let body =
         frames.take_until(node.streams.stop.clone().cancelled_owned()).map(Ok::<_, Infallible>);
     let headers = [
@@ -140,19 +152,24 @@ fn read_start(after: &str, databases: &[String]) -> Result<EventStart, QueryErro
 }
 
 /// The state of one client's stream. It counts toward the listener's limit until it is dropped.
-struct Frames {
+struct Subscription {
+    /// The node's events that have passed the client's filter. A batch is empty if the filter has dropped all of it.
     batches: EventStream,
+    /// Tells which databases the `viewer` may see on the mount.
     engine: Arc<dyn Engine>,
     viewer: Viewer,
     _permit: OwnedSemaphorePermit,
 }
 
-impl Frames {
-    /// Returns the next events, or else a keep-alive, or `None` when the stream has ended. The keep-alive carries the
-    /// id up to which the filter has dropped all events, so that the client's id stays recent.
-    async fn next(&mut self) -> Option<Vec<sse::Event>> {
+impl Subscription {
+    /// Returns the frames of the next events, or a keep-alive if none comes in time, or `None` when the stream has
+    /// ended.
+    ///
+    /// If all events in that time were filtered out, the keep-alive is a frame with only the id of the last batch. A
+    /// client that reconnects then resumes from there, and not from the last event that it was sent, which may be old.
+    async fn next_frames(&mut self) -> Option<Vec<sse::Event>> {
         let deadline = Instant::now() + KEEP_ALIVE_INTERVAL;
-        let mut cursor = None;
+        let mut last_skipped_id = None;
         while let Ok(batch) = timeout_at(deadline, self.batches.next()).await {
             let batch = batch?;
             let Events(events) = self.viewer.redact(&self.engine, Events(batch.events)).await?;
@@ -160,15 +177,16 @@ impl Frames {
                 let next_ids = events.iter().skip(1).map(|next| next.id).chain([None]);
                 return Some(events.iter().zip(next_ids).map(frame).collect());
             }
-            cursor = batch.cursor.or(cursor);
+            last_skipped_id = batch.cursor.or(last_skipped_id);
         }
         let with_id = |id: u64| sse::Event::default().id(id.to_string());
-        Some(vec![cursor.map_or(sse::Event::DEFAULT_KEEP_ALIVE, with_id)])
+        Some(vec![last_skipped_id.map_or(sse::Event::DEFAULT_KEEP_ALIVE, with_id)])
     }
 }
 
-/// Encodes an event, given the id of the one after it. The events of one log entry share an id, and only the last frame
-/// has it. So a client that resumes between them misses none.
+/// Encodes an event, given the id of the event after it. The events of one log entry share an id, and only the last of
+/// their frames carries it. A client that is cut off among them therefore gets the whole entry again, and misses
+/// nothing.
 fn frame((event, next_id): (&Event, Option<u64>)) -> sse::Event {
     let mut frame = sse::Event::default().event(event.data.event_type().as_str());
     if let Some(id) = event.id.filter(|id| Some(*id) != next_id) {

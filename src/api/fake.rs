@@ -34,19 +34,24 @@ use litefs_py_config::{ChangeError, ConfigView, Overlay, example};
 /// Implements all traits through which the API asks a node, apart from that for applications.
 pub struct FakeEngine {
     pub status: Mutex<Status>,
+    /// The preset result of a barrier, which waits until the node has applied all that is committed.
     pub barrier: Mutex<Result<BarrierPassed, Unavailable>>,
+    /// The preset result of a handover of the leadership.
     pub switchover: Mutex<Result<Switchover, SwitchoverError>>,
-    /// What the nodes have of any database.
+    /// The preset result of a check of any database: the state of its copy on each node, by the node's name.
     pub copies: Mutex<BTreeMap<String, Copy>>,
-    /// The changes to the example configuration.
+    /// The settings that requests have changed, on top of the example configuration.
     pub changed: Mutex<Overlay>,
     /// How long barriers and switchovers take.
+    // RENAME takes -> delay
     pub takes: Mutex<Duration>,
     /// How many barriers have begun.
+    // RENAME begun -> barriers_begun
     pub begun: AtomicU32,
     /// Whether the export has released the database.
     pub export_over: Arc<AtomicBool>,
-    /// The switchovers asked for.
+    /// The target node and the timeout of each switchover that was requested.
+    // RENAME asked -> requested_switchovers
     pub asked: Mutex<Vec<(Option<String>, Duration)>>,
     /// The interface through which the last switchover was requested.
     pub asked_by: Mutex<Option<&'static str>>,
@@ -73,6 +78,7 @@ impl Default for FakeEngine {
 }
 
 impl FakeEngine {
+    /// Edits the status that the node reports.
     pub fn change(&self, change: impl FnOnce(&mut Status)) {
         change(&mut self.status.lock().unwrap());
     }
@@ -215,18 +221,20 @@ impl Engine for FakeEngine {
     fn switchover(
         &self,
         to: Option<String>,
-        asked: &'static str,
+        interface: &'static str,
         timeout: Duration,
     ) -> BoxedFuture<'_, Result<Switchover, SwitchoverError>> {
         Box::pin(async move {
             self.asked.lock().unwrap().push((to, timeout));
-            *self.asked_by.lock().unwrap() = Some(asked);
+            *self.asked_by.lock().unwrap() = Some(interface);
             let takes = *self.takes.lock().unwrap();
             tokio::time::sleep(takes).await;
             self.switchover.lock().unwrap().clone()
         })
     }
 
+    /// Gives each kind of request a fixed answer. Together they cover the successes and refusals that the API has to map
+    /// to status codes.
     fn administer(
         &self,
         request: MemberRequest,
@@ -290,7 +298,8 @@ impl Console for FakeEngine {
         Box::pin(std::future::ready(Some(check)))
     }
 
-    /// One event, one that the filter has dropped, and then silence.
+    /// Returns a batch with one event, then an empty batch as if the filter had dropped its events, and then nothing
+    /// more.
     fn events(&self, start: EventStart, filter: EventFilter) -> BoxedFuture<'_, EventStream> {
         *self.subscribed.lock().unwrap() = Some((start, filter));
         let data = EventData::Leader { term: 7, leader: Some("n1".into()) };
@@ -398,6 +407,7 @@ impl Transfers for FakeEngine {
         let export = Export { position: Some(position), bytes: u64::MAX, file };
         Box::pin(async { Ok(export) })
     }
+
     fn diverged(&self) -> BoxedFuture<'_, Result<Vec<Diverged>, TransferError>> {
         Box::pin(async { Ok(Vec::new()) })
     }
@@ -415,7 +425,7 @@ impl Transfers for FakeEngine {
     }
 }
 
-/// An endless file that records when it is dropped.
+/// An endless file, which sets the flag when it is dropped.
 struct Endless(Arc<AtomicBool>);
 
 impl std::io::Read for Endless {

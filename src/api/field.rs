@@ -70,6 +70,8 @@ impl Outgoing {
 }
 
 impl Route {
+    /// Records a parameter for the `OpenAPI` description. It is in the path if that has a placeholder for `name`, and
+    /// otherwise in the query.
     fn add_parameter(
         &mut self,
         name: &'static str,
@@ -92,9 +94,10 @@ pub(crate) trait Field: Sized {
     fn describe(name: &'static str, description: &'static str, route: &mut Route);
 }
 
-/// A value that is written as text in a path or a query. As a field, it is required.
+/// A value that is written as text in a path or a query.
 pub(crate) trait Text: Sized {
     fn parse(text: &str) -> Result<Self, String>;
+    /// The text that [`Self::parse`] accepts for this value, without percent-encoding.
     fn show(&self) -> String;
 
     fn schema(_: &mut SchemaGenerator) -> Value {
@@ -160,6 +163,7 @@ impl Text for EventType {
     }
 }
 
+/// A parameter that is required.
 impl<T: Text> Field for T {
     fn read(name: &str, incoming: &mut Incoming) -> Result<Self, Rejection> {
         Option::read(name, incoming)?
@@ -222,7 +226,9 @@ impl Field for bool {
     }
 
     fn write(&self, name: &str, outgoing: &mut Outgoing) {
-        self.then(|| "true".to_owned()).write(name, outgoing);
+        if *self {
+            outgoing.add(name, &"true".to_owned());
+        }
     }
 
     fn describe(name: &'static str, description: &'static str, route: &mut Route) {
@@ -283,7 +289,7 @@ impl<T: Serialize + DeserializeOwned + JsonSchema> Field for Json<T> {
     }
 
     fn write(&self, _: &str, outgoing: &mut Outgoing) {
-        // The bodies have no value that JSON refuses.
+        // Serializing cannot fail, because all types of bodies are representable in JSON.
         outgoing.body =
             Some((serde_json::to_vec(&self.0).unwrap_or_default().into(), "application/json"));
     }

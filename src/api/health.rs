@@ -33,6 +33,10 @@ const ALIASES: [(&str, &str, &str); 3] = [
     ("/read-write", "read_write", "The same as /primary, as in Patroni"),
 ];
 
+// The macro generates a struct and a route from each declaration, and its doc comments go into the OpenAPI document:
+//     Struct = handler: METHOD "/path", Access { parameters } => AnswerType [status: "meaning"];
+// `Health` appears three times in each: as the access, which needs no token, as the type of the answer with 200, and as
+// the type of the answer with 503, which would otherwise be an error message.
 requests! {
     /// The same as /primary, as in Patroni; a browser is redirected to /ui
     CheckRoot = root: GET "/", Health {} => Health [200: PASSED, 503: FAILED => Health];
@@ -116,6 +120,7 @@ fn answer(status: &Status, reason: Option<&str>) -> Reply<Health> {
 /// Like [`answer`], with a warning in the body.
 fn answer_with_note(status: &Status, reason: Option<&str>, note: Option<String>) -> Reply<Health> {
     let code = if reason.is_none() { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
+    // `stuck` has a reason if the process has to be restarted, as when its Raft task has stopped.
     let state = match status {
         Status { stuck: Some(_), .. } => "stuck",
         Status { serving: false, .. } => "starting",
@@ -135,11 +140,13 @@ fn not_serving(status: &Status) -> Option<&'static str> {
     (!status.serving).then_some("the databases are not being served")
 }
 
-/// Why clients should not be sent to this node's databases. A difference that names only this node is one between its
-/// files and its own Raft log.
+/// Why clients should not be sent to this node's databases, or `None` if they may be.
 fn not_usable(status: &Status) -> Option<&'static str> {
-    let is_wrong = status.data_differences.iter().any(|one| one.nodes == [&*status.name]);
-    not_serving(status).or(is_wrong.then_some("this node has other data than its log says"))
+    // A difference usually names two nodes whose data disagree. If it names this node alone, the node's files disagree
+    // with its own Raft log.
+    let contradicts_log =
+        status.data_differences.iter().any(|difference| difference.nodes == [&*status.name]);
+    not_serving(status).or(contradicts_log.then_some("this node has other data than its log says"))
 }
 
 /// A larger `lag` without a unit was probably meant in bytes, as in Patroni: no reader wants data that is so old.
@@ -239,7 +246,8 @@ async fn health(_: CheckHealth, context: Context) -> Outcome<Reply<Health>> {
     Ok(answer(&status, status.stuck.as_deref().or(not_serving(&status))))
 }
 
-/// Answers only with the level of safety. The problems are left out, because their texts name data.
+/// Answers only with the level of safety. The problems are left out, because anyone may ask, and their messages can name
+/// databases and files.
 async fn safe(_: CheckSafety, context: Context) -> Outcome<Reply<Health>> {
     let status = context.node.engine.status();
     let level = status.safety.level;

@@ -1,12 +1,11 @@
 //! The HTTP requests that show and change who belongs to the cluster.
 //!
 //! They cover the members, the *witness* (a third voter without data, for a cluster of two), the tokens with which new
-//! nodes join, and the CA that signs the nodes' certificates. One more upgrades the *tree*, the internal database of
-//! the ordinary files. Each declaration in `requests!` names its handler, its path, the access that it needs, and its
-//! answer.
+//! nodes join, and the CA that signs the nodes' certificates. `UpgradeFiles` is here too, because the leader also
+//! carries it out. It converts the *tree*, the internal database that stores the ordinary files, to the present format.
 //!
 //! Any node takes these requests. All but the list of members become a [`MemberRequest`], which the node sends to the
-//! Raft leader, so they share one type of answer and one set of status codes.
+//! Raft leader. [`Told`] is the leader's answer: an enum with a variant for each kind of result, such as a new token.
 
 use std::time::Duration;
 
@@ -35,6 +34,9 @@ const BY_LEADER: [(u16, &str); 6] = [
     (503, "There is no leader or no quorum."),
 ];
 
+// The macro generates a struct and a route from each declaration, and its doc comments go into the OpenAPI document:
+//     Struct = handler: METHOD "/path", Access { parameters } => AnswerType [status: "meaning"] + SHARED_STATUSES;
+// `Change` access needs a token or the Unix socket. `[] + BY_LEADER` means that the statuses are only the shared ones.
 requests! {
     /// The members, as this node sees them
     ListMembers = members: GET "/members", Read {} => Vec<MemberStatus> [200: "The members."];

@@ -35,10 +35,11 @@ const OPENMETRICS: &str = "application/openmetrics-text";
 const OPENMETRICS_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 const TEXT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 
-/// How many databases have metrics of their own, in the order of their names: applications choose the names, and
-/// each adds some series. `litefs_py_databases` counts all.
+/// Only this many databases, the first by name, get series of their own. Applications can create any number of
+/// databases, so the label would be unbounded otherwise. The gauge `litefs_py_databases` still counts all of them.
 const DATABASES_MAX: usize = 1000;
 
+// Declares the route, its handler `metrics`, the kind of access that it needs (`Metrics`), and its answer.
 requests! {
     /// Metrics for Prometheus, in OpenMetrics if the client accepts it
     GetMetrics = metrics: GET "/metrics", Metrics {} => MetricsText [200: INFORMATION];
@@ -69,6 +70,7 @@ async fn metrics(_: GetMetrics, context: Context) -> Outcome<Reply<MetricsText>>
     })
 }
 
+/// Returns all metrics in the `OpenMetrics` format. This may wait for the disk, to check what `viewer` may see.
 fn encode(engine: Arc<dyn Engine>, viewer: Viewer) -> Result<String, fmt::Error> {
     let mut ours = Registry::with_prefix("litefs_py");
     ours.register_collector(Box::new(NodeCollector { engine, viewer }));
@@ -83,6 +85,7 @@ fn encode(engine: Arc<dyn Engine>, viewer: Viewer) -> Result<String, fmt::Error>
 
 /// Converts to the text format 0.0.4, which has `_total` in the names of counters, and no end mark.
 fn to_text_format(text: &str) -> String {
+    // Find the counters. In OpenMetrics, their `# HELP` and `# TYPE` lines have the name without `_total`.
     let mut counters = Vec::new();
     let mut lines = Vec::new();
     for line in text.lines().filter(|line| *line != "# EOF") {
@@ -92,11 +95,12 @@ fn to_text_format(text: &str) -> String {
             counters.push(name);
         }
     }
+    // Add the suffix in those lines, and copy all others.
     for line in text.lines().filter(|line| *line != "# EOF") {
         let mut words = line.splitn(4, ' ');
         match (words.next(), words.next(), words.next(), words.next()) {
-            (Some("#"), Some(what), Some(name), Some(rest)) if counters.contains(&name) => {
-                lines.push(format!("# {what} {name}_total {rest}"));
+            (Some("#"), Some(keyword), Some(name), Some(rest)) if counters.contains(&name) => {
+                lines.push(format!("# {keyword} {name}_total {rest}"));
             }
             _ => lines.push(line.to_owned()),
         }
@@ -108,6 +112,7 @@ fn to_text_format(text: &str) -> String {
 /// Writes the metrics `litefs_py_*`, as far as the viewer may see them.
 struct NodeCollector {
     engine: Arc<dyn Engine>,
+    /// Who is asking: an operator, who may see all databases, or a local user, who may see only some.
     viewer: Viewer,
 }
 
@@ -119,89 +124,95 @@ impl Debug for NodeCollector {
 
 impl Collector for NodeCollector {
     fn encode(&self, mut encoder: DescriptorEncoder) -> fmt::Result {
-        let to = &mut encoder;
-        counters(to, self.engine.as_ref())?;
-        cluster(to, self.engine.as_ref())?;
-        databases(to, self.engine.as_ref(), &self.viewer)
+        let out = &mut encoder;
+        counters(out, self.engine.as_ref())?;
+        cluster(out, self.engine.as_ref())?;
+        databases(out, self.engine.as_ref(), &self.viewer)
     }
 }
 
 /// Writes the node's counters since its start, and the figures of its disk and its certificates.
-fn counters(to: &mut DescriptorEncoder, engine: &dyn Engine) -> fmt::Result {
+fn counters(out: &mut DescriptorEncoder, engine: &dyn Engine) -> fmt::Result {
     let metrics = engine.metrics();
     let outcomes = [
         ("committed", metrics.committed),
         ("refused", metrics.refused),
+        // The application got an error, although the transaction may have been committed.
         ("indeterminate", metrics.indeterminate),
     ];
     family(
-        to,
+        out,
         "transactions",
         "Transactions of this node's applications, by outcome",
         MetricType::Counter,
         outcomes.map(|(outcome, number)| ([("outcome", outcome)], number)),
     )?;
-    counter(to, "committed_bytes", "Bytes of the transactions committed", metrics.committed_bytes)?;
+    counter(
+        out,
+        "committed_bytes",
+        "Bytes of the transactions committed",
+        metrics.committed_bytes,
+    )?;
     histogram(
-        to,
+        out,
         "commit_seconds",
         "Time from a commit point to its answer",
         &metrics.commit_latency,
     )?;
     counter(
-        to,
+        out,
         "applied_transactions",
         "Transactions of other nodes applied here",
         metrics.applied,
     )?;
     counter(
-        to,
+        out,
         "write_locks_granted",
         "Write locks this node's applications got",
         metrics.locks_granted,
     )?;
     counter(
-        to,
+        out,
         "write_locks_busy",
         "Requests for a write lock that were answered busy",
         metrics.locks_busy,
     )?;
     counter(
-        to,
+        out,
         "write_locks_doomed",
         "Write locks of applications that lost the cluster's lock",
         metrics.locks_doomed,
     )?;
-    counter(to, "leader_changes", "Changes of the leader seen", metrics.leader_changes)?;
-    counter(to, "checkpoints", "Checkpoints made", metrics.checkpoints)?;
-    counter(to, "snapshots_sent", "Snapshots sent to other nodes", metrics.snapshots_sent)?;
-    counter(to, "snapshots_received", "Snapshots received", metrics.snapshots_received)?;
+    counter(out, "leader_changes", "Changes of the leader seen", metrics.leader_changes)?;
+    counter(out, "checkpoints", "Checkpoints made", metrics.checkpoints)?;
+    counter(out, "snapshots_sent", "Snapshots sent to other nodes", metrics.snapshots_sent)?;
+    counter(out, "snapshots_received", "Snapshots received", metrics.snapshots_received)?;
     counter(
-        to,
+        out,
         "set_aside",
         "Databases set aside before their history was replaced",
         metrics.set_aside,
     )?;
     counter(
-        to,
+        out,
         "rotten_pages",
         "Corrupt pages that were found on the disk",
         metrics.corrupt_pages,
     )?;
     counter(
-        to,
+        out,
         "mended_pages",
         "Corrupt pages that were repaired from another node",
         metrics.repaired_pages,
     )?;
-    gauge(to, "log_bytes", "Size of the replicated log", metrics.log_bytes)?;
+    gauge(out, "log_bytes", "Size of the replicated log", metrics.log_bytes)?;
     if let Some(disk) = metrics.machine.disk {
-        gauge(to, "disk_bytes", "Size of the disk that holds the data directory", disk.bytes)?;
-        gauge(to, "disk_free_bytes", "Free space that the node can use on that disk", disk.free)?;
+        gauge(out, "disk_bytes", "Size of the disk that holds the data directory", disk.bytes)?;
+        gauge(out, "disk_free_bytes", "Free space that the node can use on that disk", disk.free)?;
     }
     let certificates = metrics.machine.certificates.iter();
     family(
-        to,
+        out,
         "certificate_expiry_timestamp_seconds",
         "When a certificate of the mesh expires, as a Unix time",
         MetricType::Gauge,
@@ -210,17 +221,17 @@ fn counters(to: &mut DescriptorEncoder, engine: &dyn Engine) -> fmt::Result {
 }
 
 /// Writes the metrics that come from the status.
-fn cluster(to: &mut DescriptorEncoder, engine: &dyn Engine) -> fmt::Result {
+fn cluster(out: &mut DescriptorEncoder, engine: &dyn Engine) -> fmt::Result {
     let status = engine.status();
     let primary = status.role == Role::Primary && status.quorum.ok;
-    gauge(to, "primary", "1 when this node is the leader and has a quorum", u64::from(primary))?;
-    gauge(to, "quorum", "1 when a quorum answers", u64::from(status.quorum.ok))?;
+    gauge(out, "primary", "1 when this node is the leader and has a quorum", u64::from(primary))?;
+    gauge(out, "quorum", "1 when a quorum answers", u64::from(status.quorum.ok))?;
     if let Some(age) = status.quorum.age_ms {
-        seconds(to, "quorum_age_seconds", "Time since a quorum last answered", age)?;
+        seconds(out, "quorum_age_seconds", "Time since a quorum last answered", age)?;
     }
-    gauge(to, "serving", "1 when the databases are served", u64::from(status.serving))?;
+    gauge(out, "serving", "1 when the databases are served", u64::from(status.serving))?;
     gauge(
-        to,
+        out,
         "ready",
         "1 when the node is ready for requests",
         u64::from(status.not_ready.is_empty()),
@@ -232,31 +243,31 @@ fn cluster(to: &mut DescriptorEncoder, engine: &dyn Engine) -> fmt::Result {
         ("learner", RaftRole::Learner),
     ];
     family(
-        to,
+        out,
         "raft_role",
         "1 for this node's role in its Raft group, 0 for the others",
         MetricType::Gauge,
         roles.map(|(name, role)| ([("role", name)], u64::from(role == status.raft_role))),
     )?;
-    gauge(to, "term", "The Raft term", status.term)?;
-    gauge(to, "applied_index", "The last entry applied here", status.applied_index)?;
-    gauge(to, "committed_index", "The last entry known as committed", status.committed_index)?;
+    gauge(out, "term", "The Raft term", status.term)?;
+    gauge(out, "applied_index", "The last entry applied here", status.applied_index)?;
+    gauge(out, "committed_index", "The last entry known as committed", status.committed_index)?;
     if let Some(lag) = status.lag_ms {
-        seconds(to, "lag_seconds", "How stale this node's data may be", lag)?;
+        seconds(out, "lag_seconds", "How stale this node's data may be", lag)?;
     }
     let help = "The age of the oldest write to a file that only this node has";
-    seconds(to, "unpublished_age_seconds", help, status.unpublished_age_ms)?;
-    blocks(to, &status.blocks)?;
-    safety(to, &status.safety)?;
+    seconds(out, "unpublished_age_seconds", help, status.unpublished_age_ms)?;
+    blocks(out, &status.blocks)?;
+    safety(out, &status.safety)?;
     let up = status.members.iter().filter(|member| member.reachable).count() as u64;
-    gauge(to, "members", "Members of the cluster", status.members.len() as u64)?;
-    gauge(to, "members_up", "Members that this node is connected to, and itself", up)?;
+    gauge(out, "members", "Members of the cluster", status.members.len() as u64)?;
+    gauge(out, "members_up", "Members that this node is connected to, and itself", up)?;
     let lags = status
         .members
         .iter()
         .filter_map(|member| Some(([("member", member.name.as_str())], member.lag?)));
     family(
-        to,
+        out,
         "member_lag_entries",
         "Log entries that a member is missing, according to the leader",
         MetricType::Gauge,
@@ -267,7 +278,7 @@ fn cluster(to: &mut DescriptorEncoder, engine: &dyn Engine) -> fmt::Result {
         .iter()
         .map(|member| ([("member", member.name.as_str())], u64::from(member.reachable)));
     family(
-        to,
+        out,
         "member_reachable",
         "1 when this node is connected to the member",
         MetricType::Gauge,
@@ -277,19 +288,20 @@ fn cluster(to: &mut DescriptorEncoder, engine: &dyn Engine) -> fmt::Result {
         Some(([("member", member.name.as_str())], u64::from(member.disk.as_ref()?.fault.is_some())))
     });
     let help = "1 when the member's disk is slow, fails or lacks room";
-    family(to, "member_unfit", help, MetricType::Gauge, unfit)?;
+    family(out, "member_unfit", help, MetricType::Gauge, unfit)?;
     let help = "Settings that have to be equal on all nodes, and are not";
-    gauge(to, "config_differences", help, status.config_differences.len() as u64)?;
-    witness(to, status.witness.as_ref().filter(|witness| witness.votes))?;
-    backups(to, &status.backups)?;
-    applications(to, &status.name, &status.applications)?;
+    gauge(out, "config_differences", help, status.config_differences.len() as u64)?;
+    // A witness votes only while the cluster has exactly two voting nodes. Otherwise it has no metrics.
+    witness(out, status.witness.as_ref().filter(|witness| witness.votes))?;
+    backups(out, &status.backups)?;
+    applications(out, &status.name, &status.applications)?;
     let behind =
-        status.webhooks.iter().map(|one| ([("target", one.url.as_str())], one.behind_ms / 1000));
+        status.webhooks.iter().map(|hook| ([("target", hook.url.as_str())], hook.behind_ms / 1000));
     let help = "For how long a webhook has not acknowledged its next events";
-    family(to, "webhook_behind_seconds", help, MetricType::Gauge, behind)?;
+    family(out, "webhook_behind_seconds", help, MetricType::Gauge, behind)?;
     let build = [([("version", status.version.as_str())], 1)];
     family(
-        to,
+        out,
         "build_info",
         "Always 1, with the program's version as a label",
         MetricType::Gauge,
@@ -298,111 +310,129 @@ fn cluster(to: &mut DescriptorEncoder, engine: &dyn Engine) -> fmt::Result {
 }
 
 /// Writes the metrics of the witness, the third voter of a cluster of two, whose vote a node borrows to continue alone.
-fn witness(to: &mut DescriptorEncoder, witness: Option<&WitnessStatus>) -> fmt::Result {
-    let mut each = |name, help, value: fn(&WitnessStatus) -> bool| {
-        let series =
-            witness.map(|one| ([("witness", one.address.as_str())], u64::from(value(one))));
-        family(to, name, help, MetricType::Gauge, series)
+fn witness(out: &mut DescriptorEncoder, witness: Option<&WitnessStatus>) -> fmt::Result {
+    let mut write_metric = |name, help, value: fn(&WitnessStatus) -> bool| {
+        let series = witness
+            .map(|witness| ([("witness", witness.address.as_str())], u64::from(value(witness))));
+        family(out, name, help, MetricType::Gauge, series)
     };
-    each("witness_usable", "1 when this node could borrow a vote that nobody holds", |witness| {
-        witness.problem.is_none()
-    })?;
-    each("witness_one_copy", "1 while some data is on only one of the two nodes", |witness| {
-        witness.has_one_copy
-    })
+    write_metric(
+        "witness_usable",
+        "1 when this node could borrow a vote that nobody holds",
+        |witness| witness.problem.is_none(),
+    )?;
+    write_metric(
+        "witness_one_copy",
+        "1 while some data is on only one of the two nodes",
+        |witness| witness.has_one_copy,
+    )
 }
 
-fn backups(to: &mut DescriptorEncoder, targets: &[BackupStatus]) -> fmt::Result {
-    let mut each = |name, help, value: fn(&BackupStatus) -> u64| {
+/// Writes the metrics of each backup target, which is a bucket or a directory.
+fn backups(out: &mut DescriptorEncoder, targets: &[BackupStatus]) -> fmt::Result {
+    let mut write_metric = |name, help, value: fn(&BackupStatus) -> u64| {
         let series =
             targets.iter().map(|target| ([("target", target.url.as_str())], value(target)));
-        family(to, name, help, MetricType::Gauge, series)
+        family(out, name, help, MetricType::Gauge, series)
     };
-    each("backup_behind_seconds", "How long a backup target has been behind", |target| {
+    write_metric("backup_behind_seconds", "How long a backup target has been behind", |target| {
         target.behind_ms / 1000
     })?;
-    each(
+    write_metric(
         "backup_proven_timestamp_seconds",
         "When a test restore of all databases last passed, as a Unix time",
         |target| target.proven_ms.unwrap_or_default().unsigned_abs() / 1000,
     )?;
-    each("backup_drill_failed", "1 if the last test restore found something wrong", |target| {
-        target.drill_failure.is_some().into()
-    })
-}
-
-/// Writes the metrics of each application. `node` is the name of this node.
-fn applications(to: &mut DescriptorEncoder, node: &str, all: &[ApplicationStatus]) -> fmt::Result {
-    let mut each = |name, help, kind, value: &dyn Fn(&ApplicationStatus) -> u64| {
-        family(
-            to,
-            name,
-            help,
-            kind,
-            all.iter().map(|one| ([("application", one.name.as_str())], value(one))),
-        )
-    };
-    let is = |state: ApplicationState| move |one: &ApplicationStatus| u64::from(one.state == state);
-    let gauge = MetricType::Gauge;
-    each(
-        "application_running",
-        "1 if the application runs and is healthy",
-        gauge,
-        &is(ApplicationState::Running),
-    )?;
-    each(
-        "application_stopped",
-        "1 if an operator has stopped the application",
-        gauge,
-        &is(ApplicationState::Stopped),
-    )?;
-    each(
-        "application_failed",
-        "1 if the application has failed on every machine",
-        gauge,
-        &is(ApplicationState::Failed),
-    )?;
-    each("application_here", "1 if this is the application's active machine", gauge, &|one| {
-        u64::from(one.node.as_deref() == Some(node))
-    })?;
-    each("application_standbys", "Machines that could take the application over", gauge, &|one| {
-        one.standbys.len() as u64
-    })?;
-    each(
-        "application_grants",
-        "How often a machine has become the application's active one",
-        MetricType::Counter,
-        &|one| one.grants,
+    write_metric(
+        "backup_drill_failed",
+        "1 if the last test restore found something wrong",
+        |target| target.drill_failure.is_some().into(),
     )
 }
 
-fn databases(to: &mut DescriptorEncoder, engine: &dyn Engine, viewer: &Viewer) -> fmt::Result {
+/// Writes the metrics of each application. `node` is the name of this node.
+fn applications(out: &mut DescriptorEncoder, node: &str, all: &[ApplicationStatus]) -> fmt::Result {
+    let mut write_metric = |name, help, kind, value: &dyn Fn(&ApplicationStatus) -> u64| {
+        family(
+            out,
+            name,
+            help,
+            kind,
+            all.iter().map(|app| ([("application", app.name.as_str())], value(app))),
+        )
+    };
+    let is_in =
+        |state: ApplicationState| move |app: &ApplicationStatus| u64::from(app.state == state);
+    let gauge = MetricType::Gauge;
+    write_metric(
+        "application_running",
+        "1 if the application runs and is healthy",
+        gauge,
+        &is_in(ApplicationState::Running),
+    )?;
+    write_metric(
+        "application_stopped",
+        "1 if an operator has stopped the application",
+        gauge,
+        &is_in(ApplicationState::Stopped),
+    )?;
+    write_metric(
+        "application_failed",
+        "1 if the application has failed on every machine",
+        gauge,
+        &is_in(ApplicationState::Failed),
+    )?;
+    write_metric(
+        "application_here",
+        "1 if this is the application's active machine",
+        gauge,
+        &|app| u64::from(app.node.as_deref() == Some(node)),
+    )?;
+    write_metric(
+        "application_standbys",
+        "Machines that could take the application over",
+        gauge,
+        &|app| app.standbys.len() as u64,
+    )?;
+    write_metric(
+        "application_grants",
+        "How often a machine has become the application's active one",
+        MetricType::Counter,
+        &|app| app.grants,
+    )
+}
+
+/// Writes the number of databases, and some series for each database whose name `viewer` may learn.
+fn databases(out: &mut DescriptorEncoder, engine: &dyn Engine, viewer: &Viewer) -> fmt::Result {
     // A missing series says that the value is unknown.
     let Ok(mut all) = engine.databases() else { return Ok(()) };
+    // The "tree" is the internal database that stores the ordinary files, and is not counted.
     gauge(
-        to,
+        out,
         "databases",
         "Databases here",
         all.iter().filter(|db| !db.name.is_tree()).count() as u64,
     )?;
     let mut may_learn = viewer.path_filter(engine);
     all.retain(|database| may_learn(database.name.as_str()));
-    let mut each = |name, help, number: fn(&DatabaseStatus) -> u64| {
+    let mut write_metric = |name, help, number: fn(&DatabaseStatus) -> u64| {
         let listed = all.iter().take(DATABASES_MAX);
         let numbers = listed.map(|db| ([("database", db.name.as_str())], number(db)));
-        family(to, name, help, MetricType::Gauge, numbers)
+        family(out, name, help, MetricType::Gauge, numbers)
     };
-    each("database_txid", "The database's last transaction here", |db| db.position.txid.0)?;
-    each("database_bytes", "Size of the database", |db| {
+    write_metric("database_txid", "The database's last transaction here", |db| db.position.txid.0)?;
+    write_metric("database_bytes", "Size of the database", |db| {
         u64::from(db.pages) * u64::from(db.page_size)
     })?;
-    each("database_wal_bytes", "Size of the database's local WAL", |db| db.wal_bytes)?;
-    each(
+    write_metric("database_wal_bytes", "Size of the database's local WAL", |db| db.wal_bytes)?;
+    write_metric(
         "database_lag_transactions",
         "Committed transactions that are not visible here yet",
         |db| db.behind,
     )?;
-    each("database_lock_waiting", "Nodes that wait for the write lock", |db| u64::from(db.waiting))
+    write_metric("database_lock_waiting", "Nodes that wait for the write lock", |db| {
+        u64::from(db.waiting)
+    })
 }
 
 /// Writes the metrics of the process, under the names that all Prometheus clients use.
@@ -411,17 +441,17 @@ struct ProcessCollector;
 
 impl Collector for ProcessCollector {
     fn encode(&self, mut encoder: DescriptorEncoder) -> fmt::Result {
-        let to = &mut encoder;
+        let out = &mut encoder;
         let process = Process::read();
         if let Some(seconds) = process.cpu_seconds {
             let metric = ConstCounter::new(seconds);
             let help = "User and system CPU time";
             let kind = metric.metric_type();
-            metric.encode(to.encode_descriptor("process_cpu_seconds", help, None, kind)?)?;
+            metric.encode(out.encode_descriptor("process_cpu_seconds", help, None, kind)?)?;
         }
         if let Some(start) = process.start_seconds {
             float(
-                to,
+                out,
                 "process_start_time_seconds",
                 "When the process started, as a Unix time",
                 start,
@@ -436,37 +466,38 @@ impl Collector for ProcessCollector {
         ];
         for (name, help, number) in gauges {
             if let Some(number) = number {
-                gauge(to, name, help, number)?;
+                gauge(out, name, help, number)?;
             }
         }
         Ok(())
     }
 }
 
-fn counter(to: &mut DescriptorEncoder, name: &str, help: &str, number: u64) -> fmt::Result {
+fn counter(out: &mut DescriptorEncoder, name: &str, help: &str, number: u64) -> fmt::Result {
     let metric = ConstCounter::new(number);
-    metric.encode(to.encode_descriptor(name, help, None, metric.metric_type())?)
+    metric.encode(out.encode_descriptor(name, help, None, metric.metric_type())?)
 }
 
 /// Writes the metrics of the blocks, which hold the content of large files.
-fn blocks(to: &mut DescriptorEncoder, blocks: &BlockStatus) -> fmt::Result {
-    gauge(to, "block_bytes", "The content of large files", blocks.bytes)?;
+fn blocks(out: &mut DescriptorEncoder, blocks: &BlockStatus) -> fmt::Result {
+    gauge(out, "block_bytes", "The content of large files", blocks.bytes)?;
     gauge(
-        to,
+        out,
         "block_missing_bytes",
         "Content of large files that this node lacks",
         blocks.missing_bytes,
     )?;
     let help = "Content of large files that has fewer reachable copies than there are members";
-    gauge(to, "block_under_replicated_bytes", help, blocks.under_replicated_bytes)?;
+    gauge(out, "block_under_replicated_bytes", help, blocks.under_replicated_bytes)?;
     let help = "Content of large files that neither a quorum nor the backup has";
-    gauge(to, "block_lost_bytes", help, blocks.lost_bytes)
+    gauge(out, "block_lost_bytes", help, blocks.lost_bytes)
 }
 
 /// Writes whether the cluster would survive the loss of a machine, and counts its problems.
-fn safety(to: &mut DescriptorEncoder, safety: &Safety) -> fmt::Result {
+fn safety(out: &mut DescriptorEncoder, safety: &Safety) -> fmt::Result {
     let is_safe = safety.level == SafetyLevel::Safe;
-    gauge(to, "safe", "1 when the cluster is known to be safe", u64::from(is_safe))?;
+    gauge(out, "safe", "1 when the cluster is known to be safe", u64::from(is_safe))?;
+    // Problems with the same labels have to be one series, whose value is their number.
     let mut counts = BTreeMap::<_, u64>::new();
     for SafetyProblem { kind, subject, is_planned, .. } in &safety.problems {
         *counts.entry([kind.json_name(), subject.clone(), is_planned.to_string()]).or_default() +=
@@ -476,13 +507,13 @@ fn safety(to: &mut DescriptorEncoder, safety: &Safety) -> fmt::Result {
         ([("kind", &**kind), ("subject", &**subject), ("planned", &**planned)], *count)
     });
     family(
-        to,
+        out,
         "problems",
         "The problems that litefs-py status lists",
         MetricType::Gauge,
         problems,
     )?;
-    let count = |area| safety.problems.iter().filter(|one| one.area == area).count() as u64;
+    let count = |area| safety.problems.iter().filter(|problem| problem.area == area).count() as u64;
     let areas = [
         ("quorum", SafetyArea::Quorum),
         ("files", SafetyArea::Files),
@@ -490,7 +521,7 @@ fn safety(to: &mut DescriptorEncoder, safety: &Safety) -> fmt::Result {
         ("backup", SafetyArea::Backup),
     ];
     family(
-        to,
+        out,
         "safety_problems",
         "Reasons why the cluster is not known to be safe",
         MetricType::Gauge,
@@ -498,24 +529,27 @@ fn safety(to: &mut DescriptorEncoder, safety: &Safety) -> fmt::Result {
     )
 }
 
-fn gauge(to: &mut DescriptorEncoder, name: &str, help: &str, number: u64) -> fmt::Result {
+// The functions below each write one metric, with its `# HELP` and `# TYPE` lines.
+
+fn gauge(out: &mut DescriptorEncoder, name: &str, help: &str, number: u64) -> fmt::Result {
     let metric = ConstGauge::new(number);
-    metric.encode(to.encode_descriptor(name, help, None, metric.metric_type())?)
+    metric.encode(out.encode_descriptor(name, help, None, metric.metric_type())?)
 }
 
-fn float(to: &mut DescriptorEncoder, name: &str, help: &str, number: f64) -> fmt::Result {
+/// Writes a gauge whose value is not a whole number.
+fn float(out: &mut DescriptorEncoder, name: &str, help: &str, number: f64) -> fmt::Result {
     let metric = ConstGauge::new(number);
-    metric.encode(to.encode_descriptor(name, help, None, metric.metric_type())?)
+    metric.encode(out.encode_descriptor(name, help, None, metric.metric_type())?)
 }
 
 /// Writes a gauge in seconds, from a time in milliseconds.
-fn seconds(to: &mut DescriptorEncoder, name: &str, help: &str, ms: u64) -> fmt::Result {
-    float(to, name, help, to_float(ms) / 1000.0)
+fn seconds(out: &mut DescriptorEncoder, name: &str, help: &str, ms: u64) -> fmt::Result {
+    float(out, name, help, to_float(ms) / 1000.0)
 }
 
 /// Writes a metric with one series for each set of labels. Without any series, the metric is left out.
 fn family<'a, const LABELS: usize>(
-    to: &mut DescriptorEncoder,
+    out: &mut DescriptorEncoder,
     name: &str,
     help: &str,
     kind: MetricType,
@@ -525,23 +559,28 @@ fn family<'a, const LABELS: usize>(
     if numbers.peek().is_none() {
         return Ok(());
     }
-    let mut encoder = to.encode_descriptor(name, help, None, kind)?;
+    let mut encoder = out.encode_descriptor(name, help, None, kind)?;
     for (labels, number) in numbers {
-        let one = encoder.encode_family(&labels)?;
+        let series = encoder.encode_family(&labels)?;
         match kind {
-            MetricType::Counter => ConstCounter::new(number).encode(one)?,
-            _ => ConstGauge::new(number).encode(one)?,
+            MetricType::Counter => ConstCounter::new(number).encode(series)?,
+            _ => ConstGauge::new(number).encode(series)?,
         }
     }
     Ok(())
 }
 
-fn histogram(to: &mut DescriptorEncoder, name: &str, help: &str, latency: &Latency) -> fmt::Result {
+fn histogram(
+    out: &mut DescriptorEncoder,
+    name: &str,
+    help: &str,
+    latency: &Latency,
+) -> fmt::Result {
     // The encoder adds up the buckets itself, and wants a last one without a bound.
     let within: u64 = latency.buckets.iter().map(|(_, number)| number).sum();
     let mut buckets = latency.buckets.clone();
     buckets.push((f64::INFINITY, latency.count.saturating_sub(within)));
-    let mut encoder = to.encode_descriptor(name, help, None, MetricType::Histogram)?;
+    let mut encoder = out.encode_descriptor(name, help, None, MetricType::Histogram)?;
     encoder.encode_histogram::<NoLabelSet>(latency.sum_seconds, latency.count, &buckets, None)
 }
 

@@ -1,7 +1,8 @@
 //! The traits through which the HTTP API asks the node. The crate `node` implements them, and tests use a fake.
 //!
-//! - [`Engine`] is the part that replicates the databases, which is either the embedded one or LiteFS.
-//! - [`Console`] has what is the same with both engines: events, reports, incidents and restores.
+//! - [`Engine`] is the part that replicates the databases. A node either uses its own embedded Raft engine, or manages
+//!   an external LiteFS process instead.
+//! - [`Console`] provides events, diagnostics and restores, mainly for the web page. It is the same with both engines.
 //! - [`Applications`] runs applications, and fails them over between machines.
 //!
 //! No method waits without a limit, so that every request gets an answer.
@@ -37,6 +38,8 @@ use litefs_py_config::{ChangeError, ConfigView};
 ///
 /// Methods that do not return [`BoxedFuture`] answer from memory, because health checks call them. The others return
 /// within their `timeout`.
+///
+/// The supertrait [`Transfers`] has the imports and exports of databases.
 pub trait Engine: Transfers {
     /// This node's state, and the cluster as it sees it.
     fn status(&self) -> Status;
@@ -67,7 +70,7 @@ pub trait Engine: Transfers {
     /// stale.
     fn barrier(&self, timeout: Duration) -> BoxedFuture<'_, Result<BarrierPassed, Unavailable>>;
 
-    /// Like [`Self::barrier`]. An engine that can wait for this database alone does that.
+    /// Like [`Self::barrier`], but only `_database` has to be up to date. The default waits for all databases.
     fn barrier_of(
         &self,
         _database: DatabaseName,
@@ -76,23 +79,24 @@ pub trait Engine: Transfers {
         Box::pin(async move { self.barrier(timeout).await.map(drop) })
     }
 
-    /// Hands the leadership over, to the named node or to the one with the most entries. `asked` names the interface
-    /// through which that was requested, for the history.
+    /// Hands the leadership over to the node `to`, or without one to the node with the most log entries. `interface`
+    /// says how the request arrived, such as "the Unix socket", and is recorded in the history.
     fn switchover(
         &self,
         to: Option<String>,
-        asked: &'static str,
+        interface: &'static str,
         timeout: Duration,
     ) -> BoxedFuture<'_, Result<Switchover, SwitchoverError>>;
 
-    /// Passes a request about the members, the tokens, the witness or the CA to the leader.
+    /// Passes a request about the members, the join tokens, the witness (a voter without data) or the CA to the leader.
+    /// [`Told`] is the leader's answer.
     fn administer(
         &self,
         request: MemberRequest,
         timeout: Duration,
     ) -> BoxedFuture<'_, Result<Told, MemberRefusal>>;
 
-    /// Waits until every backup target has everything that was committed before the call.
+    /// Waits until every backup target (a bucket or a directory) has everything that was committed before the call.
     fn back_up(
         &self,
         request: BackupRequest,
@@ -118,11 +122,11 @@ pub trait Console: Send + Sync {
     /// Returns a stream with every change that happens after this call has returned.
     fn events(&self, start: EventStart, filter: EventFilter) -> BoxedFuture<'_, EventStream>;
 
-    /// Asks every member for its report.
+    /// Asks every member for its report about itself.
     fn nodes(&self) -> BoxedFuture<'_, Vec<ReportedNode>>;
 
-    /// Asks all members whether the cluster can do without the member `name`, which with `wipe` also loses its data.
-    /// Returns `None` if there is no such member.
+    /// Asks all members whether the cluster can do without the member `name`. With `wipe`, the member is assumed to lose
+    /// its data too. Returns `None` if there is no such member.
     fn can_stop(&self, name: String, wipe: bool) -> BoxedFuture<'_, Option<StopCheck>>;
 
     /// The cluster's history of problems, failovers, releases and restores as this node knows it, oldest first.
@@ -151,7 +155,8 @@ pub trait Console: Send + Sync {
         request: ContentsRequest,
     ) -> BoxedFuture<'_, Result<BackupContents, Unavailable>>;
 
-    /// The names in a directory of a backup target that is itself a directory.
+    /// Lists the directory `name` in a backup target that is on this machine's file system. `target` is its `file://`
+    /// URL. With this and [`Self::backup_file`], a command can restore from a backup that only the node may read.
     fn backup_directory(
         &self,
         target: String,
@@ -177,13 +182,15 @@ pub trait ByteStream: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> ByteStream for T {}
 
-/// Names the instance and the port to which a guard wants to forward a client.
+/// Says where a tunnel should lead. An application's supervisor opens one to forward a client to the machine where the
+/// application runs.
 #[derive(Debug, Clone, Copy)]
 pub struct TunnelRequest {
+    /// The serial number of that machine's right to run the application, which identifies the running instance.
     pub epoch: u64,
     /// The position among the application's ports, from 0.
     pub port: usize,
-    /// The address of that client.
+    /// The address of the forwarded client.
     pub client: Option<std::net::IpAddr>,
 }
 
@@ -198,12 +205,11 @@ type Outcome<'a, T> = BoxedFuture<'a, Result<T, ApplicationError>>;
 
 /// What a node does for applications.
 ///
-/// A *guard* is the process that supervises an application on one machine. It runs an *instance* while its node has the
-/// right to, and the *epoch* is the serial number of that right. An *operation*, such as an update or a restore, takes
-/// several steps and makes a *release*. An *approval* is root's permission for all machines to run an application. A
-/// *ticket* is the secret name of a file in the data directory, and proves that the client is root.
+/// A *guard* is the process that supervises an application on one machine, and an *instance* is the application's
+/// processes there. The leader gives a machine the right to run an instance, and the *epoch* is the serial number of
+/// that right.
 ///
-/// Each method returns within a few seconds, or within its `time`.
+/// In all methods, `name` is the application's. Each returns within a few seconds, or within its `time`.
 pub trait Applications: Send + Sync {
     /// Returns the status as soon as the log index of its last change is above `after`, and at the latest after `time`.
     fn watch<'a>(
@@ -213,7 +219,8 @@ pub trait Applications: Send + Sync {
         time: Duration,
     ) -> Outcome<'a, ApplicationStatus>;
 
-    /// Performs the action, and waits until the application has settled. Returns `None` if it was forgotten.
+    /// Moves, stops, starts or forgets the application, and waits until it is no longer starting or stopping. Returns
+    /// `None` if it was forgotten, which removes it from the cluster's state.
     fn act<'a>(
         &'a self,
         name: &'a str,
@@ -221,10 +228,11 @@ pub trait Applications: Send + Sync {
         time: Duration,
     ) -> Outcome<'a, Option<ApplicationStatus>>;
 
-    /// Returns the application's releases. There are none if it has had no operation, or does not exist.
+    /// Returns the application's *releases*, one for each addition, update, rollback or restore that it has had. There
+    /// are none if it does not exist.
     fn history(&self, name: &str) -> ReleaseHistory;
 
-    /// Returns the operations that are under way, by the names of their applications.
+    /// Returns the *operations*, which are the additions, updates, rollbacks and restores in progress, by application.
     fn operations(&self) -> BTreeMap<String, OperationStatus>;
 
     /// Records a step of an operation. The step that pauses the application also waits until it has stopped.
@@ -248,11 +256,11 @@ pub trait Applications: Send + Sync {
     /// Takes a guard's regular report, and returns whether it may run the application.
     fn report<'a>(&'a self, name: &'a str, report: GuardReport) -> Outcome<'a, GuardAnswer>;
 
-    /// Waits until this node shows all that is committed in the application's directory.
+    /// Waits until this node's mount has all that is committed in the application's directory.
     fn barrier<'a>(&'a self, name: &'a str) -> Outcome<'a, ()>;
 
-    /// Waits until a quorum has the changes that an application made without waiting. Its guard holds the answers to
-    /// clients back until then.
+    /// Waits until a quorum has an application's changes up to the one that `request` names. An application may commit
+    /// without waiting for a quorum, because its guard holds its responses back from the clients until this returns.
     fn settle(&self, request: SettleRequest) -> Outcome<'_, Settled>;
 
     /// Reads the application's log on the machine of a member. By default, that is this machine.
@@ -263,10 +271,14 @@ pub trait Applications: Send + Sync {
         request: LogRequest,
     ) -> Outcome<'a, ApplicationLog>;
 
-    /// Returns the current approvals, which needs a quorum.
+    /// Returns the *approvals*: for each application, the stored description that root allows all machines to run. This
+    /// needs a quorum.
     fn approvals(&self) -> Outcome<'_, Approvals>;
 
-    /// Ends the approval with this revision, if the ticket is valid. All machines then remove the application.
+    /// Ends the approval with this revision. All machines then remove the application.
+    ///
+    /// Only root may do this. `ticket` is the proof: the secret name of a file that the client has created in the node's
+    /// data directory.
     fn withdraw(&self, name: String, revision: u64, ticket: String) -> Outcome<'_, Approvals>;
 
     /// Opens a tunnel to the instance, which runs on another machine.
@@ -275,7 +287,8 @@ pub trait Applications: Send + Sync {
     /// Stops each instance in turn and starts it again on its machine, and waits until it is ready.
     fn restart<'a>(&'a self, name: &'a str, time: Duration) -> Outcome<'a, ApplicationStatus>;
 
-    /// Connects to the process that runs a command inside the instance of an epoch, if the ticket is valid.
+    /// Connects to the process that runs a command inside the instance of `epoch`, for `litefs-py app exec`. `ticket`
+    /// proves that the client is root, as in [`Self::withdraw`].
     fn exec<'a>(
         &'a self,
         name: &'a str,

@@ -18,6 +18,8 @@ use crate::{
 };
 use litefs_py_base::console::Event;
 
+// Declares the route, its handler `openapi`, the kind of access that it needs (`Read`), and its answer. The macro also
+// generates the function `routes()`, here and in each other module of handlers.
 requests! {
     /// This API
     GetDescription = openapi: GET "/openapi.json", Read {} => Description [200: INFORMATION];
@@ -64,10 +66,12 @@ pub fn document() -> Value {
         let methods = paths.entry(route.path).or_insert_with(|| json!({}));
         methods[route.method.as_str().to_lowercase()] = operation(&route, &mut schemas);
     }
-    // OpenAPI 3.1 cannot give the items of a stream a schema. This puts it among the components.
+    // OpenAPI 3.1 cannot give the items of a stream a schema, so no route refers to `Event`. Asking the generator for it
+    // adds it to the components all the same.
     schemas.subschema_for::<Event>();
-    let mut schemas = Value::Object(schemas.take_definitions(true));
-    plain_choices(&mut schemas);
+    let apply_transforms = true;
+    let mut schemas = Value::Object(schemas.take_definitions(apply_transforms));
+    simplify_string_enums(&mut schemas);
     json!({
         "openapi": "3.1.0",
         "info": {
@@ -99,6 +103,7 @@ pub fn document() -> Value {
 
 /// Describes one route as an Operation Object.
 fn operation(route: &Route, schemas: &mut SchemaGenerator) -> Value {
+    // In a list of security requirements, `{}` makes the token optional. Reading needs none on a loopback address.
     let (tag, security) = match route.access {
         Access::Health => ("health", json!([])),
         Access::Metrics | Access::Read | Access::Details => ("look", json!([{}, {"token": []}])),
@@ -109,7 +114,7 @@ fn operation(route: &Route, schemas: &mut SchemaGenerator) -> Value {
     });
     if !route.parameters.is_empty() {
         operation["parameters"] =
-            route.parameters.iter().map(|it| parameter(it, schemas)).collect();
+            route.parameters.iter().map(|declared| parameter(declared, schemas)).collect();
     }
     if let Some(content) = media_types(route.body, schemas) {
         operation["requestBody"] = json!({"content": content});
@@ -127,7 +132,7 @@ fn operation(route: &Route, schemas: &mut SchemaGenerator) -> Value {
     operation
 }
 
-/// The errors that come from the checks around a handler.
+/// The errors that a route can have whatever its handler does: from the checks of access, time, parameters and body.
 fn common_errors(route: &Route) -> Vec<(u16, &'static str)> {
     let has_body = matches!(route.body, Content::Json(_));
     let mut errors = Vec::new();
@@ -149,6 +154,7 @@ fn common_errors(route: &Route) -> Vec<(u16, &'static str)> {
     errors
 }
 
+/// The `content` of a request body or of a response, or `None` if there is no body.
 fn media_types(content: Content, schemas: &mut SchemaGenerator) -> Option<Value> {
     match content {
         Content::Empty => None,
@@ -167,36 +173,38 @@ fn parameter(parameter: &Parameter, schemas: &mut SchemaGenerator) -> Value {
     object
 }
 
-/// Rewrites each `oneOf` of documented string constants as a plain `enum`, with the meanings in its description.
-/// schemars emits the first form, which generators of clients do not understand.
-fn plain_choices(schema: &mut Value) {
+/// Rewrites each `oneOf` of documented string constants, at any depth, as a plain `enum` with the meanings in its
+/// description. schemars emits the first form, which generators of clients do not understand.
+fn simplify_string_enums(schema: &mut Value) {
     match schema {
-        Value::Array(list) => list.iter_mut().for_each(plain_choices),
-        Value::Object(keys) => {
-            keys.values_mut().for_each(plain_choices);
-            let Some(choices) = keys.get("oneOf").and_then(Value::as_array) else { return };
-            let mut words = Vec::new();
+        Value::Array(list) => list.iter_mut().for_each(simplify_string_enums),
+        Value::Object(object) => {
+            object.values_mut().for_each(simplify_string_enums);
+            let Some(variants) = object.get("oneOf").and_then(Value::as_array) else { return };
+            let mut all_values = Vec::new();
             let mut meanings = Vec::new();
-            for choice in choices {
-                let word = choice.get("const").cloned();
-                let several = choice.get("enum").and_then(Value::as_array).cloned();
-                let these = several.unwrap_or_else(|| word.into_iter().collect());
-                // This is not a choice of words.
-                if these.is_empty() {
+            for variant in variants {
+                // A documented variant is one `const`. schemars puts the undocumented ones together into an `enum`.
+                let values: Vec<_> = match variant.get("enum").and_then(Value::as_array) {
+                    Some(several) => several.clone(),
+                    None => variant.get("const").cloned().into_iter().collect(),
+                };
+                // A variant with data is no constant, so the `oneOf` has to stay.
+                if values.is_empty() {
                     return;
                 }
-                if let (Some(meaning), [word]) = (choice.get("description"), &these[..]) {
+                if let (Some(meaning), [value]) = (variant.get("description"), &values[..]) {
                     let meaning = meaning.as_str().unwrap_or_default();
-                    meanings.push(format!("`{}`: {meaning}", word.as_str().unwrap_or_default()));
+                    meanings.push(format!("`{}`: {meaning}", value.as_str().unwrap_or_default()));
                 }
-                words.extend(these);
+                all_values.extend(values);
             }
-            let about = keys.get("description").and_then(Value::as_str).unwrap_or_default();
+            let about = object.get("description").and_then(Value::as_str).unwrap_or_default();
             let about = format!("{about}\n\n{}", meanings.join("\n\n"));
-            keys.remove("oneOf");
-            keys.insert("type".to_owned(), json!("string"));
-            keys.insert("enum".to_owned(), Value::Array(words));
-            keys.insert("description".to_owned(), json!(about.trim()));
+            object.remove("oneOf");
+            object.insert("type".to_owned(), json!("string"));
+            object.insert("enum".to_owned(), Value::Array(all_values));
+            object.insert("description".to_owned(), json!(about.trim()));
         }
         _ => {}
     }

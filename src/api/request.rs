@@ -17,7 +17,7 @@ use crate::context::{Context, ErrorBody, Rejection};
 use crate::field::{Incoming, Outgoing};
 use litefs_py_base::engine::BoxedFuture;
 
-/// The meaning of a plain answer to `GET`.
+/// The description of the status 200 in the `OpenAPI` document, for requests that need no specific one.
 pub(crate) const INFORMATION: &str = "The requested information.";
 
 /// A request that a client can send.
@@ -40,7 +40,8 @@ pub enum AnswerTime {
     Long,
 }
 
-/// Makes the JSON schema of a parameter or a body, which only the description needs.
+/// Makes the JSON schema of a parameter or a body. It is a function, because only the `OpenAPI` document needs the
+/// result.
 pub type Schema = fn(&mut SchemaGenerator) -> Value;
 
 /// What the body of a request or of an answer holds.
@@ -52,7 +53,8 @@ pub enum Content {
     Other(&'static str),
 }
 
-/// A type that stands for the body of an answer.
+/// A type that can be declared as the answer of a request. Any type with a JSON schema is one, and marker types such as
+/// [`Upgraded`] stand for the answers that are not JSON.
 pub(crate) trait Body {
     const CONTENT: Content;
 }
@@ -61,14 +63,14 @@ impl<T: JsonSchema> Body for T {
     const CONTENT: Content = Content::Json(|schemas| schemas.subschema_for::<T>().to_value());
 }
 
-/// The answer after which the connection speaks another protocol (RFC 9110, 7.8).
+/// The answer `101 Switching Protocols`, after which the connection speaks another protocol (RFC 9110, 7.8).
 pub struct Upgraded;
 
 impl Body for Upgraded {
     const CONTENT: Content = Content::Empty;
 }
 
-/// The description of a parameter.
+/// A parameter of a request, as the `OpenAPI` document lists it.
 #[derive(Clone, Copy)]
 pub struct Parameter {
     pub name: &'static str,
@@ -82,11 +84,12 @@ pub struct Parameter {
 /// Decodes a request's fields, calls its handler, and encodes the answer.
 type Handler = fn(Incoming, Context) -> BoxedFuture<'static, Result<Response, Rejection>>;
 
-/// One method on one path, with all that the server and the description need to know.
+/// One method on one path, with all that the server and the `OpenAPI` document need to know.
 #[derive(Clone)]
 pub struct Route {
     pub(crate) method: Method,
     pub(crate) path: &'static str,
+    /// What a client has to be allowed to do, which decides whether it needs a token.
     pub(crate) access: Access,
     pub(crate) duration: AnswerTime,
     pub(crate) handler: Handler,
@@ -100,7 +103,8 @@ pub struct Route {
 }
 
 impl Route {
-    /// Adds a status code. Without `content`, an error has an [`ErrorBody`], and a success has a `T`.
+    /// Documents a status code. `content` overrides its body, which by default is a `T` for a success, and an
+    /// [`ErrorBody`] for an error.
     pub(crate) fn add_answer<T: Body>(
         &mut self,
         code: u16,
@@ -115,18 +119,21 @@ impl Route {
 /// Declares requests, and the function `routes` that lists them. A declaration looks like this:
 ///
 /// ```text
-/// /// The summary in the description
+/// /// The summary in the OpenAPI document
 /// StructName = handler_name: POST "/path/{name}", Change {
 ///     name: String,
 ///     /// The description of a parameter in the query.
 ///     force: bool,
 ///     body: Json<SomeBody>,
-/// } => AnswerType [200: "The meaning.", 202: "Another one." => OtherType, 404: "An error."];
+/// } => AnswerType [200: "The meaning.", 202: "Another one." => OtherType, 404: "An error."] + SHARED_CODES;
 /// ```
 ///
-/// The word after the path is the [`Access`]. `, Long` may follow it. After the status codes, `+ LIST` adds a list of
-/// codes that several requests share. The handler gets the struct and a [`Context`], and returns the answer, or a
-/// [`Reply`](crate::reply::Reply) with it. Its name is also the operation's id in the description.
+/// - `Change` is the variant of [`Access`] that the request needs. `, Long` may follow it, to give a `GET` the
+///   [`AnswerTime::Long`] that all other methods have.
+/// - The brackets list the status codes. `=> OtherType` gives one of them another body than its default.
+/// - `+ SHARED_CODES` is optional. It names an array of further `(code, meaning)` pairs that several requests share.
+/// - `handler_name` is an async function in the same file. It gets the struct and a [`Context`], and returns the answer,
+///   or a [`Reply`](crate::context::Reply) with it. Its name is also the operation's id in the `OpenAPI` document.
 macro_rules! requests {
     ($(
         #[doc = $summary:literal]
@@ -134,6 +141,7 @@ macro_rules! requests {
             $($(#[doc = $about:literal])* $field:ident: $type:ty),* $(,)?
         } => $answer:ty [$($code:literal: $meaning:expr $(=> $other:ty)?),* $(,)?] $(+ $shared:ident)?;
     )+) => {
+        // 1. The structs. They have a module of their own, so that the crate can export them without the handlers.
         /// The structs of this file's requests.
         pub mod declared {
             #![allow(clippy::doc_markdown, clippy::wildcard_imports)]
@@ -149,6 +157,7 @@ macro_rules! requests {
         }
         use declared::{$($name),+};
 
+        // 2. The client's side: `encode` writes each field into the path, the query or the body.
         $(impl $crate::request::Request for $name {
             type Answer = $answer;
             const METHOD: axum::http::Method = axum::http::Method::$method;
@@ -162,6 +171,7 @@ macro_rules! requests {
             }
         })+
 
+        // 3. The server's side: one `Route` for each request.
         pub(crate) fn routes() -> Vec<$crate::request::Route> {
             use $crate::request::{Content, Request, Route};
             vec![$({
@@ -170,6 +180,7 @@ macro_rules! requests {
                     path: $path,
                     access: $crate::access::Access::$access,
                     duration: $name::DURATION,
+                    // Read each field into the struct, call the handler, and turn its answer into a response.
                     handler: |#[allow(unused_mut, unused_variables)] mut incoming, context| Box::pin(async move {
                         let request = $name {
                             $($field: $crate::field::Field::read(requests!(@name $field), &mut incoming)?,)*
@@ -183,7 +194,10 @@ macro_rules! requests {
                     body: Content::Empty,
                     answers: Vec::new(),
                 };
+                // Document the fields. Their doc comments become the descriptions of the parameters.
                 $(<$type as $crate::field::Field>::describe(requests!(@name $field), concat!($($about),*).trim(), &mut route);)*
+                // Document the status codes. The last argument expands to `None`, or with `=> OtherType` to
+                // `None.or(Some(OtherType::CONTENT))`.
                 $(route.add_answer::<$answer>($code, $meaning, None$(.or(Some(<$other as $crate::request::Body>::CONTENT)))?);)*
                 $(for (code, meaning) in $shared {
                     route.add_answer::<$answer>(code, meaning, None);
@@ -194,6 +208,7 @@ macro_rules! requests {
     };
     // A field's name on the wire, without the prefix of a raw identifier such as `r#type`.
     (@name $field:ident) => { stringify!($field).trim_start_matches("r#") };
+    // The time limit: short for a `GET` without `Long`, and long for everything else.
     (@duration GET) => { $crate::request::AnswerTime::Short };
     (@duration $method:ident $(Long)?) => { $crate::request::AnswerTime::Long };
 }

@@ -126,7 +126,8 @@ impl Serving {
     }
 }
 
-/// Binds the listeners, and serves them in background tasks.
+/// Binds the listeners, and serves them in background tasks. The handlers get their answers from two parts of the node:
+/// `engine` replicates the databases, and `console` provides events, diagnostics and restores.
 ///
 /// # Errors
 /// It cannot listen on one of the addresses; then it listens on none.
@@ -135,6 +136,7 @@ pub async fn serve(
     console: Arc<dyn Console>,
     options: Options,
 ) -> Result<Serving, ApiError> {
+    // Bind both before serving either, so that a failure leaves nothing running.
     let tcp = match options.listen {
         Some(address) => Some(
             TcpListener::bind(address)
@@ -153,13 +155,14 @@ pub async fn serve(
     };
     let stop = CancellationToken::new();
     let mut listeners = JoinSet::new();
+    // The two listeners get the same policy, and so share the logins. Only `listener` is changed for TCP, below.
     let mut policy = AccessPolicy {
         listener: ListenerKind::Socket,
         expose_metrics: options.expose_metrics,
         token_file: options.token_file.map(Arc::new),
         logins: Arc::default(),
     };
-    let router = |policy: &AccessPolicy| {
+    let router_for = |policy: &AccessPolicy| {
         router(&Arc::new(context::ListenerState {
             engine: Arc::clone(&engine),
             console: Arc::clone(&console),
@@ -170,14 +173,14 @@ pub async fn serve(
     };
     let mut local_addr = None;
     if let Some(listener) = unix {
-        listeners.spawn(accept_loop(Listener::Unix(listener), router(&policy), stop.clone()));
+        listeners.spawn(accept_loop(Listener::Unix(listener), router_for(&policy), stop.clone()));
     }
     if let Some(listener) = tcp {
         local_addr = listener.local_addr().ok();
-        // An address that is not known is not trusted.
+        // If the address cannot be read, the listener counts as one on the network, which is the stricter kind.
         let loopback = local_addr.is_some_and(|address| address.ip().is_loopback());
         policy.listener = if loopback { ListenerKind::Loopback } else { ListenerKind::Network };
-        listeners.spawn(accept_loop(Listener::Tcp(listener), router(&policy), stop.clone()));
+        listeners.spawn(accept_loop(Listener::Tcp(listener), router_for(&policy), stop.clone()));
     }
     Ok(Serving { local_addr, socket: options.socket, stop, listeners })
 }
@@ -223,31 +226,32 @@ impl Listener {
 
 /// Accepts connections until `stop` is cancelled, and then waits for the open ones to end.
 async fn accept_loop(listener: Listener, router: Router, stop: CancellationToken) {
-    let room = Arc::new(Semaphore::new(CONNECTIONS_MAX));
+    let free_slots = Arc::new(Semaphore::new(CONNECTIONS_MAX));
     let mut connections = JoinSet::new();
-    let mut warned: Option<Instant> = None;
+    let mut last_warning: Option<Instant> = None;
     loop {
         let stream = tokio::select! {
             stream = listener.accept() => stream,
             () = stop.cancelled() => break,
+            // Reap the tasks of finished connections.
             Some(_) = connections.join_next() => continue,
         };
         match stream {
             // With too many connections, a new one is closed at once: the client sees that and can retry.
             Ok((stream, peer)) => {
-                if let Ok(permit) = room.clone().try_acquire_owned() {
+                if let Ok(permit) = free_slots.clone().try_acquire_owned() {
                     let router = router.clone();
                     let stop = stop.clone();
                     connections.spawn(async move {
-                        connection(stream, peer, router, stop).await;
+                        serve_connection(stream, peer, router, stop).await;
                         drop(permit);
                     });
                 }
             }
             Err(error) => {
-                if warned.is_none_or(|at| at.elapsed() > WARNING_INTERVAL) {
+                if last_warning.is_none_or(|time| time.elapsed() > WARNING_INTERVAL) {
                     tracing::warn!("the API cannot accept a connection: {error}");
-                    warned = Some(Instant::now());
+                    last_warning = Some(Instant::now());
                 }
                 tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
             }
@@ -258,7 +262,7 @@ async fn accept_loop(listener: Listener, router: Router, stop: CancellationToken
 }
 
 /// Serves one connection. After `stop` is cancelled, it finishes the current request and closes.
-async fn connection(
+async fn serve_connection(
     stream: Box<dyn ByteStream>,
     peer: Option<Arc<Peer>>,
     router: Router,
@@ -271,6 +275,7 @@ async fn connection(
         .max_buf_size(HEAD_BYTES_MAX);
     let router = TowerToHyperService::new(router);
     let service = service_fn(|mut request: Request<Incoming>| {
+        // Handlers find the connection's addresses here, to look up which local user is asking.
         if let Some(peer) = &peer {
             request.extensions_mut().insert(Arc::clone(peer));
         }
@@ -306,25 +311,25 @@ pub fn bind_socket(
     let Some(name) = path.file_name() else {
         return Err(io::Error::new(io::ErrorKind::InvalidInput, "the path names no socket"));
     };
-    let mut new = std::ffi::OsString::from(".");
-    new.push(name);
-    new.push(format!(".{}", std::process::id()));
-    let new = path.with_file_name(new);
+    // The socket is bound as `.NAME.PID` in the same directory, and then renamed to `path`.
+    let mut temporary_name = std::ffi::OsString::from(".");
+    temporary_name.push(name);
+    temporary_name.push(format!(".{}", std::process::id()));
+    let temporary = path.with_file_name(temporary_name);
     if let Some(directory) = path.parent().filter(|directory| !directory.as_os_str().is_empty()) {
         std::fs::create_dir_all(directory)?;
     }
-    match std::fs::remove_file(&new) {
+    match std::fs::remove_file(&temporary) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
         _ => {}
     }
-    let listener = bind_new(&new, group);
-    let listener = listener.and_then(|listener| {
-        std::fs::rename(&new, path)?;
+    let listener = bind_new(&temporary, group).and_then(|listener| {
+        std::fs::rename(&temporary, path)?;
         Ok(listener)
     });
     if listener.is_err() {
         // Best effort: the error that counts is the one above.
-        let _ = std::fs::remove_file(&new);
+        let _ = std::fs::remove_file(&temporary);
     }
     listener
 }
@@ -334,6 +339,7 @@ pub fn bind_socket(
 fn bind_new(path: &Path, group: Option<u32>) -> io::Result<std::os::unix::net::UnixListener> {
     let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
     let socket = socket_with(AddressFamily::UNIX, SocketType::STREAM, flags, None)?;
+    // `short` leads to the same place, by a path that fits into the 108 bytes of `sun_path`.
     let short = ShortPath::for_socket(path)?;
     bind(&socket, &SocketAddrUnix::new(short.as_path())?)?;
     std::fs::set_permissions(path, Permissions::from_mode(0o660))?;

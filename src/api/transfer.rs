@@ -4,8 +4,6 @@
 //! export is one response as long as the database, and is cut off if the client stalls. Its *position* is the number
 //! and the checksum of its last transaction. *Diverged* databases are those that the node has set aside instead of
 //! overwriting them, because their transactions are not part of the cluster's history.
-//!
-//! Each declaration in `requests!` names its handler, its path, the access that it needs, and its answer.
 
 use std::io::{self, Read};
 use std::time::Duration;
@@ -53,6 +51,10 @@ const ERRORS: [(u16, &str); 6] = [
     (507, "The node's disk is full."),
 ];
 
+// The macro generates a struct and a route from each declaration, and its doc comments go into the OpenAPI document:
+//     Struct = handler: METHOD "/path", Access { parameters } => AnswerType [status: "meaning"] + SHARED_STATUSES;
+// `Change` access needs a token or the Unix socket, and `Details` is also open to root on a loopback address. `Long`
+// gives a `GET` the longer time limit.
 requests! {
     /// Begin an upload of a database, or resume one with the same content
     BeginImport = begin_import: POST "/databases/{name}/import", Change { name: DatabaseName, body: Json<BeginBody> }
@@ -157,6 +159,7 @@ async fn export(
 ) -> Outcome<Reply<SqliteFile>> {
     let ExportDatabase { name, timeout: Timeout(timeout), stale } = request;
     let began = Instant::now();
+    // Unless stale data will do, first wait until this node has applied all commits of the database.
     if !stale && let Err(why) = node.engine.barrier_of(name.clone(), timeout).await {
         return Err(Rejection::unavailable(format!(
             "this node may lack the latest commits of {name}: {why}; ask another node, or export what this one has \
@@ -180,12 +183,15 @@ async fn drop_diverged(request: DropDiverged, context: Context) -> Outcome<Diver
 
 /// Sends the file as fast as the client takes it. If it cannot be read to its end, the connection breaks before
 /// the announced length, so that the client does not take the part for the whole.
+///
+/// The parts go through two channels: from the blocking [`read_all`] to [`forward_parts`], and from there to the
+/// response's body. The task in the middle exists to apply [`STALL_TIMEOUT`], which a blocking send cannot do.
 fn streamed(export: Export) -> Reply<SqliteFile> {
     let Export { position, bytes, file } = export;
-    let (read, ready) = mpsc::channel(PARTS_AHEAD);
-    tokio::task::spawn_blocking(move || read_all(file, &read));
-    let (give, parts) = mpsc::channel(1);
-    tokio::spawn(forward_parts(ready, give));
+    let (to_forwarder, from_reader) = mpsc::channel(PARTS_AHEAD);
+    tokio::task::spawn_blocking(move || read_all(file, &to_forwarder));
+    let (to_body, parts) = mpsc::channel(1);
+    tokio::spawn(forward_parts(from_reader, to_body));
     let parts = futures::stream::unfold(parts, async |mut parts| {
         parts.recv().await.map(|part| (part, parts))
     });
@@ -200,37 +206,43 @@ fn streamed(export: Export) -> Reply<SqliteFile> {
     Reply::raw(response)
 }
 
-/// Reads the file on a thread of its own, until its end or until the client is gone. The last part is sent only after
-/// the file is closed. An open export makes an application's checkpoints fail, which must be over when the client has
-/// it all.
-fn read_all(mut file: Box<dyn Read + Send>, read: &mpsc::Sender<Part>) {
-    let mut last = None;
+/// Reads the file and sends its parts, until its end, an error, or until the client is gone. This blocks.
+///
+/// While the export is open, an application's checkpoints of the database fail. That must be over once the client has
+/// the whole file. So each part is held back until the next one has been read, and the last is sent after the close.
+fn read_all(mut file: Box<dyn Read + Send>, to_forwarder: &mpsc::Sender<Part>) {
+    let mut held_back = None;
     loop {
-        let mut run = Vec::with_capacity(PART_BYTES);
-        let part = match Read::take(&mut *file, PART_BYTES as u64).read_to_end(&mut run) {
+        let mut buffer = Vec::with_capacity(PART_BYTES);
+        let part = match Read::take(&mut *file, PART_BYTES as u64).read_to_end(&mut buffer) {
             Ok(0) => break,
-            Ok(_) => Ok(Bytes::from(run)),
+            Ok(_) => Ok(Bytes::from(buffer)),
             Err(error) => {
                 tracing::error!(%error, "an export cannot be read to its end");
                 Err(error)
             }
         };
-        let failed = part.is_err();
-        if last.replace(part).is_some_and(|part| read.blocking_send(part).is_err()) || failed {
+        let has_read_failed = part.is_err();
+        let is_client_gone = match held_back.replace(part) {
+            Some(previous) => to_forwarder.blocking_send(previous).is_err(),
+            None => false,
+        };
+        if is_client_gone || has_read_failed {
             break;
         }
     }
     drop(file);
-    if let Some(part) = last {
+    if let Some(part) = held_back {
         // The client may be gone.
-        let _ = read.blocking_send(part);
+        let _ = to_forwarder.blocking_send(part);
     }
 }
 
-/// Forwards the parts that were read, and gives up when the client stalls.
-async fn forward_parts(mut ready: mpsc::Receiver<Part>, give: mpsc::Sender<Part>) {
-    while let Some(part) = ready.recv().await {
-        if !matches!(tokio::time::timeout(STALL_TIMEOUT, give.send(part)).await, Ok(Ok(()))) {
+/// Forwards the parts that were read, until the client stalls or leaves. Returning drops `from_reader`, which makes
+/// [`read_all`] close the file.
+async fn forward_parts(mut from_reader: mpsc::Receiver<Part>, to_body: mpsc::Sender<Part>) {
+    while let Some(part) = from_reader.recv().await {
+        if !matches!(tokio::time::timeout(STALL_TIMEOUT, to_body.send(part)).await, Ok(Ok(()))) {
             return;
         }
     }

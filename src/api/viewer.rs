@@ -6,9 +6,9 @@
 //!
 //! # Rules
 //!
-//! - **No more names than the mount shows.** Without a token, the API shows a local user only the names that they own
-//!   or could list on the mount, and no text that may contain others. Without it, every account reads the names of all
-//!   customers' databases from the loopback port.
+//! - **No more names than the mount shows.** Without a token, the API shows a local user only the paths that they own
+//!   or could list on the mount. Free text, such as an error message, could contain any path, and is replaced. Without
+//!   this rule, every account could read the names of all customers' databases from the loopback port.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -26,7 +26,7 @@ use litefs_py_base::console::{Event, EventData};
 use litefs_py_base::engine::{SafetyProblem, Status};
 use litefs_py_base::local_user::{LocalUser, Rights};
 
-/// The text that replaces one which may name a file.
+/// The replacement for a message that could name a file.
 const WITHHELD: &str = "only root, or a client with the token, is told the details";
 
 /// The two ends of a TCP connection. Its user is looked up once, by the first request that depends on it.
@@ -45,11 +45,12 @@ impl Peer {
     pub async fn viewer(&self) -> Viewer {
         let (client, server) = (self.client, self.server);
         let look_up = async || {
-            let found =
+            let lookup =
                 tokio::task::spawn_blocking(move || LocalUser::from_connection(client, server));
-            found.await.ok().flatten().map(Arc::new).ok_or(())
+            lookup.await.ok().flatten().map(Arc::new).ok_or(())
         };
         match self.user.get_or_try_init(look_up).await {
+            // Root, or the user as whom the node runs.
             Ok(user) if [0, rustix::process::geteuid().as_raw()].contains(&user.uid) => {
                 Viewer::Privileged
             }
@@ -79,7 +80,8 @@ impl Viewer {
         }
     }
 
-    /// Refuses an unknown user, to whom a filtered list would look empty.
+    /// Fails with 403 for [`Self::Unknown`]. Filtering would remove every name for such a viewer, who would then wrongly
+    /// conclude that there are none.
     pub fn known(self) -> Outcome<Self> {
         let why =
             "the node cannot tell which user asks: send the token, or ask through the Unix socket";
@@ -93,16 +95,16 @@ impl Viewer {
     /// Returns a test of whether the viewer may learn a path. The test may wait for the disk, and caches the rights to
     /// directories.
     pub fn path_filter<'a>(&'a self, engine: &'a dyn Engine) -> impl FnMut(&str) -> bool + 'a {
-        let mut directories = HashMap::new();
+        let mut cached_rights = HashMap::new();
         move |path| match self {
             Self::Privileged => true,
             Self::Unknown => false,
             Self::User(user) => {
-                let rights = |directory: &str| {
-                    let known = directories.entry(directory.to_owned());
-                    *known.or_insert_with(|| engine.rights(user, directory))
+                let rights_to = |directory: &str| {
+                    let cached = cached_rights.entry(directory.to_owned());
+                    *cached.or_insert_with(|| engine.rights(user, directory))
                 };
-                is_listed(path, rights) || engine.rights(user, path) == Rights::Owner
+                is_listed(path, rights_to) || engine.rights(user, path) == Rights::Owner
             }
         }
     }
@@ -114,26 +116,34 @@ impl Viewer {
             return Some(answer);
         }
         let (viewer, engine) = (self.clone(), Arc::clone(engine));
-        let withheld = tokio::task::spawn_blocking(move || {
+        let redacted = tokio::task::spawn_blocking(move || {
             answer.redact(&mut viewer.path_filter(&*engine));
             answer
         });
-        withheld.await.ok()
+        redacted.await.ok()
     }
 }
 
-/// Whether a user could find a path by listing directories, from the top or from one that they own. An application
-/// reaches its own directory through a bind mount, without rights to those above.
-fn is_listed(path: &str, mut rights: impl FnMut(&str) -> Rights) -> bool {
-    let directories = path.rmatch_indices('/').map(|(end, _)| &path[..end]).chain([""]);
-    // Going upwards, the first directory that is not merely readable decides: it is either owned or forbidden.
-    directories.map(&mut rights).find(|rights| *rights != Rights::Reader) != Some(Rights::None)
+/// Whether a user could find a path by listing directories, starting at the top of the mount or at a directory that they
+/// own. The second start matters because an application reaches its own directory through a bind mount, without rights
+/// to the directories above.
+fn is_listed(path: &str, mut rights_to: impl FnMut(&str) -> Rights) -> bool {
+    // For "a/b/db", these are "a/b", "a", and "" for the top of the mount.
+    let parents = path.rmatch_indices('/').map(|(end, _)| &path[..end]).chain([""]);
+    for directory in parents {
+        match rights_to(directory) {
+            Rights::Owner => return true,
+            Rights::None => return false,
+            Rights::Reader => {}
+        }
+    }
+    true
 }
 
-/// An answer that can name databases and files. The implementations list every field and variant, so that a new one
-/// does not compile before somebody has decided on it.
+/// An answer that can name databases and files. The large implementations list every field and variant, so that adding
+/// one fails to compile until somebody has decided whether it needs redacting.
 pub(super) trait Redact: Send + 'static {
-    /// Removes the paths that fail the test, and the texts that may name any.
+    /// Removes the paths for which `may_learn` is false, and replaces the messages that could name any path.
     fn redact(&mut self, may_learn: &mut dyn FnMut(&str) -> bool);
 }
 
@@ -189,6 +199,7 @@ impl Redact for Status {
             drained: _,
             witness: _,
         } = self;
+        // Lists of things that each belong to one database or file keep only what the viewer may learn.
         indeterminate.retain(|one| may_learn(one.database.as_str()));
         snapshots.retain(|one| may_learn(one.database.as_str()));
         work.retain(|one| may_learn(one.database.as_str()));
@@ -197,6 +208,7 @@ impl Redact for Status {
         for difference in data_differences {
             difference.databases.retain(|name| may_learn(name.as_str()));
         }
+        // Error messages could name any path.
         for backup in backups {
             redact_text(&mut backup.failure);
             redact_text(&mut backup.drill_failure);
@@ -213,12 +225,12 @@ impl Redact for Status {
 impl Redact for SafetyProblem {
     fn redact(&mut self, _: &mut dyn FnMut(&str) -> bool) {
         let text = format!("{} {} ({WITHHELD})", self.subject, self.kind.describe().meaning);
-        let plain = Self::new(self.kind, &self.subject, text.trim_start());
+        let generic = Self::new(self.kind, &self.subject, text.trim_start());
         *self = Self {
             level: self.level,
             node: self.node.take(),
             is_planned: self.is_planned,
-            ..plain
+            ..generic
         };
     }
 }
@@ -252,6 +264,7 @@ impl Redact for ApplicationStatus {
         if let Some(operation) = operation {
             redact_text(&mut operation.trouble);
         }
+        // By default the directory has the application's name, which is shown anyway.
         if options.directory != *name && !may_learn(&options.directory) {
             options.directory.clear();
         }
@@ -275,6 +288,7 @@ impl Redact for Events {
             }
             EventData::Position(one) => may_learn(&one.database),
             EventData::Deleted { database, .. } => may_learn(database),
+            // An incident has free text, so it is dropped as a whole.
             EventData::Incident(_) => false,
             EventData::Leader { .. }
             | EventData::Members { .. }

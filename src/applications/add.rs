@@ -1,13 +1,16 @@
 //! Implements `app add`, which puts an application of this machine under the cluster's control.
 //!
-//! [`plan`] inspects the application, and makes its *definition*, the description from which the *guard* (the
-//! supervisor on each machine) runs it. [`Addition::run`] then copies the data to the replicated mount, stops the
-//! *original*, which is the application as it ran before, and starts it under the guard. That makes the definition the
-//! *approved* one, which all machines install, so that they can take over as *standbys*.
+//! Say Gitea runs here as a systemd service, with its data in `/var/lib/gitea`. That is the *original*. Afterwards its
+//! data are on the replicated mount, and a *guard* process on each machine can run it from a stored *definition*.
 //!
-//! The addition is an [`Operation`] in the Raft log, so the cluster finishes or undoes it if this process dies. Until the
-//! original stops, nothing changes but the copy on the mount. If the application does not work as before, the original is
-//! started again.
+//! 1. [`plan`] inspects the application, and drafts the definition. The user confirms the plan.
+//! 2. [`Addition::run`] copies most of the data to the mount while the original still runs.
+//! 3. [`adopt`] stops the original, copies the rest, and stores the definition.
+//! 4. The cluster records the definition in the Raft log as the *approved* one, which all machines may run. This
+//!    machine's guard starts it on trial: clients wait until it has passed its first health check.
+//! 5. If it passes, the other machines install it and become *standbys*. If not, the original is started again.
+//!
+//! Steps 2 to 5 are an [`Operation`] in the Raft log, so the cluster finishes or undoes them if this process dies.
 
 use std::net::SocketAddr;
 
@@ -40,14 +43,15 @@ pub fn check_command(command: &[String]) -> Result<(), &'static str> {
     }
 }
 
-/// The settings with which this machine inspects the application. Fails if the guards of other machines could not use
-/// them.
+/// Resolves the user's options to the settings with which this machine inspects the application. Fails if the guards of
+/// other machines could not use them.
 pub(crate) fn settings_here(
     cluster: &Cluster<'_>,
     definition: &Definition,
 ) -> Result<Settings, Error> {
     let refuse = |why: String| Err(Error::Usage(format!("cannot run {}: {why}", cluster.app_name)));
     let mut settings = settings::from_options(cluster, &definition.given, &definition.command)?;
+    // The directories to replicate are derived from the units, unless the user has given `--data` without `--replicate`.
     if let Workload::Units { is_derived, .. } = &mut settings.workload {
         *is_derived = definition.given.data.is_none() || !definition.given.replicate.is_empty();
     }
@@ -56,6 +60,7 @@ pub(crate) fn settings_here(
             "--app-version is not for a Compose project, whose images are pinned".into(),
         );
     }
+    // `whole` is the value of `--data-at`.
     if settings.choices.whole.is_some() {
         return refuse("--data-at is only for litefs-py run; give --replicate".into());
     }
@@ -74,21 +79,21 @@ pub(crate) fn check_compatible(cluster: &Cluster<'_>, settings: &Settings) -> Re
     if settings.every_machine {
         status.cluster_version.require(ClusterVersion::V6, "--every-machine")?;
     }
-    let own = &settings.options;
-    if let Some(node) =
-        own.preferred.as_ref().filter(|it| !status.members.iter().any(|one| one.name == **it))
+    let options = &settings.options;
+    if let Some(node) = &options.preferred
+        && !status.members.iter().any(|member| member.name == *node)
     {
         return refuse(format!("there is no member {node:?}; litefs-py member list shows them"));
     }
     for other in status.applications.iter().filter(|other| other.name != cluster.app_name) {
-        let ours = own.directory.as_bytes();
+        let ours = options.directory.as_bytes();
         let theirs = other.options.directory.as_bytes();
         if is_within(ours, theirs) || is_within(theirs, ours) {
             return refuse(format!(
                 "its directory overlaps with that of {}; choose another --data",
                 other.name
             ));
-        } else if own.address.is_some() && own.address == other.options.address {
+        } else if options.address.is_some() && options.address == other.options.address {
             return refuse(format!(
                 "{} has this --address; each application needs its own",
                 other.name
@@ -98,17 +103,18 @@ pub(crate) fn check_compatible(cluster: &Cluster<'_>, settings: &Settings) -> Re
     Ok(())
 }
 
-/// On a `dev` cluster, whose nodes share one machine, fails if a `--listen` port is taken. `own` are the addresses that
-/// the application has already.
+/// On a `dev` cluster, whose nodes share one machine, fails if a `--listen` port is taken. `already_listening` are the
+/// addresses that the application itself has before an update, whose ports are not checked.
 pub(crate) fn check_ports(
     cluster: &Cluster<'_>,
     settings: &Settings,
-    own: &[SocketAddr],
+    already_listening: &[SocketAddr],
 ) -> Result<(), Error> {
     if cluster.dev.is_none() {
         return Ok(());
     }
-    let is_new = |address: &SocketAddr| own.iter().all(|it| it.port() != address.port());
+    let is_new =
+        |address: &SocketAddr| already_listening.iter().all(|old| old.port() != address.port());
     settings.listen.iter().copied().filter(is_new).try_for_each(DevMachine::check_unused)
 }
 
@@ -116,8 +122,8 @@ pub(crate) fn check_ports(
 pub enum Plan<'a> {
     /// The application has been added already with the same options, so [`resume`] is all that is left.
     Repeated,
-    /// The definition and the data are on the mount already, so [`launch_stored`] starts it. The approval is the last one
-    /// under this name.
+    /// The user has named a definition that is on the mount already, with its data, so [`launch_stored`] starts it. The
+    /// approval is that of an earlier application with this name, which was removed.
     Stored(Box<StoredDefinition>, Option<Approval>),
     /// The application has to be taken over from this machine.
     Adopt(Box<Addition<'a>>),
@@ -127,22 +133,27 @@ pub enum Plan<'a> {
 /// nothing.
 pub fn plan<'a>(cluster: &'a Cluster<'a>, request: &'a Request) -> Result<Plan<'a>, Error> {
     let name = cluster.app_name;
+    // Let earlier commands end. If one was interrupted after it had stopped the original, that runs again now.
     cluster.check_service()?;
     cluster.await_other_operation()?;
     original::settle_earlier(cluster)?;
-    let last = cluster.approval()?;
+    // Removing an application leaves an approval that names no definition.
+    let last_approval = cluster.approval()?;
     cluster.barrier()?;
     let mut given = request.given.clone();
     given.make_absolute(&cluster.config.mount.path);
     let mut definition = Definition::new(&cluster.config.node.name, given, request.command.clone());
-    if let Some(Approval { definition: Some(id), .. }) = &last {
-        let known = cluster.store().read(id)?;
-        let is_repeated = request
+
+    // The name has to be free, unless this is a repetition of the command that has added the application.
+    if let Some(Approval { definition: Some(id), .. }) = &last_approval {
+        let approved = cluster.store().read(id)?;
+        let names_approved_definition = request
             .definition
             .as_ref()
-            .is_some_and(|id| stored::leads_to(cluster, request, id, &known))
-            || (known.given == definition.given && known.command == definition.command);
-        if is_repeated {
+            .is_some_and(|id| stored::leads_to(cluster, request, id, &approved));
+        let has_same_options =
+            approved.given == definition.given && approved.command == definition.command;
+        if names_approved_definition || has_same_options {
             return Ok(Plan::Repeated);
         }
         return Err(Error::Exists(format!(
@@ -154,34 +165,40 @@ pub fn plan<'a>(cluster: &'a Cluster<'a>, request: &'a Request) -> Result<Plan<'
             "there is an application {name}; stop its guards and run litefs-py app forget {name}, or choose another name"
         )));
     }
+
+    // With `--definition ID`, there is nothing to inspect. Without it, the user has to say what to run.
     if let Some(id) = &request.definition {
-        return Ok(Plan::Stored(
-            Box::new(StoredDefinition::find(cluster, request, id, None)?),
-            last,
-        ));
+        let replaced_definition = None;
+        let stored = StoredDefinition::find(cluster, request, id, replaced_definition)?;
+        return Ok(Plan::Stored(Box::new(stored), last_approval));
     }
     if !request.has_workload() {
-        let stored = cluster
+        let hint = cluster
             .store()
             .newest()
             .map(|id| format!("; the newest on the mount is --definition {id}"));
         return Err(Error::Usage(format!(
             "give --compose, --unit, or a command after --{}",
-            stored.unwrap_or_default()
+            hint.unwrap_or_default()
         )));
     }
+
+    // Inspect the original, and complete the definition with the results.
     let settings = settings_here(cluster, &definition)?;
     check_ports(cluster, &settings, &[])?;
-    let look = async {
+    let replaced_definition = None;
+    let inspect = async {
         check_address(&settings).await?;
         let adoption_options =
             AdoptionOptions { copies_images: request.copies_images, ..AdoptionOptions::default() };
-        Box::pin(Adoption::plan(settings, None, adoption_options)).await
+        Box::pin(Adoption::plan(settings, replaced_definition, adoption_options)).await
     };
-    let adoption = cluster.with_step(&format!("looking at {name}"), || block_on(look))?;
+    let adoption = cluster.with_step(&format!("looking at {name}"), || block_on(inspect))?;
     adoption.fill_in(&mut definition);
-    let ties = neighbours::check_and_tie(cluster, &adoption, &mut definition, None)?;
-    Ok(Plan::Adopt(Box::new(Addition { cluster, request, last, definition, adoption, ties })))
+    // Refuse ports and paths that another application has, and find those with which this one has to share a machine.
+    let ties = neighbours::check_and_tie(cluster, &adoption, &mut definition, replaced_definition)?;
+    let addition = Addition { cluster, request, last_approval, definition, adoption, ties };
+    Ok(Plan::Adopt(Box::new(addition)))
 }
 
 /// Waits until an application that has been added already runs. Returns `None` if it is stopped.
@@ -193,34 +210,46 @@ pub fn resume(cluster: &Cluster<'_>) -> Result<Option<Placement>, Error> {
     placement(cluster, await_running(cluster)?).map(Some)
 }
 
-/// Begins the operation, provided that the approval is still `last`.
-fn begin<'a>(cluster: &'a Cluster<'a>, last: Option<&Approval>) -> Result<Operation<'a>, Error> {
-    Operation::begin(cluster, ReleaseKind::Add, Some(last.map_or(0, |it| it.revision)), "")
+/// The revision of an approval, which grows with each change. It is 0 if the name has never had one.
+fn revision_of(approval: Option<&Approval>) -> u64 {
+    approval.map_or(0, |approval| approval.revision)
+}
+
+/// Begins the operation. The cluster refuses it if the approval has changed since the plan read `last_approval`.
+fn begin<'a>(
+    cluster: &'a Cluster<'a>,
+    last_approval: Option<&Approval>,
+) -> Result<Operation<'a>, Error> {
+    // The history records which software ran before an operation. An addition has none.
+    let earlier_software = "";
+    Operation::begin(cluster, ReleaseKind::Add, Some(revision_of(last_approval)), earlier_software)
 }
 
 /// Adds an application from a definition that was found on the mount. Fails if the copy of its data is incomplete.
 pub fn launch_stored(
     cluster: &Cluster<'_>,
     stored: &StoredDefinition,
-    last: Option<&Approval>,
+    last_approval: Option<&Approval>,
 ) -> Result<Placement, Error> {
     let id = stored.store(cluster)?;
     check_complete(&settings::from_definition(cluster, &stored.definition)?.data())?;
-    launch(cluster, &id, last)
+    launch(cluster, &id, last_approval)
 }
 
-/// Adds an application whose definition and data are on the mount already. `last` is its approval so far.
+/// Adds an application whose data and whose definition `id` are on the mount already, and waits until it runs.
 pub(crate) fn launch(
     cluster: &Cluster<'_>,
     id: &str,
-    last: Option<&Approval>,
+    last_approval: Option<&Approval>,
 ) -> Result<Placement, Error> {
     cluster.enable_service()?;
-    let operation = begin(cluster, last)?;
+    let operation = begin(cluster, last_approval)?;
+    // Propose the definition, and start its trial. Nothing runs yet, but the cluster requires the pause before a trial.
     operation.offer(id, &cluster.store().read(id)?)?;
     operation.pause()?;
     operation.act(Action::Try)?;
-    match await_start(cluster, &operation, None)? {
+    let original_to_compare = None;
+    match await_start(cluster, &operation, original_to_compare)? {
         StartOutcome::Passed | StartOutcome::Untested => {
             placement(cluster, await_running(cluster)?)
         }
@@ -230,7 +259,8 @@ pub(crate) fn launch(
     }
 }
 
-/// Waits for the standbys, or returns `failure` as an error. The application stays added in both cases.
+/// Returns `failure` as an error, if there is one. Otherwise waits for the standbys, and returns where the application
+/// runs and could run. A failure does not remove the application.
 fn placement(cluster: &Cluster<'_>, failure: Option<String>) -> Result<Placement, Error> {
     match failure {
         Some(why) => Err(not_running(cluster.app_name, &why)),
@@ -242,9 +272,10 @@ fn placement(cluster: &Cluster<'_>, failure: Option<String>) -> Result<Placement
 pub struct Addition<'a> {
     cluster: &'a Cluster<'a>,
     request: &'a Request,
-    /// The last approval under this name, if an application of this name was removed earlier.
-    last: Option<Approval>,
+    /// The approval that is left if an application of this name was removed earlier.
+    last_approval: Option<Approval>,
     definition: Definition,
+    /// What the inspection has found, with the methods that copy the data and stop the original.
     adoption: Adoption,
     /// The applications with which it has to share a machine.
     ties: Ties,
@@ -262,6 +293,7 @@ impl Addition<'_> {
             ),
         };
         let mode = plan::describe_mode(adoption.settings());
+        // A "plain" application is a command without directories to replicate, so nothing is copied or stopped.
         let steps = if adoption.is_plain() {
             mode
         } else {
@@ -277,7 +309,7 @@ impl Addition<'_> {
     /// Carries out the plan, and returns where the application runs. That text also says where the original files are
     /// kept.
     pub fn run(self) -> Result<Placement, Error> {
-        let Self { cluster, request, last, mut definition, adoption, ties } = self;
+        let Self { cluster, request, last_approval, mut definition, adoption, ties } = self;
         cluster.enable_service()?;
         cluster.record_app_version(&request.given)?;
         cluster.with_step("storing the definition", || {
@@ -285,8 +317,9 @@ impl Addition<'_> {
         })?;
         // A definition that is too large is refused before anything is stopped.
         cluster.store().encode(&definition)?;
+        // The application starts where its data are, so those that have to share its machine come here first.
         neighbours::move_tied_here(cluster, &ties)?;
-        adopt(cluster, &adoption, definition, last.as_ref())?;
+        adopt(cluster, &adoption, definition, last_approval.as_ref())?;
         let placement = await_standbys(cluster)?;
         Ok(Placement { text: plan::describe_originals(&adoption) + &placement.text, ..placement })
     }
@@ -297,18 +330,25 @@ fn adopt(
     cluster: &Cluster<'_>,
     adoption: &Adoption,
     mut definition: Definition,
-    last: Option<&Approval>,
+    last_approval: Option<&Approval>,
 ) -> Result<(), Error> {
     let name = cluster.app_name;
-    let operation = begin(cluster, last)?;
-    let undo_plan = adoption.undo_plan(operation.release, last.map_or(0, |it| it.revision));
-    let begun = adoption.begin_transfer(&mut definition, &cluster.copy_progress());
-    cluster.observer.progress("");
-    let mut transfer = begun?;
-    let stored = adoption
-        .has_earlier_state()
-        .then(|| undo_plan.store(&cluster.installation()))
-        .transpose()?;
+    let operation = begin(cluster, last_approval)?;
+
+    // Copy most of the data while the original runs.
+    let undo_plan = adoption.undo_plan(operation.release, revision_of(last_approval));
+    let transfer = adoption.begin_transfer(&mut definition, &cluster.copy_progress());
+    cluster.observer.progress(""); // Clears the progress line, also before an error is reported.
+    let mut transfer = transfer?;
+
+    // Put the undo plan on the local disk, so that the original can be started again even if this process dies.
+    let stored_undo_plan = if adoption.has_something_to_restore() {
+        Some(undo_plan.store(&cluster.installation())?)
+    } else {
+        None
+    };
+
+    // The downtime: stop the original, copy the rest, and ask the cluster to start the new definition on trial.
     if !adoption.is_plain() {
         cluster.observer.print_line(&format!(
             "stopping {name}; if this is interrupted, the cluster finishes the addition or takes it back"
@@ -316,15 +356,18 @@ fn adopt(
     }
     let mut switch = || {
         operation.pause()?;
-        if stored.is_some() {
+        if stored_undo_plan.is_some() {
+            // Record in the log that the original's files are the state to go back to.
             operation.act(Action::Save(Before::Original))?;
         }
-        // The definition is stored last, so that it is never on the mount without all its data.
+        // The outer error is a failure to renew this process's lease on the operation, and the inner one is the
+        // closure's.
         let id = operation.while_writing(|| {
             adoption.stop_original()?;
             adoption.complete_transfer(&mut transfer, &definition, &cluster.copy_progress())?;
             // Code in replicated folders is hashed on the mount, where it has only just arrived.
             definition.code = Some(adoption.code());
+            // The definition is stored last, so that it is never on the mount without all its data.
             cluster.store().write(&definition)
         })??;
         operation.offer(&id, &definition)?;
@@ -332,24 +375,38 @@ fn adopt(
     };
     let switched = switch();
     cluster.observer.progress("");
-    let switched = switched.inspect_err(|failure| {
-        operation.give_up(Action::Fail { why: one_line(&failure.to_string()) });
-    });
-    let start = switched.and_then(|_| await_start(cluster, &operation, Some(adoption)));
-    // This starts the original again if the cluster has taken the addition back, and otherwise removes the undo plan.
-    if let Some(Err(failure)) = stored.map(|stored| original::settle(cluster, stored)) {
+
+    // Wait for the end of the trial. If the switch has failed, make the cluster undo the operation instead.
+    let outcome = match switched {
+        Ok(_) => await_start(cluster, &operation, Some(adoption)),
+        Err(failure) => {
+            operation.give_up(Action::Fail { why: one_line(&failure.to_string()) });
+            Err(failure)
+        }
+    };
+    // `settle` starts the original again if the cluster has undone the addition, and then removes the undo plan.
+    if let Some(stored) = stored_undo_plan
+        && let Err(failure) = original::settle(cluster, stored)
+    {
         cluster.observer.print_line(&format!("{failure}; {SERVICE} goes on with that"));
     }
-    let failure = match start? {
+
+    let failure = match outcome? {
+        // The cluster has undone the addition.
         StartOutcome::TakenBack { why } | StartOutcome::Halted { why, .. } => {
             let advice = format!("journalctl --identifier {name} has its log");
             return Err(Error::Unavailable(format!("{name} was not added: {why}; {advice}")));
         }
+        // The trial has failed, but clients may have written already, so the application stays added.
         StartOutcome::Failed { why } => Some(why),
+        // A command without replicated directories only has to run. Anything else is watched until it runs steadily.
         StartOutcome::Passed | StartOutcome::Untested if adoption.is_plain() => {
             await_running(cluster)?
         }
         StartOutcome::Passed | StartOutcome::Untested => await_steadiness(cluster)?,
     };
-    failure.map_or(Ok(()), |why| Err(not_running(name, &why)))
+    match failure {
+        Some(why) => Err(not_running(name, &why)),
+        None => Ok(()),
+    }
 }

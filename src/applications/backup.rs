@@ -1,12 +1,20 @@
 //! Saves an application's directory in the cluster's backup before a change, and restores it for a rollback or a clone.
 //!
 //! The backup has one or more *targets*, which are buckets or directories. About every second, the leader records a
-//! *moment* in each: the position (transaction id and checksum) of every database at one entry of the Raft log. All
-//! ordinary files are stored in one internal database, the *tree*, so a moment covers those too.
+//! restore point in each, which is a [`Moment`]: the *position* (transaction id and checksum) of every database at one
+//! entry of the Raft log. All ordinary files are stored in one internal database, the *tree*, so its position covers
+//! them.
 //!
-//! Each target has moments at different times, so a time cannot identify a state. [`save`] describes it by checksums
-//! instead, in a [`SavedState`]. A [`BackedUpDirectory`] finds a moment with those checksums in any target, and
-//! restores it. `directory` is always the application's directory, relative to the replicated mount.
+//! Each target has moments at different times, so a time cannot identify a state. An update and its rollback go like
+//! this:
+//!
+//! 1. Once the application has stopped, [`save`] waits for a moment with its data, and describes that by checksums in a
+//!    [`SavedState`]. The caller records it in the Raft log.
+//! 2. To go back, [`BackedUpDirectory::find_saved`] searches all targets for a moment with those checksums.
+//! 3. [`BackedUpDirectory::prepare`] downloads the data, and [`BackedUpDirectory::replace_directory`] puts them in
+//!    place.
+//!
+//! `directory` is always the application's directory, relative to the replicated mount.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -27,10 +35,11 @@ use litefs_py_restore::{
     database_name, find,
 };
 
-/// How long the backup may take to have what a stopped application has left.
+/// How long [`save`] keeps trying while the databases of a stopped application still change.
 const SAVE_TIMEOUT: Duration = Duration::from_mins(1);
 
-/// The options of a restore that replaces a directory as a whole.
+/// The options of a restore that replaces a directory as a whole. It removes newer files, and does not insist on backing
+/// up what it replaces (`force`).
 pub(crate) const REPLACING: Options = Options { force: true, removes: true, is_new: false };
 
 /// A message names at most this many paths.
@@ -44,17 +53,20 @@ pub fn positions_in<P: AsRef<Path>>(
     directory: &str,
     all: impl IntoIterator<Item = (P, Position)>,
 ) -> Positions {
-    let own = all
-        .into_iter()
-        .filter(|(path, at)| path.as_ref().starts_with(directory) && at.txid != Txid(0));
-    own.map(|(path, at)| (path.as_ref().to_owned(), at)).collect()
+    all.into_iter()
+        .filter(|(path, position)| path.as_ref().starts_with(directory) && position.txid != Txid(0))
+        .map(|(path, position)| (path.as_ref().to_owned(), position))
+        .collect()
 }
 
 fn positions_of(moment: &Moment, directory: &str) -> Positions {
-    positions_in(directory, moment.positions.iter().map(|(name, at)| (name.as_str(), *at)))
+    positions_in(
+        directory,
+        moment.positions.iter().map(|(name, position)| (name.as_str(), *position)),
+    )
 }
 
-/// A hash of lines that have no line break in them.
+/// The first 128 bits of the SHA-256 of these lines, in hexadecimal. No line may contain a line break.
 pub fn checksum_of(lines: impl IntoIterator<Item = String>) -> String {
     let mut hash = Sha256::new();
     lines.into_iter().for_each(|line| hash.update(line + "\n"));
@@ -64,32 +76,38 @@ pub fn checksum_of(lines: impl IntoIterator<Item = String>) -> String {
 /// The [`SavedState::databases_checksum`] of these databases.
 pub fn databases_checksum(positions: &Positions) -> String {
     checksum_of(
-        positions
-            .iter()
-            .map(|(path, at)| format!("{} {at}", hex(path.as_os_str().as_encoded_bytes()))),
+        positions.iter().map(|(path, position)| {
+            format!("{} {position}", hex(path.as_os_str().as_encoded_bytes()))
+        }),
     )
 }
 
+/// Describes the directory's data in a moment by checksums.
 fn state_of(moment: &Moment, directory: &str) -> SavedState {
     SavedState {
         entry: moment.index,
+        // The cluster fills this in later, with the first entry at which the application may have changed its data
+        // again.
         until_entry: None,
         databases_checksum: databases_checksum(&positions_of(moment, directory)),
+        // The tree's position stands for all ordinary files, including those of other applications.
         files_checksum: moment.positions.get(&DatabaseName::tree()).map(Position::to_string),
         is_code_replaced: false,
     }
 }
 
-/// Whether a moment has the saved state. Its tree may differ if the moment lies within the time in which the
-/// application was stopped, because the tree also has the files of other applications.
+/// Whether restoring this moment would give the directory exactly the saved state.
 fn has_state(moment: &Moment, directory: &str, saved: &SavedState) -> bool {
-    let its = state_of(moment, directory);
-    let is_during_stop = (saved.entry..saved.until_entry.unwrap_or(0)).contains(&moment.index);
-    let is_missing =
+    let candidate = state_of(moment, directory);
+    // `missing` lists the databases that the target does not have at this moment's position.
+    let is_needed =
         |name: &DatabaseName| name.is_tree() || Path::new(name.as_str()).starts_with(directory);
-    !moment.missing.iter().any(is_missing)
-        && its.databases_checksum == saved.databases_checksum
-        && (its.files_checksum == saved.files_checksum || is_during_stop)
+    let is_complete = !moment.missing.iter().any(is_needed);
+    // Other applications change the tree too. So a different tree is accepted if this application was stopped from the
+    // save until this moment, because its own files are then the same. Without `until_entry`, the range is empty.
+    let is_during_stop = (saved.entry..saved.until_entry.unwrap_or(0)).contains(&moment.index);
+    let has_same_files = candidate.files_checksum == saved.files_checksum || is_during_stop;
+    is_complete && candidate.databases_checksum == saved.databases_checksum && has_same_files
 }
 
 /// Names some of these paths for a message.
@@ -109,15 +127,18 @@ pub fn excluded(mount: &Mount, directory: &str) -> Vec<PathBuf> {
     mount.databases.keys().filter(is_excluded).cloned().collect()
 }
 
-/// Waits until a target has the directory of a stopped application exactly as the mount has it. Returns where that
-/// state is kept, and its checksums.
+/// Waits until a target has the directory of a stopped application exactly as the mount has it. Returns where the data
+/// from before the change are kept (the time of that moment, in a [`Before`]), and their checksums.
 pub fn save(cluster: &Cluster<'_>, directory: &str) -> Result<(Before, SavedState), Error> {
     let began = Instant::now();
     loop {
+        // Make a moment, and compare it with the mount. They differ if something has written in between.
         let moment = cluster.node.back_up_moment(directory.as_ref())?;
         let mount = cluster.node.mount()?;
-        let mut present =
-            positions_in(directory, mount.databases.iter().map(|(path, at)| (path, *at)));
+        let mut present = positions_in(
+            directory,
+            mount.databases.iter().map(|(path, position)| (path, *position)),
+        );
         let mut saved = positions_of(&moment, directory);
         for path in excluded(&mount, directory) {
             present.remove(&path);
@@ -140,7 +161,8 @@ pub fn save_as(
     directory: &str,
     point: &PointName,
 ) -> Result<(Before, SavedState), Error> {
-    // The name contains the number of the release. An attempt that ended without a change may have used both already.
+    // The point's name contains the number of the new release. An earlier attempt that was cancelled may have had the
+    // same number, and left its point behind. That one is deleted first.
     if has_point(cluster, point) {
         let point = Some(Naming::Forget(point.clone()));
         cluster.node.back_up(&BackupRequest { point, ..BackupRequest::default() })?;
@@ -150,12 +172,14 @@ pub fn save_as(
         point: Some(Naming::Keep(point.clone())),
         ..BackupRequest::default()
     })?;
+    // Find a target that has the new point, and the moment to which the point refers.
     let mut saved = None;
     cluster.node.backup_that(&mut |source| {
-        let Some(kept) = source.catalog.named(point.as_str()) else { return Ok(false) };
-        let moments = Moment::near_entry(&source.target, &source.catalog, kept.index)?;
-        let moment = moments.iter().find(|moment| moment.time_ms == kept.time_ms);
-        saved = moment.map(|it| (Before::Backup { at_ms: it.time_ms }, state_of(it, directory)));
+        let Some(named) = source.catalog.named(point.as_str()) else { return Ok(false) };
+        let moments = Moment::near_entry(&source.target, &source.catalog, named.index)?;
+        let moment = moments.iter().find(|moment| moment.time_ms == named.time_ms);
+        saved = moment
+            .map(|moment| (Before::Backup { at_ms: moment.time_ms }, state_of(moment, directory)));
         Ok(saved.is_some())
     })?;
     saved.ok_or_else(|| {
@@ -168,11 +192,12 @@ pub fn save_as(
 
 /// Whether a target of the backup has this restore point.
 pub(crate) fn has_point(cluster: &Cluster<'_>, point: &PointName) -> bool {
-    let has = &mut |source: &Source| Ok(source.catalog.named(point.as_str()).is_some());
-    cluster.node.backup_that(has).is_ok_and(|source| source.is_some())
+    let lists_point = &mut |source: &Source| Ok(source.catalog.named(point.as_str()).is_some());
+    cluster.node.backup_that(lists_point).is_ok_and(|source| source.is_some())
 }
 
-/// An [`Undo`] that backs up nothing, for callers that have saved the data that the restore replaces.
+/// A restore normally uses an [`Undo`] to back up the data that it replaces. This one does nothing, because the callers
+/// here have saved those data already. [`REPLACING`] makes the restore go on despite the error below.
 struct AlreadySaved;
 
 impl Undo for AlreadySaved {
@@ -187,9 +212,11 @@ impl Undo for AlreadySaved {
 
 /// One state of an application's directory in one target, ready to be restored.
 pub struct BackedUpDirectory {
+    /// The opened target.
     source: Source,
     /// The local directory for downloads.
     workspace: Workspace,
+    /// What the target has at each path below the directory, in this state.
     contents: Contents,
 }
 
@@ -208,13 +235,16 @@ impl BackedUpDirectory {
         saved: &SavedState,
     ) -> Result<Self, Error> {
         let root = Path::new(directory);
+        // The pair is only hashed into the name of the download directory, so that a repeated command resumes there.
         let workspace = Workspace::private(&(cluster.config.mount.path.join(root), saved.entry))?;
         let mut contents = None;
+        // The search stops at the first target with a matching moment, and leaves that moment's contents in `contents`.
         let source = cluster.node.backup_that(&mut |source| {
             let moments = Moment::near_entry(&source.target, &source.catalog, saved.entry)?;
             let moment = moments.iter().find(|moment| has_state(moment, directory, saved));
-            contents =
-                moment.map(|it| Contents::for_moment(source, &workspace, root, it)).transpose()?;
+            contents = moment
+                .map(|moment| Contents::for_moment(source, &workspace, root, moment))
+                .transpose()?;
             Ok(contents.is_some())
         })?;
         let Some((source, contents)) = source.zip(contents) else {
@@ -226,7 +256,7 @@ impl BackedUpDirectory {
         Ok(Self { source, workspace, contents })
     }
 
-    /// Backs up the present state of a directory, whose application may be running, and finds that.
+    /// Backs up the present state of a directory, whose application may be running, and returns that state.
     pub fn find_present(cluster: &Cluster<'_>, directory: &str) -> Result<Self, Error> {
         let moment = cluster.node.back_up_moment(directory.as_ref())?;
         Self::find_saved(cluster, directory, &state_of(&moment, directory))
@@ -237,7 +267,8 @@ impl BackedUpDirectory {
         let source = cluster.node.backup_at(at_ms)?;
         let root = Path::new(directory);
         let workspace = Workspace::private(&(cluster.config.mount.path.join(root), at_ms))?;
-        let contents = find(&source, &workspace, root, Some(at_ms), None, Owner::Needed)?;
+        let at_position = None;
+        let contents = find(&source, &workspace, root, Some(at_ms), at_position, Owner::Needed)?;
         Ok(Self { source, workspace, contents })
     }
 
@@ -246,13 +277,15 @@ impl BackedUpDirectory {
         self.contents.as_of()
     }
 
-    /// The databases that have changed since this state, and that the backup covers.
+    /// Lists the databases that a restore of this state would change or remove.
     pub fn discarded(&self, mount: &Mount) -> Vec<Discarded> {
         let mut all = Vec::new();
         for (path, now) in &mount.databases {
+            // A restore leaves a database alone if it is excluded from the backup.
             if !path.starts_with(&self.contents.root) || mount.is_left_alone(&self.contents, path) {
                 continue;
             }
+            // `plan.position` is the position that the database would have after the restore.
             let transactions = match self.contents.items.get(path) {
                 Some(Item::Database(_, plan, _)) if plan.position == *now => continue,
                 Some(Item::Database(_, plan, _)) => now.txid.0.checked_sub(plan.position.txid.0),
@@ -268,13 +301,14 @@ impl BackedUpDirectory {
         Ok(InPlace::prepare(&self.source, &self.contents, &self.workspace, &cluster.node.mount()?)?)
     }
 
-    /// Replaces the directory, and compares the result. The application has to be stopped, and whatever has to be kept of
-    /// its data has to be saved.
+    /// Replaces the directory by the `prepared` downloads, and verifies the result. The application has to be stopped,
+    /// and the caller has to have saved whatever it wants to keep of the present data.
+    // RENAME run -> replace_directory
     pub fn run(cluster: &Cluster<'_>, prepared: &mut InPlace<'_>) -> Result<(), Error> {
         restore(cluster, prepared, REPLACING)
     }
 
-    /// Restores the state to a new directory of the mount instead, and compares the result.
+    /// Restores the state to a new `directory` of the mount, instead of its original one, and verifies the result.
     pub fn copy_to(&mut self, cluster: &Cluster<'_>, directory: &str) -> Result<(), Error> {
         self.contents.move_to(directory.into());
         restore(
@@ -297,6 +331,7 @@ fn restore(
 }
 
 /// The error for paths that differ from the saved state after a restore.
+// RENAME differs -> mismatch_error
 pub fn differs<P: AsRef<Path>>(paths: impl ExactSizeIterator<Item = P>) -> Error {
     Error::Conflict(format!(
         "the restored data differ from the saved state in {}",

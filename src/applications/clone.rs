@@ -2,8 +2,10 @@
 //!
 //! The clone is a separate application, with its own directory on the replicated mount and its own *definition*, the
 //! stored description from which the machines run it. [`ClonePlan::new`] derives that definition, [`ClonePlan::copy`]
-//! copies the data, and [`ClonePlan::launch`] adds the clone to the cluster. Two [`Cluster`] contexts are involved:
-//! `original` is about the original, and `cluster` is about the clone.
+//! copies the data, and [`ClonePlan::launch`] adds the clone to the cluster.
+//!
+//! A [`Cluster`] is a view of the cluster for one application's name. So there are two of them here: `original` for the
+//! application that is copied, and `clone` for the new one.
 
 use std::net::{Ipv4Addr, TcpListener};
 use std::path::PathBuf;
@@ -21,8 +23,8 @@ use litefs_py_base::date::utc;
 use litefs_py_guard::error::failed;
 use litefs_py_guard::{Outbound, remove_all};
 
-/// The range for the machine's ports through which clients are bridged into the clone's network. It is below the kernel's
-/// ephemeral ports.
+/// A clone runs in a network of its own, and clients reach it through a port of the machine. Those ports are chosen
+/// from this range, which is below the kernel's ephemeral ports.
 const BRIDGE_PORTS: std::ops::Range<u16> = 20_000..32_000;
 
 /// Where the clone's data come from. A plain copy of a running application's files would be inconsistent.
@@ -34,6 +36,7 @@ enum Source {
 }
 
 impl Source {
+    /// Prefers the backup. Without one, the original has to be stopped, and no earlier time `at_ms` can be chosen.
     fn choose(original: &Cluster<'_>, at_ms: Option<i64>) -> Result<Self, Error> {
         if !original.config.backup.targets.is_empty() {
             return Ok(Self::Backup { at_ms });
@@ -51,24 +54,32 @@ impl Source {
         Err(Error::Config(format!("cannot clone {name}: {why}")))
     }
 
-    /// Copies `directory` to `new`. Both are relative to the mount.
-    fn copy(&self, original: &Cluster<'_>, directory: &str, new: &str) -> Result<(), Error> {
+    /// Copies the original's `directory` to `clone_directory`. Both are relative to the mount.
+    fn copy(
+        &self,
+        original: &Cluster<'_>,
+        directory: &str,
+        clone_directory: &str,
+    ) -> Result<(), Error> {
         match self {
             Self::Backup { at_ms } => {
                 let mut backed_up = match at_ms {
                     Some(at_ms) => BackedUpDirectory::find_at(original, directory, *at_ms)?,
                     None => BackedUpDirectory::find_present(original, directory)?,
                 };
-                backed_up.copy_to(original, new)?;
-                original.observer.print_line(&format!("{new} has the data {}", backed_up.as_of()));
+                backed_up.copy_to(original, clone_directory)?;
+                original
+                    .observer
+                    .print_line(&format!("{clone_directory} has the data {}", backed_up.as_of()));
             }
-            Self::Stopped(before) => {
-                let [from, to] = [directory, new].map(|it| original.config.mount.path.join(it));
+            Self::Stopped(status_at_plan) => {
+                let [from, to] =
+                    [directory, clone_directory].map(|path| original.config.mount.path.join(path));
                 let copied = copy_all(original.app_name, &from, &to, &original.copy_progress());
-                original.observer.progress("");
+                original.observer.progress(""); // Clears the progress line, also before an error is reported.
                 copied?;
-                // `grants` changes whenever the cluster lets a machine start the application.
-                if original.application()?.is_none_or(|now| now.grants != before.grants) {
+                // `grants` counts how often the cluster has let a machine start the application.
+                if original.application()?.is_none_or(|now| now.grants != status_at_plan.grants) {
                     let why =
                         format!("{} was started during the copy; try again", original.app_name);
                     return Err(Error::TryAgain(why));
@@ -85,8 +96,9 @@ fn definition_at(original: &Cluster<'_>, at_ms: Option<i64>) -> Result<Definitio
     let (_, mut id) = original.approved_definition_id()?;
     let history = original.history()?;
     if let Some(at_ms) = at_ms {
-        let its = history.release_at(at_ms).and_then(|release| release.definition.clone());
-        id = its.ok_or_else(|| {
+        let id_at_that_time =
+            history.release_at(at_ms).and_then(|release| release.definition.clone());
+        id = id_at_that_time.ok_or_else(|| {
             let why = format!(
                 "no known release of {name} ran at {}; litefs-py app history {name} shows them",
                 utc(at_ms)
@@ -94,6 +106,7 @@ fn definition_at(original: &Cluster<'_>, at_ms: Option<i64>) -> Result<Definitio
             Error::Missing(why)
         })?;
     } else if history.operation.is_some() {
+        // An update, a rollback or a restore is in progress.
         let why =
             format!("{name} is being changed, so its code and its data may not fit; try again");
         return Err(Error::TryAgain(why));
@@ -104,14 +117,16 @@ fn definition_at(original: &Cluster<'_>, at_ms: Option<i64>) -> Result<Definitio
 /// The plan of a clone. Making it changes nothing.
 pub struct ClonePlan<'a> {
     original: &'a Cluster<'a>,
-    cluster: &'a Cluster<'a>,
-    /// Root's last approval of a definition under the clone's name, if an application of that name was removed earlier.
-    last: Option<Approval>,
+    clone: &'a Cluster<'a>,
+    /// An *approval* is the Raft log's record of the definition that an application may run. One without a definition is
+    /// left if an application with the clone's name was removed earlier.
+    last_approval: Option<Approval>,
     source: Source,
     /// The original's directory on the mount.
     directory: String,
     /// The absolute path of the clone's directory.
     pub data: PathBuf,
+    /// The clone's definition, with notes for the user.
     cloning: Cloning,
 }
 
@@ -119,18 +134,21 @@ impl<'a> ClonePlan<'a> {
     /// Plans a clone of the release and the data at the time `at_ms`, or of the present ones.
     pub fn new(
         original: &'a Cluster<'a>,
-        cluster: &'a Cluster<'a>,
+        clone: &'a Cluster<'a>,
         at_ms: Option<i64>,
         clone_options: &CloneOptions,
     ) -> Result<Self, Error> {
-        let new = cluster.app_name;
-        cluster.check_service()?;
-        cluster.barrier()?;
+        let new = clone.app_name;
+        clone.check_service()?;
+        // Let this node catch up with the leader, so that the checks below see the present state.
+        clone.barrier()?;
         check_command(clone_options.command()).map_err(|why| Error::Usage(why.to_owned()))?;
-        let last = cluster.approval()?;
-        let data = cluster.config.mount.path.join(new);
-        if last.as_ref().is_some_and(|it| it.definition.is_some())
-            || cluster.application()?.is_some()
+
+        // The clone's name and its directory have to be free.
+        let last_approval = clone.approval()?;
+        let data = clone.config.mount.path.join(new);
+        if last_approval.as_ref().is_some_and(|approval| approval.definition.is_some())
+            || clone.application()?.is_some()
         {
             return Err(Error::Exists(format!(
                 "there is an application {new}; remove it, or choose another name"
@@ -141,6 +159,8 @@ impl<'a> ClonePlan<'a> {
                 data.display()
             )));
         }
+
+        // Derive the clone's definition from the original's.
         let source = Source::choose(original, at_ms)?;
         let definition = definition_at(original, at_ms)?;
         let directory = settings::from_definition(original, &definition)?.options.directory;
@@ -157,17 +177,19 @@ impl<'a> ClonePlan<'a> {
             &definition,
             &pair,
             clone_options,
-            &cluster.config.node.name,
+            &clone.config.node.name,
             free_ports,
         ))?;
-        check_ports(cluster, &settings_here(cluster, &cloning.definition)?, &[])?;
-        neighbours::check_collisions(cluster, &cloning.definition)?;
-        Ok(Self { original, cluster, last, source, directory, data, cloning })
+
+        // It must not take a port, a path or a name that something else has.
+        check_ports(clone, &settings_here(clone, &cloning.definition)?, &[])?;
+        neighbours::check_collisions(clone, &cloning.definition)?;
+        Ok(Self { original, clone, last_approval, source, directory, data, cloning })
     }
 
     /// The plan as text for the user.
     pub fn describe(&self) -> String {
-        let (name, new) = (self.original.app_name, self.cluster.app_name);
+        let (name, new) = (self.original.app_name, self.clone.app_name);
         let mut notes = self.cloning.notes.clone();
         if let Some(origin) = &self.cloning.definition.origin {
             notes.push(match origin.outbound {
@@ -191,13 +213,14 @@ impl<'a> ClonePlan<'a> {
         ) + &plan::section("Notes", notes)
     }
 
-    /// Copies the data, stores the clone's definition, and returns its id. After a failure, both are removed.
+    /// Copies the data, stores the clone's definition, and returns the definition's id. After a failure, it removes both
+    /// the data and the definition.
     pub fn copy(&mut self) -> Result<String, Error> {
-        let Self { original, cluster, .. } = *self;
-        cluster.enable_service()?;
-        let store = cluster.store();
-        let stored = self.source.copy(original, &self.directory, cluster.app_name).and_then(|()| {
-            cluster.with_step("storing the definition", || {
+        let Self { original, clone, .. } = *self;
+        clone.enable_service()?;
+        let store = clone.store();
+        let stored = self.source.copy(original, &self.directory, clone.app_name).and_then(|()| {
+            clone.with_step("storing the definition", || {
                 self.cloning.store_project(&original.store(), &store)
             })?;
             Ok(store.write(&self.cloning.definition)?)
@@ -211,6 +234,6 @@ impl<'a> ClonePlan<'a> {
 
     /// Adds the clone with the definition that [`Self::copy`] has stored, and waits until it runs.
     pub fn launch(&self, id: &str) -> Result<Placement, Error> {
-        launch(self.cluster, id, self.last.as_ref())
+        launch(self.clone, id, self.last_approval.as_ref())
     }
 }

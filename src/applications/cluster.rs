@@ -1,13 +1,13 @@
 //! The context of an `app` command: one application, the API of this machine's node, and a way to report progress.
 //!
 //! The command-line program implements [`Node`] and [`ProgressObserver`], and builds a [`Cluster`] from them. Its
-//! methods are the requests and the waits that all commands share. They use these terms:
+//! methods are the requests and the waits that all commands share.
 //!
-//! - A *definition* describes how to run the application, and is stored on the replicated mount.
-//! - The *approval* is the record in the Raft log of the one definition that root allows all machines to run.
-//! - On each machine, the systemd service [`SERVICE`] makes a local *installation* of the approved definition, and
-//!   starts a *guard*, which supervises the application's processes there, its *instance*.
-//! - An *operation* is an addition, update, rollback or restore that is under way. It makes a *release* in the history.
+//! An application comes to run like this. A command stores a *definition*, which describes how to run it, on the
+//! replicated mount. The Raft log records that root has *approved* this definition. On each machine, the systemd service
+//! [`SERVICE`] then *installs* it in a local directory, and starts a *guard*, the process that supervises the
+//! application there. Each addition, update, rollback or restore is an *operation* while it lasts, and a *release* in
+//! the history.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -39,23 +39,25 @@ pub trait Node: Send + Sync {
     /// Returns a client of the node's API.
     fn client(&self) -> Result<Client, Error>;
 
-    /// Describes the mount and its databases, once it shows all that is committed.
+    /// Waits until this node has applied all that is committed, and describes the mount and its databases.
     fn mount(&self) -> Result<Mount, Error>;
 
     /// Brings the backup up to date.
     fn back_up(&self, request: &BackupRequest) -> Result<(), Error>;
 
-    /// Waits until one target of the backup has all that is committed below this path, and returns that restore point.
+    /// Waits until one target of the backup (a bucket or a directory) has all that is committed below this path, and
+    /// returns that restore point.
     fn back_up_moment(&self, root: &Path) -> Result<Moment, Error>;
 
     /// Opens the backup target from which a restore to this time reads.
     fn backup_at(&self, at_ms: i64) -> Result<Source, Error>;
 
-    /// Opens the first backup target for which `suits` holds. If there is none and one could not be read, that is the
-    /// error.
+    /// Opens the first backup target that `is_wanted` accepts. If none is accepted, it returns `None`, or the error of a
+    /// target that could not be read.
+    // RENAME backup_that -> find_backup
     fn backup_that(
         &self,
-        suits: &mut dyn FnMut(&Source) -> Result<bool, Error>,
+        is_wanted: &mut dyn FnMut(&Source) -> Result<bool, Error>,
     ) -> Result<Option<Source>, Error>;
 }
 
@@ -66,6 +68,7 @@ impl dyn Node {
         request: &R,
     ) -> Result<R::Answer, Error> {
         let client = self.client()?;
+        // The outer error is a failure to start the runtime, and the inner one is the request's.
         Ok(block_on(async { Ok(client.send(request).await) })??)
     }
 }
@@ -120,18 +123,18 @@ pub struct Cluster<'a> {
 
 /// The messages about unplanned problems that put the application `name` at risk, or any application for `None`.
 pub fn warnings<'a>(status: &'a Status, name: Option<&'a str>) -> impl Iterator<Item = &'a String> {
-    let problems = status
-        .safety
-        .problems
-        .iter()
-        .filter(|it| it.level == SafetyLevel::AtRisk && !it.is_planned);
-    let own = problems.filter(move |it| {
-        it.application.as_deref().is_some_and(|its| name.is_none_or(|name| name == its))
-    });
-    own.map(|problem| &problem.text)
+    let problems = status.safety.problems.iter();
+    problems
+        .filter(|problem| problem.level == SafetyLevel::AtRisk && !problem.is_planned)
+        .filter(move |problem| match problem.application.as_deref() {
+            Some(affected) => name.is_none_or(|name| name == affected),
+            None => false,
+        })
+        .map(|problem| &problem.text)
 }
 
 impl Cluster<'_> {
+    /// The application's local directory on this machine, which need not exist yet.
     pub fn installation(&self) -> Installation {
         match &self.dev {
             Some(dev) => Installation::without_service(&dev.installations, self.app_name),
@@ -164,6 +167,7 @@ impl Cluster<'_> {
         }
     }
 
+    /// The directory on the mount that has the application's definitions.
     pub fn store(&self) -> Store {
         Store::new(&self.config.mount.path, self.app_name)
     }
@@ -172,12 +176,12 @@ impl Cluster<'_> {
         self.node.ask(&GetStatus {})
     }
 
-    /// Records the `--app-version` in the `typed` options, if any, as the version that this machine has.
-    pub fn record_app_version(&self, typed: &Options) -> Result<(), Error> {
-        Ok(typed
-            .app_version
-            .iter()
-            .try_for_each(|version| self.installation().record_app_version(version))?)
+    /// Records the `--app-version` that the user has `given`, if any, as the version that this machine has.
+    pub fn record_app_version(&self, given: &Options) -> Result<(), Error> {
+        if let Some(version) = &given.app_version {
+            self.installation().record_app_version(version)?;
+        }
+        Ok(())
     }
 
     /// Waits until this node has applied all that is committed, and returns the index of the last such Raft log entry.
@@ -195,6 +199,7 @@ impl Cluster<'_> {
         self.node.ask(&ListApprovals {})
     }
 
+    /// The application's approval, or `None` if it has never had one. After a removal, it names no definition.
     pub fn approval(&self) -> Result<Option<Approval>, Error> {
         Ok(self.approvals()?.remove(self.app_name))
     }
@@ -213,8 +218,9 @@ impl Cluster<'_> {
         Err(Error::Missing(why))
     }
 
-    /// Writes a ticket to the node's data directory. The node changes an approval only for a caller that can do so,
-    /// because a definition runs as root on all machines.
+    /// Creates a *ticket*, a file with a secret name in the node's data directory. Sending that name proves to the node
+    /// that the caller is root. The node demands this for changing an approval, because a definition runs as root on all
+    /// machines.
     pub fn issue_ticket(&self) -> Result<RootTicket, Error> {
         let data_dir = &self.config.data_dir;
         Ok(RootTicket::issue(data_dir, rand::random()).map_err(failed("write to", data_dir))?)
@@ -229,6 +235,7 @@ impl Cluster<'_> {
             .map(drop)
     }
 
+    /// The application's releases, and the operation that is in progress, if any.
     pub fn history(&self) -> Result<ReleaseHistory, Error> {
         self.node.ask(&GetReleaseHistory { name: self.app_name.to_owned() })
     }
@@ -247,10 +254,13 @@ impl Cluster<'_> {
         Ok((approval, self.store().read(&id)?))
     }
 
-    /// Waits until an earlier operation has ended or is stuck on an error, but for at most [`STOP_TIMEOUT`].
+    /// Waits until the application's present operation has ended, but for at most [`STOP_TIMEOUT`]. It does not wait for
+    /// an operation with `trouble`, which has failed and cannot be undone at present.
     pub(crate) fn await_other_operation(&self) -> Result<(), Error> {
         let began = Instant::now();
-        while let Some(other) = self.history()?.operation.filter(|it| it.trouble.is_none()) {
+        while let Some(other) =
+            self.history()?.operation.filter(|operation| operation.trouble.is_none())
+        {
             if began.elapsed() > STOP_TIMEOUT {
                 break;
             }
@@ -265,19 +275,21 @@ impl Cluster<'_> {
         Ok(())
     }
 
-    /// Waits until each other machine that runs an instance has the images of the definition that is about to be
-    /// deployed.
+    /// During an update, waits until each other machine that runs the application has fetched the images of the new
+    /// definition, or has tried to.
     pub fn await_images(&self) -> Result<(), Error> {
-        let lacks_images = |one: &ApplicationStatus| {
-            let fetched = one.operation.as_ref().map(|operation| &operation.fetched);
-            one.all_instances().iter().any(|(node, instance)| {
-                instance.epoch.is_some()
+        let lacks_images = |application: &ApplicationStatus| {
+            let Some(operation) = &application.operation else { return false };
+            application.all_instances().iter().any(|(node, instance)| {
+                // A machine has an epoch while it has the right to run the application.
+                let is_running_there = instance.epoch.is_some();
+                is_running_there
                     && *node != self.config.node.name
-                    && fetched.is_some_and(|fetched| !fetched.contains(node))
+                    && !operation.fetched.contains(node)
             })
         };
-        self.wait("the other machines' images", FETCH_TIMEOUT, |_, one| {
-            !one.is_some_and(lacks_images)
+        self.wait("the other machines' images", FETCH_TIMEOUT, |_, application| {
+            !application.is_some_and(lacks_images)
         })
         .map(drop)
     }
@@ -302,15 +314,13 @@ impl Cluster<'_> {
         let _progress = self.observer.step(format!("waiting for {} to stop", self.app_name));
         let began = Instant::now();
         let request = StopApplication { name: self.app_name.to_owned(), timeout: Timeout::MAX };
-        while self
-            .node
-            .ask(&request)?
-            .is_some_and(|status| status.state != ApplicationState::Stopped)
+        // The node holds each request until the application has stopped or a minute has passed, so this needs no sleep.
+        while let Some(status) = self.node.ask(&request)?
+            && status.state != ApplicationState::Stopped
         {
-            if began.elapsed() < STOP_TIMEOUT {
-                continue;
+            if began.elapsed() >= STOP_TIMEOUT {
+                return Err(Error::TryAgain(format!("{} has not stopped in time", self.app_name)));
             }
-            return Err(Error::TryAgain(format!("{} has not stopped in time", self.app_name)));
         }
         self.barrier().map(drop)
     }
@@ -320,8 +330,9 @@ impl Cluster<'_> {
         self.dev.is_some() || systemctl(&["is-active", "--quiet", SERVICE]).is_ok()
     }
 
-    /// Fails if this machine could not run definitions.
+    /// Fails if this machine cannot run added applications, because it is not the node's machine, or lacks [`SERVICE`].
     pub fn check_service(&self) -> Result<(), Error> {
+        // Every node keeps the file `identity` in its data directory.
         let why = if !self.config.data_dir.join("identity").exists() {
             format!(
                 "the node's directory {} is not on this machine",
@@ -365,29 +376,42 @@ impl Cluster<'_> {
         }
     }
 
-    /// Whether this machine must not start a guard yet, because a new application has to work first on the machine
-    /// where it was added. A guard stops this machine's own copy of the application for good.
+    /// Whether this machine has to wait with installing a newly added application, until that works on the *first
+    /// machine*, where `app add` ran. Installing it stops this machine's own copy of the application for good, which
+    /// must not happen for an addition that is then undone.
+    // RENAME is_left_to_origin -> must_wait_for_first_machine
     pub fn is_left_to_origin(&self, definition: &Definition) -> Result<bool, Error> {
         let history = self.history()?;
-        let Some(added) = history.releases.last().filter(|it| it.kind == ReleaseKind::Add) else {
+        let last_release = history.releases.last();
+        let Some(addition) = last_release.filter(|release| release.kind == ReleaseKind::Add) else {
             return Ok(false);
         };
-        if added.node == self.config.node.name {
+        if addition.node == self.config.node.name {
             return Ok(false);
-        } else if added.outcome != ReleaseOutcome::Failed || definition.is_plain() {
-            return Ok(added.outcome == ReleaseOutcome::UnderWay);
         }
+        // Usually, the wait ends with the addition. "Plain" means a command without replicated directories.
+        if addition.outcome != ReleaseOutcome::Failed || definition.is_plain() {
+            return Ok(addition.outcome == ReleaseOutcome::UnderWay);
+        }
+        // The application has failed its first health check, but stays added. Wait until it runs, or until the first
+        // machine is gone.
         let status = self.status()?;
-        let runs = |one: &ApplicationStatus| {
-            one.name == self.app_name && one.state == ApplicationState::Running
-        };
-        let has_origin = status.members.iter().any(|one| one.name == added.node && one.reachable);
-        Ok(has_origin && !status.applications.iter().any(runs))
+        let is_running = status.applications.iter().any(|application| {
+            application.name == self.app_name && application.state == ApplicationState::Running
+        });
+        let is_first_machine_up =
+            status.members.iter().any(|member| member.name == addition.node && member.reachable);
+        Ok(is_first_machine_up && !is_running)
     }
 
-    /// Waits until this machine stands by with the approved definition, so that a start that follows finds a guard.
+    /// Waits until this machine's guard has registered with the cluster, so that the application can be started here. It
+    /// returns at once if the cluster does not know the application.
     pub fn wait_for_guard(&self) -> Result<(), Error> {
-        let stands_by = |one: &ApplicationStatus| one.guards.contains(&self.config.node.name);
-        self.wait("the guard", INSTALL_TIMEOUT, |_, one| one.is_none_or(stands_by)).map(drop)
+        let has_guard_here =
+            |application: &ApplicationStatus| application.guards.contains(&self.config.node.name);
+        self.wait("the guard", INSTALL_TIMEOUT, |_, application| {
+            application.is_none_or(has_guard_here)
+        })
+        .map(drop)
     }
 }

@@ -15,7 +15,7 @@ use litefs_py_guard::isolation::Outbound;
 
 /// The bridge option that gives the host no address in a network. Without it, an internal network still reaches all that
 /// listens on the host (Docker's manual, "Bridge network driver").
-const WITHOUT_MACHINE: &str = "com.docker.network.bridge.inhibit_ipv4";
+const NO_HOST_ADDRESS_OPTION: &str = "com.docker.network.bridge.inhibit_ipv4";
 
 /// With one of these, a container can mount or open what it was not given (`capabilities(7)`).
 const ESCAPING_CAPABILITIES: [&str; 5] =
@@ -31,7 +31,8 @@ pub(super) struct ProjectCloner<'a> {
     /// The directories in which each machine has the project's files, for the original and for the clone.
     pub original_directory: &'a Path,
     pub clone_directory: &'a Path,
-    /// The original's replicated paths, relative to its directory on the mount. The clone gets copies of them.
+    /// What the original replicates, relative to its directory on the mount, such as `volumes/db` for the volume `db`.
+    /// The clone gets its own copies of these.
     pub places: &'a [PathBuf],
     /// The paths of the machine that the original replicates, as given to `--replicate`.
     pub replicated: &'a [PathBuf],
@@ -39,33 +40,34 @@ pub(super) struct ProjectCloner<'a> {
     pub outbound: Outbound,
 }
 
-/// Why a service could reach the original even from networks of its own, or `None` if it could not.
-fn escape_of(service: &Service) -> Option<&'static str> {
+/// Why a service could reach the original even from networks of its own, or `None` if it could not. `service.rest` has
+/// the keys of the Compose file for which [`Service`] has no field.
+fn why_not_isolable(service: &Service) -> Option<&'static str> {
     let is_foreign = |mode: &str| mode == "host" || mode.starts_with("container:");
-    let shares = |key| service.rest.get(key).and_then(Value::as_str).is_some_and(is_foreign);
-    let mut sources = service.volumes.iter().filter_map(Volume::bind_source);
-    let listed = |key| service.rest.get(key).and_then(Value::as_array).into_iter().flatten();
-    let is_escaping = |name: &str| {
-        ESCAPING_CAPABILITIES.contains(&name.to_uppercase().trim_start_matches("CAP_"))
+    let shares_namespace =
+        |key| service.rest.get(key).and_then(Value::as_str).is_some_and(is_foreign);
+    let list_at = |key| service.rest.get(key).and_then(Value::as_array).into_iter().flatten();
+    let is_escaping = |capability: &str| {
+        ESCAPING_CAPABILITIES.contains(&capability.to_uppercase().trim_start_matches("CAP_"))
     };
     let is_privileged = service.privileged
-        || listed("cap_add").filter_map(Value::as_str).any(is_escaping)
-        || listed("post_start").chain(listed("pre_stop")).any(|hook| hook["privileged"] == true);
-    if is_privileged || service.has_docker_socket() || shares("pid") {
-        Some("controls its machine")
-    } else if sources.any(|it| {
+        || list_at("cap_add").filter_map(Value::as_str).any(is_escaping)
+        || list_at("post_start").chain(list_at("pre_stop")).any(|hook| hook["privileged"] == true);
+    // The machine's daemons have their sockets in `/run`. A bind of `/` or `/var` contains them too.
+    let overlaps_run = |source: PathBuf| {
         ["/run", "/var/run"]
             .iter()
-            .any(|run| it.starts_with(run) || Path::new(run).starts_with(&it))
-    }) {
+            .any(|run| source.starts_with(run) || Path::new(run).starts_with(&source))
+    };
+    let binds_run = service.volumes.iter().filter_map(Volume::bind_source).any(overlaps_run);
+    let mut borrowed = service.network_mode.iter().chain(&service.volumes_from);
+    let uses_foreign_container = borrowed.any(|from| from.starts_with("container:"));
+
+    if is_privileged || service.has_docker_socket() || shares_namespace("pid") {
+        Some("controls its machine")
+    } else if binds_run {
         Some("has sockets of its machine")
-    } else if shares("ipc")
-        || service
-            .network_mode
-            .iter()
-            .chain(&service.volumes_from)
-            .any(|it| it.starts_with("container:"))
-    {
+    } else if shares_namespace("ipc") || uses_foreign_container {
         Some("shares a part of a container outside the project")
     } else {
         None
@@ -80,20 +82,22 @@ impl ProjectCloner<'_> {
     }
 
     /// Rewrites `config` for the clone, and returns notes for the user. Fails if a service cannot be isolated.
-    pub fn change(&self, config: &mut Config) -> Result<Vec<String>, GuardError> {
+    pub fn rewrite(&self, config: &mut Config) -> Result<Vec<String>, GuardError> {
+        // A key whose effect is unknown could defeat the isolation.
         config.check_keys()?;
         let mut notes = Vec::new();
         self.name.clone_into(&mut config.name);
-        self.bind_directories(config);
-        let shared = self.change_volumes(config);
+        self.turn_directory_volumes_into_binds(config);
+        let shared_volumes = self.rename_volumes(config);
         for (name, service) in &mut config.services {
-            if let Some(why) = escape_of(service) {
+            if let Some(why) = why_not_isolable(service) {
                 return Err(GuardError::Input(format!(
                     "the service {name} {why}, so its clone could change the original; leave it out with --without {name}"
                 )));
             }
+            // `escaped` is a text as the Compose file has it, with `$$` for `$`, and `plain` is the text itself.
             let mut sources = service.volumes.iter().filter_map(|entry| entry.source.as_ref());
-            if let Some(volume) = sources.find(|it| shared.contains(it.escaped()))
+            if let Some(volume) = sources.find(|source| shared_volumes.contains(source.escaped()))
                 && self.outbound == Outbound::Blocked
             {
                 return Err(GuardError::Input(format!(
@@ -102,34 +106,38 @@ impl ProjectCloner<'_> {
                     volume.plain()
                 )));
             }
-            self.change_service(name, service, &shared, &mut notes);
+            self.isolate_service(name, service, &shared_volumes, &mut notes);
         }
+        // Every network becomes a new one of the clone's own, also an external one and the implicit `default`.
         config.networks.entry("default".to_owned()).or_default();
         for (key, network) in &mut config.networks {
             *network =
                 Resource { name: Some(format!("{}_{key}", self.name)), ..Resource::default() };
             if self.outbound == Outbound::Blocked {
                 network.rest.insert("internal".to_owned(), true.into());
-                network.driver_opts.insert(WITHOUT_MACHINE.to_owned(), Text::new("true"));
+                network.driver_opts.insert(NO_HOST_ADDRESS_OPTION.to_owned(), Text::new("true"));
             }
         }
         let resources = config.secrets.values_mut().chain(config.configs.values_mut());
-        for file in resources.filter_map(|one| one.file.as_mut()) {
+        for file in resources.filter_map(|resource| resource.file.as_mut()) {
             *file = Text::from_path(&self.relocate(&file.path()));
         }
         Ok(notes)
     }
 
-    /// Turns each use of a volume that is really a directory of the machine into a bind mount. The clone's supervisor can
-    /// serve a bind from a read-only overlay of the machine's files.
-    fn bind_directories(&self, config: &mut Config) {
+    /// Turns each use of an unreplicated volume that is really a directory of the machine (`driver_opts` with `o: bind`)
+    /// into a bind mount. The clone's supervisor can protect the source of a bind mount with a read-only overlay.
+    fn turn_directory_volumes_into_binds(&self, config: &mut Config) {
         for entry in config.services.values_mut().flat_map(|service| &mut service.volumes) {
             let key = entry.source.as_ref().map_or("", Text::escaped);
             let directory = config.volumes.get(key).and_then(Resource::bound_directory);
             if let Some(mut directory) = directory
                 && !self.is_replicated(key)
             {
-                directory.extend(entry.rest.get("volume").and_then(|it| it["subpath"].as_str()));
+                // Append the entry's `volume.subpath`, if it has one.
+                directory.extend(
+                    entry.rest.get("volume").and_then(|options| options["subpath"].as_str()),
+                );
                 let bind = Volume::strict_bind(&directory, entry.target.clone());
                 *entry = Volume { read_only: entry.read_only, ..bind };
             }
@@ -140,20 +148,22 @@ impl ProjectCloner<'_> {
         self.places.contains(&Path::new("volumes").join(volume))
     }
 
-    /// Gives the volumes names of the clone's own. Returns the keys of those whose files the original still has too,
-    /// such as external volumes and network shares.
-    fn change_volumes(&self, config: &mut Config) -> BTreeSet<String> {
+    /// Gives the volumes names of the clone's own. Returns the keys of the *shared* volumes, whose files stay the same
+    /// as the original's, such as external volumes and network shares.
+    fn rename_volumes(&self, config: &mut Config) -> BTreeSet<String> {
         let mut shared = BTreeSet::new();
         for (key, volume) in &mut config.volumes {
             let name = Some(format!("{}_{key}", self.name));
             let is_in_memory =
-                volume.driver_opts.get("type").is_some_and(|it| it.escaped() == "tmpfs");
-            let has_driver = volume.driver.as_ref().is_some_and(|driver| driver != "local");
+                volume.driver_opts.get("type").is_some_and(|kind| kind.escaped() == "tmpfs");
+            let has_other_driver = volume.driver.as_ref().is_some_and(|driver| driver != "local");
+            // The local driver's options can name an NFS share, a device or a directory.
+            let mounts_storage = !volume.driver_opts.is_empty() && !is_in_memory;
             if self.is_replicated(key) {
                 *volume = Resource { name, ..Resource::default() };
                 continue;
             }
-            if volume.external || has_driver || !(volume.driver_opts.is_empty() || is_in_memory) {
+            if volume.external || has_other_driver || mounts_storage {
                 shared.insert(key.clone());
             }
             if !volume.external {
@@ -164,7 +174,7 @@ impl ProjectCloner<'_> {
     }
 
     /// Removes a service's name, ports, labels, devices and fixed addresses, and makes its shared mounts read-only.
-    fn change_service(
+    fn isolate_service(
         &self,
         name: &str,
         service: &mut Service,
@@ -178,35 +188,48 @@ impl ProjectCloner<'_> {
         for key in ["device_cgroup_rules", "external_links", "mac_address"] {
             service.rest.remove(key);
         }
-        // Docker sends the logs from the machine's network, and its default may be such a driver too.
-        let driver = service.rest.get("logging").and_then(|it| it["driver"].as_str());
+        // Docker sends logs from the machine's network, so a remote logging driver would get past the block. Without a
+        // driver, the engine's default applies, which may be a remote one too.
+        let driver = service.rest.get("logging").and_then(|logging| logging["driver"].as_str());
         if self.outbound == Outbound::Blocked
-            && !driver.is_some_and(|it| LOCAL_LOGGING.contains(&it))
+            && !driver.is_some_and(|driver| LOCAL_LOGGING.contains(&driver))
         {
             service.rest.insert("logging".to_owned(), json!({"driver": "local"}));
         }
-        if !std::mem::take(&mut service.devices).is_empty() {
+        if !service.devices.is_empty() {
+            service.devices.clear();
             notes.push(format!("{name} gets no devices"));
         }
-        if service.network_mode.take_if(|mode| mode != "none" && !mode.contains(':')).is_some() {
+
+        // A mode such as `host` or `bridge` is replaced by the clone's default network. `none` and `service:NAME` stay.
+        if service.network_mode.as_ref().is_some_and(|mode| mode != "none" && !mode.contains(':')) {
+            service.network_mode = None;
             service.rest.insert("networks".to_owned(), json!({"default": null}));
         }
+        // Fixed addresses would not fit the new networks, so only the aliases stay.
         let networks = service.rest.get_mut("networks").and_then(Value::as_object_mut);
-        for attachment in networks.into_iter().flatten().filter_map(|(_, it)| it.as_object_mut()) {
+        for attachment in
+            networks.into_iter().flatten().filter_map(|(_, options)| options.as_object_mut())
+        {
             attachment.retain(|key, _| key == "aliases");
         }
+
+        // The clone has its own copies of the project's directory and of all that is replicated. Any other bind is
+        // shared.
         for entry in &mut service.volumes {
             let is_shared = match entry.bind_source() {
                 Some(source) => {
                     entry.source = Some(Text::from_path(&self.relocate(&source)));
                     !source.starts_with(self.original_directory)
-                        && !self.replicated.iter().any(|it| source.starts_with(it))
+                        && !self.replicated.iter().any(|replicated| source.starts_with(replicated))
                 }
-                None => {
-                    entry.source.as_ref().is_some_and(|it| shared_volumes.contains(it.escaped()))
-                }
+                None => entry
+                    .source
+                    .as_ref()
+                    .is_some_and(|volume| shared_volumes.contains(volume.escaped())),
             };
-            if is_shared && !std::mem::replace(&mut entry.read_only, true) {
+            if is_shared && !entry.read_only {
+                entry.read_only = true;
                 cov_mark::hit!(shared_path_becomes_read_only);
                 let target = entry.target.plain();
                 notes.push(format!(
@@ -231,7 +254,7 @@ mod tests {
             outbound,
         };
         let mut config: Config = serde_json::from_value(model).unwrap();
-        cloner.change(&mut config).map_err(|error| error.to_string())?;
+        cloner.rewrite(&mut config).map_err(|error| error.to_string())?;
         Ok(serde_json::to_value(config).unwrap())
     }
 
@@ -272,7 +295,7 @@ mod tests {
         let nas = &copy["services"]["web"]["volumes"][4];
         assert_eq!((&nas["source"], &nas["read_only"]), (&json!("/mnt/nas"), &json!(true)));
         assert_eq!(copy["services"]["mail"]["logging"]["driver"], "local");
-        let closed = json!({"name": "copy_proxy", "internal": true, "driver_opts": {WITHOUT_MACHINE: "true"}});
+        let closed = json!({"name": "copy_proxy", "internal": true, "driver_opts": {NO_HOST_ADDRESS_OPTION: "true"}});
         assert_eq!(copy["networks"]["proxy"], closed);
         assert_eq!(copy["networks"]["default"]["internal"], true);
     }

@@ -31,8 +31,10 @@ pub struct Code {
     /// The hash of each path when the definition was made. A relative path is a folder in the application's directory
     /// on the replicated mount.
     pub paths: BTreeMap<PathBuf, String>,
-    /// Marks the last update that was meant to deploy new code although no hash changed. It is the revision of the
-    /// approved definition that this update replaced, or 0 if there was no such update.
+    /// Covers changes of code that no hash shows. An update that changes nothing visible, or that has a new
+    /// `--app-version`, is taken to deploy new code all the same. It stores here the revision (a growing counter) of the
+    /// definition that it replaces. Other updates copy the value, which starts at 0. So two definitions differ here if
+    /// such an update lies between them.
     pub unseen_revision: u64,
 }
 
@@ -40,6 +42,7 @@ pub struct Code {
 fn commit_of(path: &Path) -> Option<String> {
     let git = path.ancestors().map(|above| above.join(".git")).find(|git| git.is_dir())?;
     let head = fs::read_to_string(git.join("HEAD")).ok()?;
+    // `HEAD` has either a commit or the name of a branch. A branch is a file of its own, or a line of `packed-refs`.
     let Some(branch) = head.trim().strip_prefix("ref: ") else {
         return Some(head.trim().to_owned());
     };
@@ -55,13 +58,14 @@ fn commit_of(path: &Path) -> Option<String> {
 /// files.
 fn hash_of(path: &Path, data: &Path) -> String {
     let mut hash = Sha256::new();
+    // Each part is hashed by itself first, so that the borders between the parts count.
     let mut add = |part: &[u8]| hash.update(Sha256::digest(part));
     if path.is_relative() {
         let top = data.join(path);
         let entries = walk(&top).unwrap_or_default().into_iter();
-        for within in entries.map(|(within, _)| within).collect::<BTreeSet<_>>() {
-            add(within.as_os_str().as_encoded_bytes());
-            add(&fs::read(join(&top, &within)).unwrap_or_default());
+        for relative in entries.map(|(relative, _)| relative).collect::<BTreeSet<_>>() {
+            add(relative.as_os_str().as_encoded_bytes());
+            add(&fs::read(join(&top, &relative)).unwrap_or_default());
         }
     } else if let Ok(real) = path.canonicalize() {
         add(real.as_os_str().as_encoded_bytes());
@@ -72,75 +76,86 @@ fn hash_of(path: &Path, data: &Path) -> String {
 }
 
 /// Finds the code that a command line names: its directories, and the first file that is neither an interpreter nor a
-/// database. Paths for which `is_data` holds are ignored.
-fn named_in(words: &str, is_data: &dyn Fn(&Path) -> bool) -> BTreeSet<PathBuf> {
-    let words = words.split(|it: char| it.is_whitespace() || "'\";".contains(it));
+/// database. For `python3 /srv/shop/app.py`, that is the script. Paths for which `is_data` holds are ignored.
+fn code_paths_in(command_line: &str, is_data: &dyn Fn(&Path) -> bool) -> BTreeSet<PathBuf> {
+    // Splitting at quotes and semicolons also finds the paths inside `sh -c '...'`.
+    let words = command_line
+        .split(|character: char| character.is_whitespace() || "'\";".contains(character));
+    // `path_in` finds the absolute path in a word such as `/srv/a` or `--data=/srv/a`.
     let paths = words.filter_map(|word| path_in(word.as_bytes())).filter(|path| !is_data(path));
     let (files, directories): (Vec<_>, Vec<_>) = paths.partition(|path| path.is_file());
     let is_program = |path: &PathBuf| {
-        !path.canonicalize().is_ok_and(|it| is_interpreter(&it)) && !is_database(path)
+        !path.canonicalize().is_ok_and(|real| is_interpreter(&real)) && !is_database(path)
     };
     let program = files.into_iter().find(is_program);
     directories.into_iter().filter(|path| may_have_code(path)).chain(program).collect()
 }
 
+/// Whether this is a directory, and none for settings, devices, temporary files, logs or caches.
 fn may_have_code(directory: &Path) -> bool {
     directory.is_dir() && !belongs_to_the_machine(directory) && !directory.starts_with("/etc")
 }
 
-/// The replicated folders of a Compose project that are mounted only by one-shot services on whose completion others
-/// depend. Such a folder typically holds migration scripts, which are code.
+/// The replicated folders of a Compose project that only *jobs* mount. A job is a service whose successful completion
+/// other services wait for. Such a folder typically holds migration scripts, which are code. The results are relative to
+/// the application's directory on the mount.
 fn folders_of_jobs(model: &Model, layout: &Layout) -> BTreeSet<PathBuf> {
-    let conditions = model.config.services.values().flat_map(|service| &service.depends_on);
-    let awaited =
-        conditions.filter(|(_, how)| how["condition"] == "service_completed_successfully");
+    let dependencies = model.config.services.values().flat_map(|service| &service.depends_on);
+    let awaited = dependencies
+        .filter(|(_, options)| options["condition"] == "service_completed_successfully");
     let jobs: BTreeSet<_> = awaited.map(|(name, _)| name).collect();
-    let (of_jobs, of_others): (Vec<_>, Vec<_>) =
-        layout.moved.iter().partition(|it| jobs.contains(&it.service));
+    // `moved` has each replicated volume, once for each service that mounts it. `place.directory` is its path on the
+    // mount.
+    let (volumes_of_jobs, other_volumes): (Vec<_>, Vec<_>) =
+        layout.moved.iter().partition(|volume| jobs.contains(&volume.service));
     let is_shared = |folder: &Path| {
-        of_others.iter().any(|it| {
-            folder.starts_with(&it.place.directory) || it.place.directory.starts_with(folder)
+        other_volumes.iter().any(|other| {
+            folder.starts_with(&other.place.directory) || other.place.directory.starts_with(folder)
         })
     };
-    let folders = of_jobs.into_iter().map(|it| it.place.directory.clone());
-    folders.filter(|it| it.starts_with(PROJECT_DIRECTORY) && !is_shared(it)).collect()
+    // Only folders from the project's own directory count, and no named volumes.
+    let folders = volumes_of_jobs.into_iter().map(|volume| volume.place.directory.clone());
+    folders.filter(|folder| folder.starts_with(PROJECT_DIRECTORY) && !is_shared(folder)).collect()
 }
 
 impl Code {
     /// Finds and hashes the code of an application on this machine. `payload` is its command, units or Compose project.
     pub(super) fn read(settings: &Settings, payload: &Payload) -> Self {
         let choices = &settings.choices;
-        // A directory given to `--local` may have the program beside its data, so not all that is below it counts as
-        // data.
+        // Data is what is on the mount, what will be replicated to it, and what the user has given to `--local`. But a
+        // local directory may have the program beside its data. So below it, only logs, locks and the like are data.
         let is_data = |path: &Path| {
+            let mut replicated = payload.places.iter().filter_map(|place| place.original.as_ref());
+            let is_local_data = choices.is_local(path)
+                && (is_runtime_file(path) || choices.local.iter().any(|local| local == path));
             path.starts_with(&settings.mount)
-                || payload
-                    .places
-                    .iter()
-                    .filter_map(|it| it.original.as_ref())
-                    .any(|it| path.starts_with(it))
-                || (choices.is_local(path)
-                    && (is_runtime_file(path) || choices.local.iter().any(|it| it == path)))
+                || replicated.any(|top| path.starts_with(top))
+                || is_local_data
         };
+        // For a project, `payload.plan` has the Compose configuration, and a layout that says which volumes are
+        // replicated.
         let paths = match (&payload.kind, payload.plan.as_deref()) {
             (PayloadKind::Command(words), _) => {
-                named_in(&words.join(" ".as_ref()).to_string_lossy(), &is_data)
+                code_paths_in(&words.join(" ".as_ref()).to_string_lossy(), &is_data)
             }
             (PayloadKind::Units(units), _) => {
-                let shown =
+                let properties =
                     units.all().filter_map(|unit| unit.show("ExecStart,WorkingDirectory").ok());
-                let words = shown
-                    .map(|it| format!("{} {}", it.get("ExecStart"), it.get("WorkingDirectory")));
-                words.flat_map(|words| named_in(&words, &is_data)).collect()
+                let command_lines = properties.map(|unit| {
+                    format!("{} {}", unit.get("ExecStart"), unit.get("WorkingDirectory"))
+                });
+                command_lines.flat_map(|line| code_paths_in(&line, &is_data)).collect()
             }
             (PayloadKind::Compose(_), Some((model, layout))) => {
+                // Unreplicated binds from inside the project's directory are stored in the definition. Those from
+                // outside are not, and may be code unless the user has declared them local.
                 let is_outside =
                     |path: &&PathBuf| path.is_absolute() && !path.starts_with(model.directory());
                 let outside = layout
                     .local
                     .iter()
                     .filter(is_outside)
-                    .filter(|it| may_have_code(it) && !choices.is_local(it));
+                    .filter(|path| may_have_code(path) && !choices.is_local(path));
                 outside.cloned().chain(folders_of_jobs(model, layout)).collect()
             }
             (PayloadKind::Compose(_), None) => BTreeSet::new(),
@@ -157,15 +172,16 @@ impl Code {
         Self { paths: paths.into_iter().map(hashed).collect(), unseen_revision: 0 }
     }
 
-    /// Says why going back from the `later` code would not bring this code back, or returns `None` if it would. `data`
-    /// is the application's directory.
+    /// Says why a rollback from the definition with the `later` code to the one with this code would not run this code
+    /// again. Returns `None` if it would. `data` is the application's directory.
     pub fn why_replaced(&self, later: &Self, data: &Path) -> Option<String> {
         let has_changed = |(path, hash): &(&PathBuf, &String)| {
-            // A folder that differs in the later definition was changed before the data were saved for that update, so
-            // restoring those data does not bring the earlier folder back.
-            let is_in_saved_data =
-                path.is_relative() && later.paths.get(*path).is_some_and(|its| its != *hash);
-            is_in_saved_data || hash_of(path, data) != **hash
+            // A rollback restores the folders on the mount (relative paths) as they were saved during the later update.
+            // If that update recorded another hash, the user had edited the folder before, so the saved one is wrong
+            // too.
+            let was_edited_before_save = path.is_relative()
+                && later.paths.get(*path).is_some_and(|later_hash| later_hash != *hash);
+            was_edited_before_save || hash_of(path, data) != **hash
         };
         if let Some((path, _)) = self.paths.iter().find(has_changed) {
             return Some(format!("{} has changed", data.join(path).display()));
@@ -202,7 +218,7 @@ mod tests {
             ["shop", "dashboard.py", "node_exporter", "phpbb.php", "node2.js", "php2html"];
         for program in programs.map(file) {
             let words = format!("{interpreters} {}", program.display());
-            assert_eq!(named_in(&words, &|_| false), [program].into());
+            assert_eq!(code_paths_in(&words, &|_| false), [program].into());
         }
     }
 
@@ -220,7 +236,7 @@ mod tests {
         }
         symlink("1", path("current")).unwrap();
         let words = format!("/bin/sh -c 'exec python3 {} 8000'", path("current/shop.py").display());
-        let paths = named_in(&words, &|_| false);
+        let paths = code_paths_in(&words, &|_| false);
         assert_eq!(paths, [path("current/shop.py")].into());
         let changes: [&dyn Fn(); 5] = [
             &|| fs::write(path("1/shop.py"), "b").unwrap(),

@@ -36,17 +36,19 @@ pub struct Definition {
     pub options: Options,
     /// The command line, which is empty for systemd units and for a Compose project.
     pub command: Vec<String>,
-    /// The replicated directories, relative to the application's directory.
+    /// The replicated directories and files, relative to the application's directory on the mount.
     pub places: Vec<PathBuf>,
+    /// This is `None` for a command and for systemd units.
     pub project: Option<ProjectCopy>,
-    /// What was seen of the application when the definition was made. See [`Self::mode`].
+    /// What `app add` or `app update` has seen of the running application, such as its ports and users. Definitions of
+    /// the first format have none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub observed: Option<Observed>,
     /// For a clone, this names the application that it was copied from, and says how it is isolated.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub origin: Option<Origin>,
-    /// Hashes of the programs that each machine provides itself. No guard reads them, and a definition of version 0.5
-    /// has none.
+    /// Hashes of the programs that each machine provides itself. Only updates and rollbacks read them. A definition that
+    /// litefs-py 0.5 has made has none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub code: Option<Code>,
 }
@@ -67,7 +69,7 @@ impl Definition {
         }
     }
 
-    /// The mode in which the guards run it, which depends on whether it is a clone and whether it was observed.
+    /// Tells the guards what kind of definition this is: a clone's, one with an observation, or one without.
     pub fn mode(&self) -> Mode {
         match (self.observed.clone().map(Box::new), self.origin.clone()) {
             (observed, Some(origin)) => {
@@ -78,7 +80,7 @@ impl Definition {
         }
     }
 
-    /// Whether it is a command without directories of its own.
+    /// Whether it is a command without any replicated directory or file.
     pub fn is_plain(&self) -> bool {
         !self.command.is_empty() && self.places.is_empty()
     }
@@ -93,35 +95,45 @@ impl Definition {
         self.images().map(|image| image.reference.as_str()).collect()
     }
 
-    /// Whether the user has given both the same options, commands and files, whatever their images are.
+    /// Whether the user has supplied the same for both definitions: options, command, project files and programs. Their
+    /// images may differ.
+    // RENAME has_input_of -> has_same_input_as
     pub fn has_input_of(&self, other: &Self) -> bool {
-        let files = |it: &Self| it.project.as_ref().map(|project| project.archive.clone());
-        let paths = |it: &Self| it.code.as_ref().map(|code| code.paths.clone());
-        (&self.given, &self.command, files(self)) == (&other.given, &other.command, files(other))
-            && paths(self).zip(paths(other)).is_none_or(|(own, its)| own == its)
+        // An archive's id is the hash of its content.
+        let archive_id =
+            |definition: &Self| definition.project.as_ref().map(|project| project.archive.clone());
+        let has_same_code = match (&self.code, &other.code) {
+            (Some(code), Some(other_code)) => code.paths == other_code.paths,
+            _ => true,
+        };
+        self.given == other.given
+            && self.command == other.command
+            && archive_id(self) == archive_id(other)
+            && has_same_code
     }
 
-    /// Why this machine would not get this definition's code back if it went back from the `later` one, or `None` if it
-    /// would. `data` is the application's directory.
+    /// Why a rollback from the `later` definition to this one would not run this one's programs again, as when the user
+    /// has overwritten them. Returns `None` if it would. `data` is the application's directory.
     pub fn why_code_is_replaced(&self, later: &Self, data: &Path) -> Option<String> {
-        let [own, later] = [self, later].map(|it| it.code.clone().unwrap_or_default());
-        own.why_replaced(&later, data)
+        let [code, later_code] =
+            [self, later].map(|definition| definition.code.clone().unwrap_or_default());
+        code.why_replaced(&later_code, data)
     }
 
     /// Why an application that runs on every machine cannot get the `next` definition in a rolling update, one machine
     /// after the other. Returns `None` if it can.
     pub fn obstacle_to_rolling(&self, next: &Self) -> Option<&'static str> {
-        let (own, its) = (&self.options, &next.options);
+        let (old, new) = (&self.options, &next.options);
         let obstacles = [
-            (!own.every_machine || !its.every_machine, "--every-machine changes"),
+            (!old.every_machine || !new.every_machine, "--every-machine changes"),
             (self.places != next.places, "other directories are replicated"),
-            (own.listen != its.listen, "--listen changes"),
-            (own.address != its.address || own.interface != its.interface, "--address changes"),
-            (own.proxy_protocol != its.proxy_protocol, "--proxy-protocol changes"),
-            (own.prefer != its.prefer, "--prefer changes"),
-            (own.lease != its.lease, "--lease changes"),
-            (own.keep_running != its.keep_running, "--keep-running changes"),
-            (own.user != its.user, "--user changes"),
+            (old.listen != new.listen, "--listen changes"),
+            (old.address != new.address || old.interface != new.interface, "--address changes"),
+            (old.proxy_protocol != new.proxy_protocol, "--proxy-protocol changes"),
+            (old.prefer != new.prefer, "--prefer changes"),
+            (old.lease != new.lease, "--lease changes"),
+            (old.keep_running != new.keep_running, "--keep-running changes"),
+            (old.user != new.user, "--user changes"),
         ];
         obstacles.into_iter().find_map(|(applies, why)| applies.then_some(why))
     }
@@ -135,7 +147,7 @@ impl Definition {
                 .collect::<Vec<_>>()
                 .join(" ");
         };
-        // A name such as `latest` does not tell two releases apart.
+        // A tag such as `latest` does not tell two releases apart, so the start of the image's hash is added.
         list(project.images.iter().map(|image| {
             let hash = image.reference.rsplit(':').next().unwrap_or_default();
             format!("{} ({})", image.name, hash.get(..SHORT_HASH_DIGITS).unwrap_or(hash))
@@ -158,7 +170,7 @@ impl Definition {
     /// Like [`Self::host_resources`], for a definition whose project may not be stored yet. `project` is its Compose
     /// configuration, with the directory of the user's files.
     pub(super) fn host_resources_with(&self, project: Option<(&Config, &Path)>) -> HostResources {
-        // A clone has its own network, and its own view of the paths.
+        // A clone has its own network and its own mounts, so the observed ports and the replicated paths do not count.
         if self.origin.is_some() {
             return HostResources::from_parts(&self.options, None, &[], project);
         }
@@ -167,8 +179,8 @@ impl Definition {
 }
 
 impl Definition {
-    /// Returns this definition with another floating address, or with none. The ports that were bound to the earlier
-    /// address move to the new one, or to all addresses of the machine.
+    /// Returns this definition with another floating address (the IP address that moves with the application), or with
+    /// none. The ports that were bound to the earlier address move to the new one, or to all addresses of the machine.
     #[must_use]
     pub fn with_address(&self, address: Option<AddressSpec>, interface: Option<&str>) -> Self {
         let mut changed = self.clone();
@@ -182,30 +194,40 @@ impl Definition {
         changed
     }
 
+    /// Replaces the IP address `old` wherever a port is bound to it. `None` means all addresses of the machine.
     fn rebind(&mut self, old: IpAddr, new: Option<IpAddr>) {
-        let listeners = self.given.listen.iter_mut().chain(&mut self.options.listen);
-        listeners.filter(|it| it.ip() == Some(old)).for_each(|it| it.set_ip(new));
-        for need in self.observed.iter_mut().flat_map(|it| &mut it.needs) {
+        // The addresses of `--listen`.
+        for endpoint in self.given.listen.iter_mut().chain(&mut self.options.listen) {
+            if endpoint.ip() == Some(old) {
+                endpoint.set_ip(new);
+            }
+        }
+        // The ports that have to be free on each machine.
+        for need in self.observed.iter_mut().flat_map(|observed| &mut observed.needs) {
             if let Need::FreePort(port) = need
                 && port.ip == Some(old)
             {
                 port.ip = new;
             }
         }
+        // The ports that a project publishes.
         let Some(project) = &mut self.project else { return };
         let services = project.model["services"].as_object_mut().into_iter().flatten();
-        let ports = services.filter_map(|(_, one)| one.get_mut("ports")?.as_array_mut()).flatten();
+        let ports =
+            services.filter_map(|(_, service)| service.get_mut("ports")?.as_array_mut()).flatten();
         for port in ports.filter_map(Value::as_object_mut) {
             if port.get("host_ip").and_then(|ip| ip.as_str()?.parse().ok()) == Some(old) {
                 port.remove("host_ip");
-                port.extend(new.map(|ip| ("host_ip".to_owned(), ip.to_string().into())));
+                if let Some(ip) = new {
+                    port.insert("host_ip".to_owned(), ip.to_string().into());
+                }
             }
         }
     }
 }
 
-/// The part of a definition that describes a Compose project. Its archives are separate files in the store of
-/// definitions.
+/// The part of a definition that describes a Compose project. Its archives are separate files beside the definitions, in
+/// the *store* on the mount, where each file's *id* is the hash of its content.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct ProjectCopy {
     /// The user's Compose files, on the machine where the definition was made.
@@ -215,7 +237,8 @@ pub struct ProjectCopy {
     /// The Compose file that the guards run.
     pub(super) model: Value,
     pub(super) images: Vec<PinnedImage>,
-    /// How Compose reads the user's project. Version 0.3 gave it nothing but the files.
+    /// The options of `docker compose` with which updates read the user's project. This is `None` for a clone, and for a
+    /// definition of litefs-py 0.3, which passed nothing but `files`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub invocation: Option<Invocation>,
 }
@@ -223,9 +246,9 @@ pub struct ProjectCopy {
 /// A container image, fixed to one exact version.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(super) struct PinnedImage {
-    /// The name in the user's file.
+    /// The name in the user's Compose file, such as `shop:latest`.
     pub name: String,
-    /// A name that never means another image.
+    /// A digest or a generated tag, which never means another image.
     pub reference: String,
     /// The exported image. `None` means that the machines pull `reference` from a registry.
     pub archive: Option<ImageArchive>,
@@ -254,6 +277,7 @@ impl ProjectCopy {
         &self.model
     }
 
+    /// Parses [`Self::model`].
     pub(super) fn config(&self) -> serde_json::Result<Config> {
         Config::deserialize(&self.model)
     }
@@ -264,7 +288,7 @@ impl ProjectCopy {
         archives.flat_map(ImageArchive::ids).chain([&self.archive])
     }
 
-    /// The user's own directory.
+    /// The directory of the user's Compose files.
     pub fn directory(&self) -> &Path {
         self.files.first().and_then(|file| file.parent()).unwrap_or(Path::new("/"))
     }

@@ -28,16 +28,19 @@ enum HostResource {
 #[derive(Debug, Clone, Default)]
 pub struct HostResources {
     all: Vec<HostResource>,
-    /// The networks of a project, and those among them that it expects somebody else to provide.
+    /// The Docker networks that a project joins. Sharing one is no collision.
     networks: BTreeSet<String>,
+    /// Those among them that are marked as `external`, so that another project or the user has to create them.
     external_networks: BTreeSet<String>,
 }
 
 impl HostResource {
     fn collides_with(&self, other: &Self) -> bool {
         match (self, other) {
-            (Self::Port(own), Self::Port(its)) => own.overlaps(its),
-            (Self::Path(own), Self::Path(its)) => own.starts_with(its) || its.starts_with(own),
+            (Self::Port(ours), Self::Port(theirs)) => ours.overlaps(theirs),
+            (Self::Path(ours), Self::Path(theirs)) => {
+                ours.starts_with(theirs) || theirs.starts_with(ours)
+            }
             _ => self == other,
         }
     }
@@ -60,8 +63,26 @@ impl HostResource {
     }
 }
 
+/// The resource from which a replicated directory comes. `place` is relative to the application's directory on the
+/// mount, and its first component tells its kind:
+///
+/// - `host/var/lib/gitea` is the machine's `/var/lib/gitea`.
+/// - `project/data` is `data` in the directory of the user's Compose files.
+/// - `volumes/db` is the Docker volume with the key `db` in the Compose configuration.
+fn resource_of_place(place: &Path, project: Option<(&Config, &Path)>) -> Option<HostResource> {
+    if let Ok(path) = place.strip_prefix(HOST_DIRECTORY) {
+        return Some(HostResource::Path(Path::new("/").join(path)));
+    }
+    let (config, project_directory) = project?;
+    if let Ok(path) = place.strip_prefix(PROJECT_DIRECTORY) {
+        return Some(HostResource::Path(project_directory.join(path)));
+    }
+    let key = place.strip_prefix("volumes").ok()?.to_str()?;
+    config.volumes.get(key)?.name.clone().map(HostResource::Volume)
+}
+
 impl HostResources {
-    /// The ports of `--listen` and `--to`.
+    /// The ports of `--listen`, on which clients connect, and of `--to`, to which they are forwarded.
     pub fn from_options(options: &Options) -> Self {
         let ports = options.listen.iter().chain(&options.to).map(|endpoint| Port {
             number: endpoint.port,
@@ -73,8 +94,9 @@ impl HostResources {
 
     /// Adds the names, the published ports and the networks of a Compose project.
     pub fn add_project(&mut self, config: &Config) {
-        self.all
-            .extend((!config.name.is_empty()).then(|| HostResource::Project(config.name.clone())));
+        if !config.name.is_empty() {
+            self.all.push(HostResource::Project(config.name.clone()));
+        }
         for service in config.services.values() {
             self.all.extend(service.container_name.clone().map(HostResource::Container));
             self.all
@@ -85,64 +107,55 @@ impl HostResources {
             .filter(|(name, _)| !["default", "host", "bridge", "none"].contains(&name.as_str()))
         {
             self.networks.insert(name.clone());
-            self.external_networks.extend(network.external.then(|| name.clone()));
+            if network.external {
+                self.external_networks.insert(name.clone());
+            }
         }
     }
 
-    /// The resources of an application with these options, observed ports and replicated paths. `places` are relative
-    /// to its directory on the mount. `project` is its Compose configuration, with the directory of the user's files.
+    /// All resources of an application. `observed` has the ports on which it was seen listening, and `places` are its
+    /// replicated directories. For a Compose project, `project` is the configuration and the directory of the user's
+    /// files.
     pub(super) fn from_parts(
         options: &Options,
         observed: Option<&Observed>,
         places: &[PathBuf],
         project: Option<(&Config, &Path)>,
     ) -> Self {
-        let mut claims = Self::from_options(options);
+        let mut resources = Self::from_options(options);
         if let Some((config, _)) = project {
-            claims.add_project(config);
+            resources.add_project(config);
         }
-        // A container with a network of its own takes only the ports that it publishes.
-        let is_on_host = |service: &String| {
-            let its = project.and_then(|(config, _)| config.services.get(service));
-            its.is_none_or(|it| it.network_mode.as_deref() == Some("host"))
+        // A listening port is one of the machine, unless it is in a container with a network of its own.
+        let is_on_host = |name: &String| {
+            let service = project.and_then(|(config, _)| config.services.get(name));
+            service.is_none_or(|service| service.network_mode.as_deref() == Some("host"))
         };
-        let observed =
-            observed.iter().flat_map(|it| &it.ports).filter(|(service, _)| is_on_host(service));
-        claims.all.extend(observed.flat_map(|(_, ports)| ports).copied().map(HostResource::Port));
-        for place in places {
-            let of_host = place
-                .strip_prefix(HOST_DIRECTORY)
-                .ok()
-                .map(|path| HostResource::Path(Path::new("/").join(path)));
-            let of_project = project.and_then(|(config, directory)| {
-                match place.strip_prefix(PROJECT_DIRECTORY) {
-                    Ok(within) => Some(HostResource::Path(directory.join(within))),
-                    Err(_) => Some(HostResource::Volume(
-                        config
-                            .volumes
-                            .get(place.strip_prefix("volumes").ok()?.to_str()?)?
-                            .name
-                            .clone()?,
-                    )),
-                }
-            });
-            claims.all.extend(of_host.or(of_project));
+        for (service, ports) in observed.iter().flat_map(|observed| &observed.ports) {
+            if is_on_host(service) {
+                resources.all.extend(ports.iter().copied().map(HostResource::Port));
+            }
         }
-        claims
+        resources.all.extend(places.iter().filter_map(|place| resource_of_place(place, project)));
+        resources
     }
 
-    /// Describes the first resource that `other` uses too. Those that this application's `earlier` definition had are
-    /// ignored, so that an application of version 0.3 can be updated.
+    /// Describes the first resource that the application `other` uses too.
+    ///
+    /// For an update, `earlier` are this application's resources before it, and those are not checked. An application
+    /// that litefs-py 0.3 has added may have a collision already, and could otherwise never be updated.
     pub fn collision(&self, other: &Self, earlier: &Self) -> Option<String> {
-        let new = self.all.iter().filter(|resource| !earlier.all.contains(resource));
-        new.into_iter()
-            .find(|resource| other.all.iter().any(|its| resource.collides_with(its)))
+        self.all
+            .iter()
+            .filter(|resource| !earlier.all.contains(resource))
+            .find(|resource| other.all.iter().any(|theirs| resource.collides_with(theirs)))
             .map(HostResource::describe)
     }
 
-    /// A network through which the containers of the two reach each other.
+    /// A network through which the containers of the two applications reach each other: both join it, and at least one
+    /// has marked it as external.
     pub fn shared_network<'a>(&'a self, other: &'a Self) -> Option<&'a String> {
-        let mut own = self.external_networks.intersection(&other.networks);
-        own.next().or_else(|| other.external_networks.intersection(&self.networks).next())
+        let external_to_us = self.external_networks.intersection(&other.networks).next();
+        external_to_us.or_else(|| other.external_networks.intersection(&self.networks).next())
     }
 }

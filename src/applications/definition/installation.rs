@@ -4,6 +4,13 @@
 //! *approval* is the cluster's record of the one definition that root allows all machines to run. Each machine follows
 //! the approval with an [`Installation`]: a local directory with a verified copy of the definition and of its Compose
 //! project, the container images, and a systemd service for the *guard*, the process that supervises the application.
+//!
+//! [`Installation::update`] does the installing and the removing, and [`Installation::start_guard`] starts the service.
+//! Most other methods only name the installation's files.
+//!
+//! A Compose project is on each machine twice. The guard runs the *installed* copy, which nobody edits. The *editable*
+//! directory is at the path where the user first had the project, and is the input of `app update`. [`merge_project`]
+//! brings it up to date.
 
 use std::collections::BTreeSet;
 use std::fs::{self, DirBuilder};
@@ -19,14 +26,13 @@ use litefs_py_base::durable;
 use litefs_py_guard::compose::frozen::is_same;
 use litefs_py_guard::compose::{PROJECT_DIRECTORY, Project};
 use litefs_py_guard::error::{GuardError, failed};
-use litefs_py_guard::observation::Observed;
 use litefs_py_guard::paths::{guard_directory, resolve};
 use litefs_py_guard::systemd::{Unit, Units, quoted, systemctl, word, write_unit_file};
 use litefs_py_guard::tree::{remove_tree, unless_removed, walk};
 use litefs_py_guard::usual_paths::{self, OwnFiles, UsualPaths};
 use litefs_py_guard::{app_version, isolation};
 
-/// A machine runs the defined applications while this service does.
+/// The systemd service that watches the approvals, and starts a guard for each application.
 pub const SERVICE: &str = "litefs-py-apps.service";
 
 /// The directory for the units of the guards.
@@ -48,6 +54,7 @@ pub struct Installation {
     has_service: bool,
 }
 
+/// The systemd units that the application consists of, or `None` for a command or a Compose project.
 fn units_of(definition: &Definition) -> Option<Units> {
     Units::new(definition.options.unit.clone())
 }
@@ -62,7 +69,8 @@ impl Installation {
         }
     }
 
-    /// An installation below `root` that touches nothing else on the machine. The caller runs its guard.
+    /// An installation below `root`, for a `dev` cluster, whose nodes share one machine. It gets no systemd service, so
+    /// the caller runs its guard.
     pub fn without_service(root: &Path, name: &str) -> Self {
         Self { name: name.to_owned(), directory: root.join(name), has_service: false }
     }
@@ -82,8 +90,8 @@ impl Installation {
         self.directory.parent().unwrap_or(&self.directory)
     }
 
-    /// The path for a local copy of the data from before this release. The copy exists if the release was made here
-    /// without a backup, and has not proven to work.
+    /// The path for a local copy of the data from before the update with the number `release`. An update makes that
+    /// copy on its machine if the cluster has no backup, and keeps it until the new release has proven to work.
     pub fn undo_copy(&self, release: u64) -> PathBuf {
         self.undo_directory().join(release.to_string())
     }
@@ -98,12 +106,13 @@ impl Installation {
         self.undo_directory().with_added_extension("scratch")
     }
 
-    /// While an addition can be taken back, this file lists the original containers that it has kept.
+    /// `app add` keeps copies of the containers that it replaces. This file lists them while the addition can be undone.
     pub(super) fn kept_containers_file(&self) -> PathBuf {
         self.undo_directory().with_added_extension(KEPT_CONTAINERS_EXTENSION)
     }
 
-    /// This file exists while the last `app update` on this machine has neither succeeded nor left its release in effect.
+    /// `app update` creates this file as a marker. It stays if the update fails and the earlier release remains in
+    /// effect.
     pub fn attempt_file(&self) -> PathBuf {
         self.directory.join("update-attempt")
     }
@@ -117,13 +126,11 @@ impl Installation {
     /// Keeps the `--app-version` that root has typed on this machine.
     pub fn record_app_version(&self, version: &str) -> Result<(), GuardError> {
         let path = self.version_file();
-        let state = || {
-            path.parent()
-                .iter()
-                .try_for_each(|it| DirBuilder::new().recursive(true).mode(0o700).create(it))?;
+        let write = || {
+            create_private_parent(&path)?;
             app_version::write(&path, version)
         };
-        state().map_err(failed("write", &path))
+        write().map_err(failed("write", &path))
     }
 
     /// The directory with the copy of the Compose project that the guard runs.
@@ -141,15 +148,16 @@ impl Installation {
         fs::write(self.directory.join(CONFLICTS_FILE), serde_json::to_vec(conflicts)?)
     }
 
-    /// Mounts covers over the paths at which the application expects its data, so that any access fails, unless it is
-    /// running here. Otherwise a backup tool on this machine would save outdated files.
+    /// Unless the application runs here, mounts a *cover* over each path at which it expects its data, such as
+    /// `/var/lib/gitea`. Any access to a cover fails. Otherwise a backup tool on this machine would save outdated files.
     pub fn cover(&self) -> Result<(), GuardError> {
         let cannot_cover = failed("cover the paths of", self.name.as_ref());
         let paths = UsualPaths::load(&self.directory).map_err(&cannot_cover)?;
         paths.cover().map_err(cannot_cover)
     }
 
-    /// Uncovers the paths of a service, because its package's scripts expect them.
+    /// Removes the covers while dpkg runs, because a package's scripts expect the paths. This applies only to an
+    /// application that consists of systemd units.
     pub fn lift_covers(&self) {
         let Ok(paths) = UsualPaths::load(&self.directory) else { return };
         let Ok(definition) = self.definition() else { return };
@@ -159,35 +167,44 @@ impl Installation {
     }
 
     /// Creates the user's editable directory of the Compose project from the installed copy, if this machine lacks it.
+    // RENAME offer_project -> create_editable_project
     pub fn offer_project(&self) -> Result<(), GuardError> {
         let Some(project) =
             self.definition()?.project.filter(|project| !project.directory().exists())
         else {
             return Ok(());
         };
-        let offered = merge_project(
+        let (no_earlier_version, no_conflicts) = (Path::new(""), BTreeSet::new());
+        merge_project(
             project.directory(),
-            Path::new(""),
+            no_earlier_version,
             &self.project_directory(),
-            &BTreeSet::new(),
-        );
-        offered.map(drop).map_err(failed("write to", project.directory()))
+            &no_conflicts,
+        )
+        .map(drop)
+        .map_err(failed("write to", project.directory()))
     }
 
     /// Replaces the guard's copy of the Compose project, and merges the changes into the user's editable directory.
     fn install_project(&self, definition: &Definition, store: &Store) -> Result<(), GuardError> {
-        let copy = self.project_directory();
+        let installed = self.project_directory();
         let new = self.directory.join("project.new");
         remove_tree(&new)?;
-        let Some(project) = &definition.project else { return remove_tree(&copy) };
+        let Some(project) = &definition.project else { return remove_tree(&installed) };
         store.unpack(project, &new)?;
+
+        // Create the directories above the project and its data, with the owners and modes of the first machine.
+        if let Some(observed) = definition.mode().adopted() {
+            observed.create_parents()?;
+        }
+        // A clone has no editable directory, and one that is replicated as a whole is up to date anyway.
         let is_replicated =
             definition.places.iter().any(|place| place == Path::new(PROJECT_DIRECTORY));
-        definition.mode().adopted().map_or(Ok(()), Observed::create_parents)?;
         if definition.mode().policy().replaces_original && !is_replicated {
-            // The guard runs its own copy, so the application does not depend on this.
-            let refreshed = merge_project(project.directory(), &copy, &new, &self.conflicts());
-            let conflicts = refreshed.unwrap_or_else(|error| {
+            // The guard runs its own copy, so a failure here is no error. It counts as a conflict of the whole
+            // directory.
+            let merged = merge_project(project.directory(), &installed, &new, &self.conflicts());
+            let conflicts = merged.unwrap_or_else(|error| {
                 tracing::warn!(
                     "cannot update the project in {}: {error}",
                     project.directory().display()
@@ -196,21 +213,24 @@ impl Installation {
             });
             self.store_conflicts(&conflicts).map_err(failed("write to", &self.directory))?;
         }
-        remove_tree(&copy)?;
+
+        remove_tree(&installed)?;
         let install = || {
-            fs::rename(&new, &copy)?;
+            fs::rename(&new, &installed)?;
             fs::write(self.compose_file(), project.model.to_string())?;
-            // A sync of the whole file system would wait for all other programs, while the application is down.
-            for (relative, _) in
-                walk(&copy)?.iter().filter(|(_, metadata)| metadata.is_file() || metadata.is_dir())
+            // Sync each file. `syncfs` would wait for the writes of all other programs, while the application is down.
+            for (relative, _) in walk(&installed)?
+                .iter()
+                .filter(|(_, metadata)| metadata.is_file() || metadata.is_dir())
             {
-                fs::File::open(copy.join(relative))?.sync_all()?;
+                fs::File::open(installed.join(relative))?.sync_all()?;
             }
             Ok(())
         };
         install().map_err(failed("write to", &self.directory))
     }
 
+    /// The resolved Compose file that the guard runs.
     pub(super) fn compose_file(&self) -> PathBuf {
         self.project_directory().join(".litefs-py-compose.json")
     }
@@ -233,46 +253,54 @@ impl Installation {
     /// Installs the approved definition, or removes the installation if the approval names none. Only the guard itself
     /// may replace a definition, between two runs of the application. A removal stops the guard.
     pub fn update(&self, approval: &Approval, store: &Store) -> Result<(), GuardError> {
-        let is_absent = approval.definition.is_none() && !self.directory.exists();
-        if is_absent || self.approval().as_ref() == Some(approval) {
+        let is_removed_already = approval.definition.is_none() && !self.directory.exists();
+        if is_removed_already || self.approval().as_ref() == Some(approval) {
             return Ok(());
         }
+        // The new definition with its stored bytes. `None` means that the application is to be removed.
         let stored =
             approval.definition.as_ref().map(|id| store.read_with_bytes(id)).transpose()?;
-        let (new, bytes) = stored.unzip();
-        let unit_file = Path::new(UNITS).join(self.unit());
-        if new.is_none() && self.has_service && unit_file.exists() {
+        let new = stored.as_ref().map(|(definition, _)| definition);
+        let is_removal = new.is_none();
+        if is_removal && self.has_service && self.unit_file().exists() {
             systemctl(&["stop", "--", &self.unit()])
                 .map_err(GuardError::system("stop the guard"))?;
         }
+
+        // Clean up after the old definition, if there is one.
         if let Ok(old) = self.definition() {
-            Self::uninstall(&old, new.as_ref())
-                .map_err(GuardError::system("remove the application"))?;
+            Self::uninstall(&old, new).map_err(GuardError::system("remove the application"))?;
             local_images::record(&old, &self.directory)?;
-            if new.is_none() {
-                // Images that were pulled from a registry stay on the machine, for the user.
+            if is_removal {
+                // The user keeps the images that were pulled from a registry, and the tags from the Compose file.
                 let pulled = old.images().filter(|image| image.archive.is_none());
-                let pulled = pulled.map(|it| it.reference.clone()).collect();
-                local_images::leave_names(&old, &self.directory)?;
+                let pulled = pulled.map(|image| image.reference.clone()).collect();
+                local_images::forget_names(&old, &self.directory)?;
                 self.remove_images_except(pulled)?;
             }
         }
-        if new.as_ref().is_none_or(|new| !new.mode().policy().replaces_original) {
+        // An added application takes over the paths at which it expects its data, while a clone does not. If nothing
+        // will use those paths, unmount them, and put back the files that this machine had there.
+        if new.is_none_or(|new| !new.mode().policy().replaces_original) {
             usual_paths::give_back(&self.directory, OwnFiles::PutBack)?;
         }
-        let Some((new, bytes)) = new.zip(bytes) else {
-            if self.has_service {
-                // It is missing if no guard has run since the boot.
-                let _ = fs::remove_file(unit_file);
-                remove_tree(&guard_directory(&self.name))?;
-            }
-            // It is missing unless a version was stated.
-            let _ = fs::remove_file(self.version_file());
-            remove_tree(&self.undo_directory())?;
-            return remove_tree(&self.directory);
-        };
-        let write = |name: &str, bytes: serde_json::Result<Vec<u8>>| {
-            durable::write_with_mode(&self.directory, name, 0o600, &bytes?)
+
+        match &stored {
+            Some((definition, bytes)) => self.write_files(approval, definition, bytes, store),
+            None => self.remove_files(),
+        }
+    }
+
+    /// Writes the installation's files. `bytes` are the definition as it is stored, which is what root has approved.
+    fn write_files(
+        &self,
+        approval: &Approval,
+        definition: &Definition,
+        bytes: &[u8],
+        store: &Store,
+    ) -> Result<(), GuardError> {
+        let write = |name: &str, bytes: &[u8]| {
+            durable::write_with_mode(&self.directory, name, 0o600, bytes)
         };
         let cannot_write = failed("write to", &self.directory);
         DirBuilder::new()
@@ -280,36 +308,58 @@ impl Installation {
             .mode(0o700)
             .create(&self.directory)
             .map_err(&cannot_write)?;
-        write(APPROVAL_FILE, Ok(Vec::new())).map_err(&cannot_write)?;
-        self.install_project(&new, store)?;
-        write(DEFINITION_FILE, Ok(bytes)).map_err(&cannot_write)?;
-        write(APPROVAL_FILE, serde_json::to_vec(approval)).map_err(cannot_write)
+        write(APPROVAL_FILE, &[]).map_err(&cannot_write)?;
+        self.install_project(definition, store)?;
+        write(DEFINITION_FILE, bytes).map_err(&cannot_write)?;
+        let approval = serde_json::to_vec(approval).map_err(|error| cannot_write(error.into()))?;
+        write(APPROVAL_FILE, &approval).map_err(cannot_write)
     }
 
-    /// Removes what the guards of `old` have left, and `new` has no use for.
+    /// Removes the installation's directory, and its files outside of that.
+    fn remove_files(&self) -> Result<(), GuardError> {
+        if self.has_service {
+            // The unit is missing if no guard has run since the boot.
+            let _ = fs::remove_file(self.unit_file());
+            remove_tree(&guard_directory(&self.name))?;
+        }
+        // This file is missing unless the user has given `--app-version`.
+        let _ = fs::remove_file(self.version_file());
+        remove_tree(&self.undo_directory())?;
+        remove_tree(&self.directory)
+    }
+
+    /// Removes what the guards of `old` have set up in systemd and Docker, and what `new` has no use for.
     fn uninstall(old: &Definition, new: Option<&Definition>) -> io::Result<()> {
-        if old.origin.is_some() {
+        // The units of a clone were generated, so their files are removed. Other units only lose the guard's drop-ins.
+        let is_clone = old.origin.is_some();
+        if is_clone {
             isolation::units::uninstall(&old.options.unit);
         }
-        let kept = new.map_or(&[][..], |new| &new.options.unit);
+        let kept_units = new.map_or(&[][..], |new| &new.options.unit);
         Units::uninstall(
-            &old.options.unit.iter().filter(|unit| !kept.contains(unit)).collect::<Vec<_>>(),
+            &old.options.unit.iter().filter(|unit| !kept_units.contains(unit)).collect::<Vec<_>>(),
         )?;
+
+        // The containers stay if the new definition is a project with the same name.
         let Some(project) = &old.project else { return Ok(()) };
-        let next = new.and_then(|new| new.project.as_ref());
-        if next.is_none_or(|next| next.name() != project.name()) {
-            Project::uninstall(
-                project.name(),
-                project.files.first().map_or(Path::new(""), |it| it),
-            )?;
-            if old.origin.is_some() {
+        let new_project = new.and_then(|new| new.project.as_ref());
+        if new_project.is_none_or(|new_project| new_project.name() != project.name()) {
+            let user_file = project.files.first().map_or(Path::new(""), PathBuf::as_path);
+            Project::uninstall(project.name(), user_file)?;
+            if is_clone {
+                // Its networks and volumes.
                 Project::remove_resources(project.name())?;
             }
         }
+        // Make tags such as `shop:latest` point to the new images.
         if let Some(new) = &new {
-            local_images::pass_on_names(old, new);
+            local_images::move_names(old, new);
         }
         Ok(())
+    }
+
+    fn unit_file(&self) -> PathBuf {
+        Path::new(UNITS).join(self.unit())
     }
 
     /// Writes the guard's systemd unit, and starts it without waiting. `config` is the node's configuration file.
@@ -317,18 +367,20 @@ impl Installation {
         let name = &self.name;
         let program = quoted(program);
         let config = quoted(config);
-        let search = std::env::var("PATH").unwrap_or_default();
-        let search = word(format!("PATH={search}").as_ref());
+        // The guard gets this process's `PATH`. `quoted` and `word` escape a value for a unit file.
+        let search_path = std::env::var("PATH").unwrap_or_default();
+        let environment = word(format!("PATH={search_path}").as_ref());
         let text = format!(
             "[Unit]\nDescription=The guard of {name}\nRequires={SERVICE}\n\
              After={SERVICE} litefs-py.target docker.service\nStartLimitIntervalSec=0\n\n\
-             [Service]\nType=notify\nEnvironment={search}\n\
+             [Service]\nType=notify\nEnvironment={environment}\n\
              ExecStart={program} app guard {name} --config {config}\n\
              ExecStopPost=-{program} cleanup {name}\nSyslogIdentifier={name}\n\
              WatchdogSec=10\nKillMode=mixed\nRestart=always\nRestartSec=1\nTimeoutStopSec=10min\n"
         );
         let start = || {
-            write_unit_file(&Path::new(UNITS).join(self.unit()), &text)?;
+            write_unit_file(&self.unit_file(), &text)?;
+            // This runs `daemon-reload`, unless systemd has the present version of the file.
             Unit(self.unit()).load(&self.unit())?;
             systemctl(&["start", "--no-block", "--", &self.unit()]).map(drop)
         };
@@ -348,6 +400,7 @@ impl Installation {
     pub fn fetch_images(&self, store: &Store) -> Result<(), GuardError> {
         let definition = self.definition()?;
         local_images::fetch(&definition, store, &self.directory)?;
+        // If the store cannot be read, it is unknown which images are still needed, so all stay.
         let Some(mut kept) = store.image_references() else { return Ok(()) };
         kept.extend(definition.images().map(|image| image.reference.clone()));
         self.remove_images_except(kept)
@@ -364,6 +417,12 @@ impl Installation {
     }
 }
 
+/// Creates the missing directories above `path`, so that only their owner can enter them.
+fn create_private_parent(path: &Path) -> io::Result<()> {
+    let Some(parent) = path.parent() else { return Ok(()) };
+    DirBuilder::new().recursive(true).mode(0o700).create(parent)
+}
+
 /// The regular files and the directories below `directory`, which may be missing.
 fn files_in(directory: &Path) -> io::Result<Vec<(PathBuf, fs::Metadata)>> {
     let mut entries = unless_removed(walk(directory))?.unwrap_or_default();
@@ -374,55 +433,59 @@ fn files_in(directory: &Path) -> io::Result<Vec<(PathBuf, fs::Metadata)>> {
 /// Merges a new version of a Compose project into the user's `editable` directory. Each machine has that at the same
 /// path, so that Compose's commands and `app update` work everywhere, and the project outlives its first machine.
 ///
-/// Missing files are created, and files that are as in the `last` version get the content of the `new` one. Returns the
-/// conflicts, which are the files that the user has changed too, and leaves those alone. `known` has the earlier
-/// conflicts.
+/// This is a three-way merge of whole files, between the directories `editable`, `old` and `new`. Missing files are
+/// created, and files that the user has not edited since `old` get the content of `new`. Returns the *conflicts*, the
+/// files that both the user and the new version have changed, and leaves those alone. One of the `earlier_conflicts`
+/// stays a conflict until the user's file equals the old or the new version.
 fn merge_project(
     editable: &Path,
-    last: &Path,
+    old: &Path,
     new: &Path,
-    known: &BTreeSet<PathBuf>,
+    earlier_conflicts: &BTreeSet<PathBuf>,
 ) -> io::Result<BTreeSet<PathBuf>> {
+    // Find the conflicts. `is_same` compares the content of two files, and is false if one is missing.
     let entries = files_in(new)?;
     let is_conflict = |relative: &Path| {
-        let own = editable.join(relative);
-        let last = last.join(relative);
-        let new = new.join(relative);
-        own.symlink_metadata().is_ok()
-            && !is_same(&own, &new)
-            && !is_same(&own, &last)
-            && (known.contains(relative) || !is_same(&last, &new))
+        let user_file = editable.join(relative);
+        let old_file = old.join(relative);
+        let new_file = new.join(relative);
+        let is_edited = user_file.symlink_metadata().is_ok()
+            && !is_same(&user_file, &new_file)
+            && !is_same(&user_file, &old_file);
+        is_edited && (earlier_conflicts.contains(relative) || !is_same(&old_file, &new_file))
     };
     let files =
         entries.iter().filter(|(_, metadata)| metadata.is_file()).map(|(relative, _)| relative);
     let conflicts: BTreeSet<_> = files.filter(|relative| is_conflict(relative)).cloned().collect();
-    // Without a last version, the directory may belong to another project.
-    if !conflicts.is_empty() && !last.exists() {
+    // A conflict at the first installation suggests that the directory belongs to another project, so nothing is
+    // written.
+    if !conflicts.is_empty() && !old.exists() {
         return Ok(conflicts);
     }
+
     // On the first machine, the parents' modes may be all that keeps other users from the project's secrets.
-    editable
-        .parent()
-        .iter()
-        .try_for_each(|parent| DirBuilder::new().recursive(true).mode(0o700).create(parent))?;
-    let real = resolve(editable).unwrap_or_default();
+    create_private_parent(editable)?;
+    // A symbolic link in the user's directory must not lead a write out of it.
+    let real_editable = resolve(editable).unwrap_or_default();
     let is_inside = |path: &Path| {
-        path.parent().and_then(resolve).is_some_and(|parent| parent.starts_with(&real))
+        path.parent().and_then(resolve).is_some_and(|parent| parent.starts_with(&real_editable))
     };
     for (relative, metadata) in &entries {
-        let own = litefs_py_guard::tree::join(editable, relative);
-        let is_missing = own.symlink_metadata().is_err();
+        let user_path = litefs_py_guard::tree::join(editable, relative);
+        let is_missing = user_path.symlink_metadata().is_err();
+        let is_unedited_and_outdated = || {
+            is_same(&user_path, &old.join(relative)) && !is_same(&user_path, &new.join(relative))
+        };
         if metadata.is_dir() && is_missing {
-            fs::create_dir(&own)?;
-            copy_attributes(metadata, &own)?;
+            fs::create_dir(&user_path)?;
+            copy_attributes(metadata, &user_path)?;
         } else if metadata.is_file()
-            && is_inside(&own)
-            && (is_missing
-                || (is_same(&own, &last.join(relative)) && !is_same(&own, &new.join(relative))))
+            && is_inside(&user_path)
+            && (is_missing || is_unedited_and_outdated())
         {
-            unless_removed(fs::remove_file(&own))?;
-            fs::copy(new.join(relative), &own)?;
-            copy_attributes(metadata, &own)?;
+            unless_removed(fs::remove_file(&user_path))?;
+            fs::copy(new.join(relative), &user_path)?;
+            copy_attributes(metadata, &user_path)?;
         }
     }
     Ok(conflicts)

@@ -1,10 +1,13 @@
-//! Preserves a container whose writable layer has files, before `app add` lets Compose replace it.
+//! Preserves the files that a container has written outside its volumes, before that container is replaced.
 //!
-//! The preserved copy is the source for directories that the user wants replicated, and for putting the files back if the
-//! addition is undone. All functions block.
+//! `app add` puts a running Compose project under the cluster's control, for which Compose has to create its containers
+//! anew. That discards their writable layers. So each such container is copied first, for two purposes:
+//! [`KeptContainer::extract`] reads the directories that the user wants replicated, and [`KeptContainer::put_back`]
+//! restores the files if the addition is undone. All functions block.
 //!
-//! Compose removes every container that has the labels of a service, and labels cannot be changed. So the original is
-//! committed to an image, of which a stopped container without those labels is made.
+//! Renaming the container would not do. Compose removes every container that has the labels of a service, and labels
+//! cannot be changed. So the original is committed to an image, of which a stopped container without those labels is
+//! made.
 
 use std::fs::{self, DirBuilder};
 use std::io::{self, Seek, Write};
@@ -36,16 +39,19 @@ pub(super) struct KeptContainer {
     pub files: Vec<PathBuf>,
 }
 
-/// Runs `from | to`, and fails if either does.
-fn pipe(from: &mut Command, to: &mut Command) -> io::Result<()> {
-    let mut source = from.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
-    let taken = tool::output(to.stdin(source.stdout.take().map_or_else(Stdio::null, Stdio::from)));
-    // `to` still holds the reading end of the pipe, so the first program could block on it for ever.
-    to.stdin(Stdio::null());
-    let given = tool::check_output(from, source.wait_with_output());
-    taken.and(given).map(drop)
+/// Runs `writer | reader`, and fails if either does.
+fn pipe(writer: &mut Command, reader: &mut Command) -> io::Result<()> {
+    let mut writer_process = writer.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
+    let pipe = writer_process.stdout.take().map_or_else(Stdio::null, Stdio::from);
+    let reader_result = tool::output(reader.stdin(pipe));
+    // The `Command` still holds the reading end of the pipe. Close it, or the writer could block on a full pipe for
+    // ever.
+    reader.stdin(Stdio::null());
+    let writer_result = tool::check_output(writer, writer_process.wait_with_output());
+    reader_result.and(writer_result).map(drop)
 }
 
+/// A `tar` command that works in `directory`, with the archive on its standard input or output.
 fn tar(action: &str, directory: &Path) -> Command {
     let mut tar = tool::command("tar");
     tar.args([action, "--file=-", "--numeric-owner", "--directory"]).arg(directory);
@@ -69,7 +75,7 @@ impl KeptContainer {
         let id = container.id.get(..SHORT_ID_DIGITS).unwrap_or_default();
         let name = format!("{}-{id}{ASIDE_SUFFIX}", container.name());
         let image = format!("localhost/litefs-py-original:{id}");
-        // A container of this name exists only after an earlier attempt with the same original.
+        // Remove the copy that an earlier attempt may have left. This fails if there is none.
         let _ = docker(&["rm", "--volumes", &name]);
         docker(&[
             "commit",
@@ -77,8 +83,11 @@ impl KeptContainer {
             &container.id,
             &image,
         ])?;
-        let labels =
+        // The new container would inherit the labels through the image. `--label=KEY=` overrides each with an empty
+        // value.
+        let empty_labels =
             container.config.labels.iter().flatten().map(|(key, _)| format!("--label={key}="));
+        // The container is never started, but `docker create` needs some entry point, here the program `true`.
         let mut create = tool::command("docker");
         create.args([
             "create",
@@ -88,7 +97,7 @@ impl KeptContainer {
             "--name",
             &name,
         ]);
-        tool::output(create.args(labels).arg(image))?;
+        tool::output(create.args(empty_labels).arg(image))?;
         Ok(Self {
             name,
             original: container.name().to_owned(),
@@ -104,26 +113,32 @@ impl KeptContainer {
         Ok(scratch.join(directory.file_name().unwrap_or_default()))
     }
 
-    /// Copies `files` into a new container that has the original's name.
+    /// Copies `files` into the container that now has the original's name, which the caller has just created again.
     pub fn put_back(&self, scratch: &Path) -> io::Result<()> {
         if self.files.is_empty() {
             return Ok(());
         }
-        // The directories above the files are included, so that they get their owners back.
-        let all = self
+        // List the files without the leading slash, and with the directories above them, so that those get their owners
+        // back.
+        let paths = self
             .files
             .iter()
             .flat_map(|file| file.ancestors())
-            .filter_map(|it| it.strip_prefix("/").ok());
-        let all: std::collections::BTreeSet<_> = all.filter(|it| *it != Path::new("")).collect();
+            .filter_map(|path| path.strip_prefix("/").ok());
+        let paths: std::collections::BTreeSet<_> =
+            paths.filter(|path| *path != Path::new("")).collect();
         with_scratch(scratch, || {
+            // Unpack the copy's whole file system.
             pipe(
                 tool::command("docker").args(["export", &self.name]),
                 &mut tar("--extract", scratch),
             )?;
+            // Pack the listed paths that exist there, and unpack them in the new container. tar reads their names from
+            // an unlinked temporary file.
             let mut names = nameless_file(scratch).map_err(io::Error::other)?;
-            for within in all.iter().filter(|it| fs::symlink_metadata(scratch.join(it)).is_ok()) {
-                names.write_all(&[within.as_os_str().as_encoded_bytes(), b"\0"].concat())?;
+            for path in paths.iter().filter(|path| fs::symlink_metadata(scratch.join(path)).is_ok())
+            {
+                names.write_all(&[path.as_os_str().as_encoded_bytes(), b"\0"].concat())?;
             }
             names.rewind()?;
             let mut pack = tar("--create", scratch);

@@ -3,8 +3,9 @@
 //!
 //! The stored *definition* of a release has two identifiers for each image. Its *reference* is a digest or a generated
 //! tag that always means the same image. Its *name* is what the user's Compose file says, such as `shop:latest`, and is
-//! kept pointing to the current image for the user's own commands. Two files in the directory of the application's
-//! local *installation* record both, so that only the application's own images are ever removed.
+//! kept pointing to the current image for the user's own commands. Two JSON files record the references and the names
+//! that an application has used, so that only its own images are ever removed. The parameter `installation` is always
+//! the application's local directory, which has these files.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -33,30 +34,35 @@ fn id_of(name: &str) -> Option<String> {
     docker(&["image", "inspect", "--format={{.Id}}", name]).ok()
 }
 
+/// Whether the definition manages the names of its images. That of a test clone does not. Its images are the original
+/// application's, or ones that the user only wants to try.
+fn owns_names(definition: &Definition) -> bool {
+    definition.mode().policy().replaces_original
+}
+
 /// Applies `change` to the value in a JSON file, and writes it only if it has changed. An unreadable file counts as
 /// empty.
 fn change_file<T: Clone + Default + PartialEq + Serialize + DeserializeOwned>(
     path: &Path,
     change: impl FnOnce(&mut T),
 ) -> Result<(), GuardError> {
-    let before: T = serde_json::from_slice(&fs::read(path).unwrap_or_default()).unwrap_or_default();
-    let mut after = before.clone();
-    change(&mut after);
-    if after == before {
+    let old: T = serde_json::from_slice(&fs::read(path).unwrap_or_default()).unwrap_or_default();
+    let mut new = old.clone();
+    change(&mut new);
+    if new == old {
         return Ok(());
     }
-    let write = || durable::write(path, &serde_json::to_vec(&after)?);
+    let write = || durable::write(path, &serde_json::to_vec(&new)?);
     write().map_err(failed("write", path))
 }
 
 /// Records the images of a definition that is or was installed, so that [`remove_except`] can remove them later.
 pub(super) fn record(definition: &Definition, installation: &Path) -> Result<(), GuardError> {
-    change_file(&installation.join(REFERENCES_FILE), |all: &mut BTreeSet<String>| {
-        all.extend(definition.images().map(|it| it.reference.clone()));
+    change_file(&installation.join(REFERENCES_FILE), |references: &mut BTreeSet<String>| {
+        references.extend(definition.images().map(|image| image.reference.clone()));
     })?;
     change_file(&installation.join(NAMES_FILE), |names: &mut Names| {
-        // A clone's names are not recorded. They are the original's, or those of images that the user only wants to try.
-        if !definition.mode().policy().replaces_original {
+        if !owns_names(definition) {
             return;
         }
         for image in definition.images() {
@@ -65,14 +71,16 @@ pub(super) fn record(definition: &Definition, installation: &Path) -> Result<(),
     })
 }
 
-/// Forgets the names of a removed definition's images, so that those tags, and with them the images, stay for the user.
-pub(super) fn leave_names(definition: &Definition, installation: &Path) -> Result<(), GuardError> {
+/// Drops the names of this definition's images from the record, when the application is removed. [`remove_except`] then
+/// leaves those tags alone, so that the user keeps the images.
+pub(super) fn forget_names(definition: &Definition, installation: &Path) -> Result<(), GuardError> {
     change_file(&installation.join(NAMES_FILE), |names: &mut Names| {
-        names.retain(|reference, _| definition.images().all(|it| it.reference != *reference));
+        names.retain(|reference, _| definition.images().all(|image| image.reference != *reference));
     })
 }
 
-/// Pulls or loads the images that this machine lacks.
+/// Gets the images that this machine lacks: from their archive in the `store` on the replicated mount, or else from
+/// their registry.
 pub(super) fn fetch(
     definition: &Definition,
     store: &Store,
@@ -91,8 +99,8 @@ pub(super) fn fetch(
             };
             tool::output(&mut command).map_err(failed("fetch the image", name.as_ref()))?;
         }
-        if definition.mode().policy().replaces_original && id_of(name).is_none() {
-            // The user's own commands go by this name. It fails for one with a digest, which needs no tag.
+        if owns_names(definition) && id_of(name).is_none() {
+            // The user's own commands use this name. Tagging fails for a name with a digest, which needs no tag.
             let _ = docker(&["tag", reference, name]);
         }
     }
@@ -101,49 +109,75 @@ pub(super) fn fetch(
 
 /// Moves the user's names from the images of `old` to those of `new`. If a new image has not been fetched yet, the name
 /// is removed, and [`fetch`] sets it later.
-pub(super) fn pass_on_names(old: &Definition, new: &Definition) {
-    for image in old.images().filter(|it| !it.name.contains('@') && it.name != it.reference) {
-        let successor = new.images().find(|it| it.name == image.name && *it != image);
-        if let Some(successor) = successor
-            && id_of(&image.name) == id_of(&image.reference)
-            && docker(&["tag", &successor.reference, &image.name]).is_err()
-        {
-            // The name may be gone already.
+pub(super) fn move_names(old: &Definition, new: &Definition) {
+    // A name with a digest, or one that is the reference itself, always means the same image.
+    for image in
+        old.images().filter(|image| !image.name.contains('@') && image.name != image.reference)
+    {
+        let successor = new.images().find(|other| other.name == image.name && *other != image);
+        let Some(successor) = successor else { continue };
+        // Leave a name alone that the user has pointed at another image meanwhile.
+        if id_of(&image.name) != id_of(&image.reference) {
+            continue;
+        }
+        let is_moved = docker(&["tag", &successor.reference, &image.name]).is_ok();
+        if !is_moved {
+            // This fails if the name is gone already.
             let _ = docker(&["image", "rm", "--force", "--no-prune", &image.name]);
         }
     }
 }
 
-/// Removes an image with those of its `names` that still stand for it. Docker deletes it only with its last name, and
-/// takes the others away even while a container has it (`ImageDelete` in moby). Returns whether the reference is gone.
-fn remove(reference: &str, names: Option<&BTreeSet<String>>, kept: &BTreeSet<String>) -> bool {
-    // An image is missing only if Docker answers at all.
+/// Removes the reference of an image, and those of its recorded `names` that still point to it. `kept` are the
+/// references that have to stay. Returns whether the reference is gone.
+///
+/// Docker deletes an image only together with its last tag. It refuses that while a container uses the image, but it
+/// removes any other tag even then (`ImageDelete` in moby). So the containers are checked before a name is removed.
+fn try_remove(reference: &str, names: Option<&BTreeSet<String>>, kept: &BTreeSet<String>) -> bool {
+    // No id means that the image is gone, provided that Docker answers at all.
     let Some(id) = id_of(reference) else { return docker(&["version"]).is_ok() };
-    let is_same = |name: &&String| id_of(name).as_ref() == Some(&id);
-    if names.is_some() && !kept.iter().any(|it| is_same(&it)) {
-        let users = docker(&["ps", "--all", "--quiet", &format!("--filter=ancestor={id}")]);
-        let remove_name = |name: &String| docker(&["image", "rm", name]).is_ok();
-        if !users.is_ok_and(|it| it.is_empty())
-            || !names.into_iter().flatten().filter(is_same).all(remove_name)
-        {
+    let is_this_image = |name: &String| id_of(name).as_ref() == Some(&id);
+    // The names stay if a kept reference means the same image.
+    if let Some(names) = names
+        && !kept.iter().any(is_this_image)
+    {
+        let containers = docker(&["ps", "--all", "--quiet", &format!("--filter=ancestor={id}")]);
+        let is_unused = containers.is_ok_and(|ids| ids.is_empty());
+        if !is_unused {
             return false;
+        }
+        for name in names {
+            if is_this_image(name) && docker(&["image", "rm", name]).is_err() {
+                return false;
+            }
         }
     }
     docker(&["image", "rm", reference]).is_ok()
 }
 
 /// Removes the images of an installation, except those with the references in `kept`. An image that a container still
-/// uses is tried again at the next call.
+/// uses stays recorded, and is tried again at the next call.
 pub(super) fn remove_except(
     kept: &BTreeSet<String>,
     installation: &Path,
 ) -> Result<(), GuardError> {
-    let mut outcome = Ok(());
+    // Both files are changed together. The outer closure cannot return the inner call's error, so that is passed out
+    // here.
+    let mut references_written = Ok(());
     change_file(&installation.join(NAMES_FILE), |names: &mut Names| {
-        outcome = change_file(&installation.join(REFERENCES_FILE), |all: &mut BTreeSet<String>| {
-            all.retain(|it| kept.contains(it) || !remove(it, names.get(it), kept));
-            names.retain(|reference, _| all.contains(reference));
-        });
+        references_written = change_file(
+            &installation.join(REFERENCES_FILE),
+            |references: &mut BTreeSet<String>| {
+                references.retain(|reference| {
+                    if kept.contains(reference) {
+                        return true;
+                    }
+                    let is_gone = try_remove(reference, names.get(reference), kept);
+                    !is_gone
+                });
+                names.retain(|reference, _| references.contains(reference));
+            },
+        );
     })?;
-    outcome
+    references_written
 }

@@ -1,17 +1,21 @@
 //! Copies a directory or a file while it is in use, like repeated runs of `rsync`, without missing a write.
 //!
-//! This keeps an application's downtime short when its data move to or from the replicated FUSE mount. A [`Mirror`]
-//! makes *passes* while the application runs, each of which copies what has changed, and a last pass once it has
-//! stopped. A large SQLite database can be *converted* between passes: it then is a replicated database of the mount
-//! instead of an ordinary file, and a [`DatabaseCopy`] updates it page by page.
+//! This keeps an application's downtime short when its data move to or from the replicated FUSE mount. The caller uses a
+//! [`Mirror`] like this:
+//!
+//! 1. [`Mirror::pass`] copies what has changed since the pass before. It is repeated while the application runs.
+//! 2. Optionally, [`Mirror::convert`] makes the mount turn a large copied SQLite file into a replicated database. That
+//!    is slow, and would otherwise happen at the application's start. Further passes update such a *converted* database
+//!    page by page, through a [`DatabaseCopy`].
+//! 3. [`Mirror::last_pass`] makes the copy exact, once the application has stopped.
 //!
 //! # Rules
 //!
-//! - **Only settled files are skipped.** A pass skips a file with unchanged times only if it was *settled* at the pass
-//!   before: no process had it open for writing, and its last change was some time before that pass. All other files
-//!   are read again, and compared by the hashes of their blocks. Without this, the copy would lack writes that change
-//!   no time: two writes can fall into one tick of the clock, and a write through a mapping changes no time once its
-//!   page is dirty.
+//! - **Only settled files are skipped.** A file is *settled* if no process has it open for writing, and its last change
+//!   is at least [`SETTLING_TIME`] old. Any later write then changes its timestamps. A pass skips a file only if it was
+//!   settled at the pass before, and its timestamps are the same. All other files are read again, and compared by the
+//!   hashes of their blocks. Without this, the copy would lack writes that change no timestamp: two writes can fall into
+//!   one tick of the clock, and a write through a mapping changes none once its page is dirty.
 //! - **A converted database has to match.** It is kept only if, after the last pass, the mount's checksum of its pages
 //!   is that of the stopped original. Otherwise the original's files are copied again. Without this, the application
 //!   could start on a mix of several states, or without its last commits.
@@ -41,6 +45,7 @@ use litefs_py_guard::tree::{
 };
 use litefs_py_store::beside;
 
+/// How much of a file is read at once. A *block* of [`BLOCK_BYTES`] is the unit in which files are compared and written.
 const BUFFER_BYTES: usize = 16 * BLOCK_BYTES;
 
 /// How old a file's last change has to be for it to count as settled. Some file systems store only whole seconds.
@@ -57,8 +62,9 @@ struct Entry {
     metadata: Metadata,
     /// Whether any later change is certain to show in the metadata.
     is_settled: bool,
-    /// Another name of the same file, to which the copy is a hard link.
+    /// If this is a further name of a file with hard links, the file's first name. The copy is then a hard link to that.
     link_to: Option<PathBuf>,
+    /// The hash of each block that was copied. It is empty unless this is a regular file whose content was read.
     block_hashes: Vec<u64>,
 }
 
@@ -73,7 +79,9 @@ struct Converted {
 pub struct Mirror {
     /// The name of the original in progress reports.
     label: String,
+    /// The original.
     from: PathBuf,
+    /// The copy.
     to: PathBuf,
     /// The entries that the copy has, by their paths relative to `from`.
     copied: BTreeMap<PathBuf, Entry>,
@@ -101,27 +109,28 @@ fn has_regular_files(entries: &BTreeMap<PathBuf, Entry>, database: &Path) -> boo
         && files.all(|entry| entry.metadata.is_file() && entry.metadata.nlink() == 1)
 }
 
-fn is_unchanged(now: &Metadata, before: &Metadata) -> bool {
-    let stamp = |it: &Metadata| {
+/// Whether both describe the same inode, with the same size and timestamps.
+fn is_unchanged(now: &Metadata, earlier: &Metadata) -> bool {
+    let stamp = |metadata: &Metadata| {
         (
-            FileId::from_metadata(it),
-            it.len(),
-            it.ctime(),
-            it.ctime_nsec(),
-            it.mtime(),
-            it.mtime_nsec(),
+            FileId::from_metadata(metadata),
+            metadata.len(),
+            metadata.ctime(),
+            metadata.ctime_nsec(),
+            metadata.mtime(),
+            metadata.mtime_nsec(),
         )
     };
-    stamp(now) == stamp(before)
+    stamp(now) == stamp(earlier)
 }
 
-/// Whether this is a SQLite database or a WAL. On the mount, the times of those say nothing about their content.
-fn is_of_database(path: &Path) -> bool {
+fn is_database_or_wal(path: &Path) -> bool {
     path.as_os_str().as_encoded_bytes().ends_with(b"-wal") || is_database(path)
 }
 
 /// Copies the extended attributes, except those that the destination's file system refuses.
 fn copy_xattrs(from: &Path, to: &Path) {
+    // With an empty buffer, the call only returns the size of the list. Most files have no attributes.
     if !rustix::fs::llistxattr(from, &mut [0_u8; 0][..]).is_ok_and(|len| len > 0) {
         return;
     }
@@ -158,8 +167,8 @@ pub(super) fn copy_attributes(metadata: &Metadata, to: &Path) -> io::Result<()> 
     Ok(())
 }
 
-/// Fills the buffer, unless the file ends first.
-fn read_up_to(file: &File, buffer: &mut Vec<u8>) -> io::Result<usize> {
+/// Reads the next [`BUFFER_BYTES`] into `buffer`, or fewer if the file ends first. Returns how many it has read.
+fn fill_buffer(file: &File, buffer: &mut Vec<u8>) -> io::Result<usize> {
     buffer.clear();
     file.take(BUFFER_BYTES as u64).read_to_end(buffer)
 }
@@ -204,6 +213,7 @@ impl Mirror {
     pub fn large_databases(&self) -> Vec<PathBuf> {
         let is_large = |(relative, entry): &(&PathBuf, &Entry)| {
             let from = join(&self.from, relative);
+            // The relative path is empty if the original is this one file. That is not converted.
             relative.file_name().is_some()
                 && is_large_database(&from, &entry.metadata)
                 && has_regular_files(&self.copied, relative)
@@ -215,11 +225,14 @@ impl Mirror {
     /// Converts the copy of one of the [`Self::large_databases`]. If the mount refuses, the copy stays an ordinary
     /// file. In both cases, it needs another pass.
     pub fn convert(&mut self, relative: &Path, progress: Progress<'_>) -> Result<(), GuardError> {
-        for other in files_of(relative).skip(1).filter(|other| self.copied.remove(other).is_some())
-        {
-            let path = join(&self.to, &other);
-            remove_all(&path).map_err(failed("remove", &path))?;
+        // The converted database will include the commits of the WAL, so remove the copies of SQLite's files beside it.
+        for side_file in files_of(relative).skip(1) {
+            if self.copied.remove(&side_file).is_some() {
+                let path = join(&self.to, &side_file);
+                remove_all(&path).map_err(failed("remove", &path))?;
+            }
         }
+        // That changes the modification time of the copy's directory, so the next pass has to set it again.
         if let Some(directory) = relative.parent().and_then(|parent| self.copied.get_mut(parent)) {
             directory.is_settled = false;
         }
@@ -233,9 +246,11 @@ impl Mirror {
             Err(error) => {
                 tracing::warn!(%error, "a database is converted only when it is first opened");
                 file.is_settled = false;
-                // The attempt may have changed the header, so the hash of the first block is spoilt to have it copied
-                // again.
-                file.block_hashes.iter_mut().take(1).for_each(|hash| *hash = !*hash);
+                // The attempt may have changed the copy's header. Invert the hash of the first block, so that it does
+                // not match, and the next pass copies that block again.
+                if let Some(hash) = file.block_hashes.first_mut() {
+                    *hash = !*hash;
+                }
                 self.copied.insert(relative.to_owned(), file);
             }
         }
@@ -246,7 +261,8 @@ impl Mirror {
     /// then, for example because that has a hot journal, is copied again as ordinary files.
     pub fn last_pass(&mut self, progress: Progress<'_>) -> Result<(), GuardError> {
         self.pass(progress)?;
-        let inexact: Vec<_> = self.converted.extract_if(.., |_, it| !it.copy.is_exact()).collect();
+        let inexact: Vec<_> =
+            self.converted.extract_if(.., |_, database| !database.copy.is_exact()).collect();
         for (relative, _) in &inexact {
             let path = join(&self.to, relative);
             remove_all(&path).map_err(failed("remove", &path))?;
@@ -261,10 +277,35 @@ impl Mirror {
     }
 
     fn try_pass(&mut self, progress: Progress<'_>) -> io::Result<TreeSize> {
-        // List the original, and decide which entries are settled. Of several hard links, the first name gets the
-        // content.
+        let mut present = self.list_original()?;
+        self.update_converted(&mut present, progress)?;
+        self.remove_outdated(&present)?;
+
+        // Sort what may have changed by its kind.
+        present.retain(|relative, now| {
+            !self.copied.get(relative).is_some_and(|last| last.shows_no_change(now))
+        });
+        let (directories, others): (Vec<_>, Vec<_>) =
+            present.into_iter().partition(|(_, entry)| entry.metadata.is_dir());
+        let (hard_links, files): (Vec<_>, Vec<_>) =
+            others.into_iter().partition(|(_, entry)| entry.link_to.is_some());
+
+        // The directories get their modes and times last, because creating their entries would change the times again.
+        self.create_directories(&directories)?;
+        let read = self.copy_files(files, progress)?;
+        self.create_hard_links(hard_links)?;
+        in_parallel(MOUNT_THREADS, &directories, |(relative, entry)| {
+            self.copy_metadata(relative, &entry.metadata)
+        })?;
+        self.copied.extend(directories);
+        Ok(read)
+    }
+
+    /// Lists the original without its sockets, by relative paths, and decides which entries are settled.
+    fn list_original(&self) -> io::Result<BTreeMap<PathBuf, Entry>> {
         let began = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-        let written: HashSet<_> =
+        // The files that any process of this machine has open for writing, according to `/proc`.
+        let open_for_writing: HashSet<_> =
             pids().flat_map(written_files).filter_map(|(link, _)| FileId::at(&link)).collect();
         let is_on_mount = is_mounted(&self.from);
         let mut first_names = HashMap::new();
@@ -272,69 +313,73 @@ impl Mirror {
         for (relative, metadata) in
             walk(&self.from)?.into_iter().filter(|(_, metadata)| !metadata.file_type().is_socket())
         {
+            // Of several hard links, the first name gets the content, and the others link to it.
             let id = FileId::from_metadata(&metadata);
-            let first = (metadata.is_file() && metadata.nlink() > 1)
-                .then(|| first_names.entry(id).or_insert_with(|| relative.clone()).clone());
-            let is_settled = metadata.ctime().unsigned_abs()
-                < began.saturating_sub(SETTLING_TIME).as_secs()
-                && !written.contains(&id)
-                && !(is_on_mount && is_of_database(&join(&self.from, &relative)));
-            let link_to = first.filter(|first| *first != relative);
+            let mut link_to = None;
+            if metadata.is_file() && metadata.nlink() > 1 {
+                let first_name = first_names.entry(id).or_insert_with(|| relative.clone());
+                if *first_name != relative {
+                    link_to = Some(first_name.clone());
+                }
+            }
+            let is_old =
+                metadata.ctime().unsigned_abs() < began.saturating_sub(SETTLING_TIME).as_secs();
+            // On the replicated mount, the timestamps of a database or a WAL say nothing about its content.
+            let is_settled = is_old
+                && !open_for_writing.contains(&id)
+                && !(is_on_mount && is_database_or_wal(&join(&self.from, &relative)));
             present.insert(
                 relative,
                 Entry { metadata, is_settled, link_to, block_hashes: Vec::new() },
             );
         }
-        // Remove from the copy what is gone, and keep in `present` only what may have changed.
-        self.update_converted(&mut present, progress)?;
-        self.remove_outdated(&present)?;
-        present.retain(|relative, now| {
-            !self.copied.get(relative).is_some_and(|last| last.shows_no_change(now))
-        });
-        let changed: Vec<_> = present.into_iter().collect();
-        let (directories, others): (Vec<_>, Vec<_>) =
-            changed.into_iter().partition(|(_, entry)| entry.metadata.is_dir());
-        let (links, files): (Vec<_>, Vec<_>) =
-            others.into_iter().partition(|(_, entry)| entry.link_to.is_some());
-        // Copy directories, then files, then hard links. The directories get their modes and times last.
-        self.create_directories(&directories)?;
-        let read = TreeSize {
+        Ok(present)
+    }
+
+    /// Copies files, symbolic links and special files in parallel, and records them in `copied`. Returns their number
+    /// and their size.
+    fn copy_files(
+        &mut self,
+        files: Vec<(PathBuf, Entry)>,
+        progress: Progress<'_>,
+    ) -> io::Result<TreeSize> {
+        let total = TreeSize {
             files: files.len() as u64,
             bytes: files.iter().map(|(_, entry)| entry.metadata.len()).sum(),
         };
         let done_bytes = AtomicU64::new(0);
         let advance = |bytes| {
-            progress(
-                &self.label,
-                (done_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes).min(read.bytes),
-                read.bytes,
-            );
+            let done = done_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes;
+            progress(&self.label, done.min(total.bytes), total.bytes);
         };
         let copy_one = |(relative, entry): &(PathBuf, Entry)| {
-            let named = |error: io::Error| {
+            let with_path = |error: io::Error| {
                 io::Error::new(error.kind(), format!("{}: {error}", relative.display()))
             };
-            self.copy_entry(relative, &entry.metadata, &advance).map_err(named)
+            self.copy_entry(relative, &entry.metadata, &advance).map_err(with_path)
         };
         let hashes = in_parallel(MOUNT_THREADS, &files, copy_one)?;
         for ((relative, entry), block_hashes) in files.into_iter().zip(hashes) {
-            self.copied.extend(
-                block_hashes.map(|block_hashes| (relative, Entry { block_hashes, ..entry })),
-            );
+            // There are no hashes if the original has been removed meanwhile.
+            if let Some(block_hashes) = block_hashes {
+                self.copied.insert(relative, Entry { block_hashes, ..entry });
+            }
         }
-        for (relative, entry) in links {
-            let first = entry.link_to.as_ref().filter(|first| self.copied.contains_key(*first));
-            let Some(first) = first else { continue };
+        Ok(total)
+    }
+
+    /// Creates the further names of files with hard links, and records them in `copied`. A name is skipped if its file
+    /// could not be copied under its first name.
+    fn create_hard_links(&mut self, hard_links: Vec<(PathBuf, Entry)>) -> io::Result<()> {
+        for (relative, entry) in hard_links {
+            let first_name = entry.link_to.as_ref().filter(|name| self.copied.contains_key(*name));
+            let Some(first_name) = first_name else { continue };
             if !self.copied.contains_key(&relative) {
-                fs::hard_link(join(&self.to, first), join(&self.to, &relative))?;
+                fs::hard_link(join(&self.to, first_name), join(&self.to, &relative))?;
             }
             self.copied.insert(relative, entry);
         }
-        in_parallel(MOUNT_THREADS, &directories, |(relative, entry)| {
-            self.copy_metadata(relative, &entry.metadata)
-        })?;
-        self.copied.extend(directories);
-        Ok(read)
+        Ok(())
     }
 
     /// Updates the converted databases, and takes their files out of `present`. A database that cannot be updated is
@@ -345,15 +390,20 @@ impl Mirror {
         progress: Progress<'_>,
     ) -> io::Result<()> {
         for (relative, Converted { mut copy, files }) in std::mem::take(&mut self.converted) {
-            let now: Vec<_> = files_of(&relative).filter_map(|it| present.get(&it)).collect();
+            // `now[0]` is the database itself, provided that `has_regular_files` holds.
+            let now: Vec<_> = files_of(&relative).filter_map(|file| present.get(&file)).collect();
             let shows_no_change = now.len() == files.len()
                 && files.iter().zip(&now).all(|(last, now)| last.shows_no_change(now));
-            let is_kept = has_regular_files(present, &relative)
-                && ((shows_no_change && copy.is_exact())
-                    || self.update(&mut copy, &now[0].metadata, progress));
-            if is_kept {
+            let is_usable = if !has_regular_files(present, &relative) {
+                false
+            } else if shows_no_change && copy.is_exact() {
+                true
+            } else {
+                self.write_changed_pages(&mut copy, &now[0].metadata, progress)
+            };
+            if is_usable {
                 self.copy_metadata(&relative, &now[0].metadata)?;
-                let files = files_of(&relative).filter_map(|it| present.remove(&it)).collect();
+                let files = files_of(&relative).filter_map(|file| present.remove(&file)).collect();
                 self.converted.insert(relative, Converted { copy, files });
             } else {
                 remove_all(&join(&self.to, &relative))?;
@@ -363,32 +413,40 @@ impl Mirror {
     }
 
     /// Writes the changed pages of a converted database. Returns whether the copy is still usable.
-    fn update(&self, copy: &mut DatabaseCopy, metadata: &Metadata, progress: Progress<'_>) -> bool {
+    fn write_changed_pages(
+        &self,
+        copy: &mut DatabaseCopy,
+        metadata: &Metadata,
+        progress: Progress<'_>,
+    ) -> bool {
         let done_bytes = AtomicU64::new(0);
         let advance = |bytes| {
             let done = done_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes;
             progress(&self.label, done.min(metadata.len()), metadata.len());
         };
-        let failed = |error: &_| tracing::warn!(%error, "a database is copied again");
-        copy.pass(&self.hasher, &advance).inspect_err(failed).is_ok()
+        let warn = |error: &_| tracing::warn!(%error, "a database is copied again");
+        copy.pass(&self.hasher, &advance).inspect_err(warn).is_ok()
     }
 
     /// Removes the entries of the copy that are gone from the original, or that cannot be updated in place.
     fn remove_outdated(&mut self, present: &BTreeMap<PathBuf, Entry>) -> io::Result<()> {
         let is_kept = |relative: &PathBuf, last: &Entry| {
-            present.get(relative).is_some_and(|now| {
-                let is_same_file = FileId::from_metadata(&now.metadata)
-                    == FileId::from_metadata(&last.metadata)
-                    && now.link_to == last.link_to;
-                let is_alone = now.metadata.nlink() == 1 && last.metadata.nlink() == 1;
-                let may_change = last.metadata.is_file() && (is_same_file || is_alone);
-                now.metadata.file_type() == last.metadata.file_type()
-                    && (last.metadata.is_dir() || may_change || last.shows_no_change(now))
-            })
+            let Some(now) = present.get(relative) else { return false };
+            // Writing into a copied file changes all its hard links. That is right only if the original is still the
+            // same inode with the same first name, or if it has no other name, neither then nor now.
+            let is_same_file = FileId::from_metadata(&now.metadata)
+                == FileId::from_metadata(&last.metadata)
+                && now.link_to == last.link_to;
+            let has_one_name = now.metadata.nlink() == 1 && last.metadata.nlink() == 1;
+            let can_be_overwritten = last.metadata.is_file() && (is_same_file || has_one_name);
+            // A symbolic link or a special file that may have changed is created anew.
+            now.metadata.file_type() == last.metadata.file_type()
+                && (last.metadata.is_dir() || can_be_overwritten || last.shows_no_change(now))
         };
         let outdated = self.copied.iter().filter(|(relative, last)| !is_kept(relative, last));
         let outdated: Vec<_> = outdated.map(|(relative, _)| relative.clone()).collect();
-        // The paths are sorted, so the entries of a directory follow it directly.
+        // Removing a directory removes its entries, so those are dropped from the list. The paths are sorted, so they
+        // follow their directory directly.
         let mut outermost = outdated.clone();
         outermost.dedup_by(|inner, outer| inner.starts_with(outer));
         in_parallel(MOUNT_THREADS, &outermost, |relative| remove_all(&join(&self.to, relative)))?;
@@ -408,6 +466,7 @@ impl Mirror {
         new.sort_by_key(depth);
         for level in new.chunk_by(|a, b| depth(a) == depth(b)) {
             in_parallel(MOUNT_THREADS, level, |(relative, entry)| {
+                // The owner needs all rights to fill the directory. The exact mode is set at the end of the pass.
                 DirBuilder::new()
                     .recursive(true)
                     .mode(entry.metadata.mode() & 0o777 | 0o700)
@@ -432,9 +491,11 @@ impl Mirror {
             let Some(target) = unless_removed(fs::read_link(&from))? else { return Ok(None) };
             symlink(target, &to)?;
         } else if metadata.is_file() {
-            let follows = if relative == Path::new("") { 0 } else { libc::O_NOFOLLOW };
+            // Only the top (the empty path) may be a symbolic link. The flags guard against an entry that has become a
+            // link or a FIFO since it was listed.
+            let no_follow = if relative == Path::new("") { 0 } else { libc::O_NOFOLLOW };
             let opened =
-                File::options().read(true).custom_flags(follows | libc::O_NONBLOCK).open(&from);
+                File::options().read(true).custom_flags(no_follow | libc::O_NONBLOCK).open(&from);
             let Some(source) = unless_removed(opened)? else { return Ok(None) };
             hashes = self.copy_blocks(&source, relative, metadata, advance)?;
         } else {
@@ -450,9 +511,10 @@ impl Mirror {
         self.copy_metadata(relative, metadata).map(|()| Some(hashes))
     }
 
-    /// Writes only the blocks that differ from the last pass. If the original has holes, new blocks of zeros become
-    /// holes. Other files get none, because a program may take a file with holes for unfinished (`monitor.c` of
-    /// `minidlna`).
+    /// Writes the blocks of `source` that differ from the last pass, and returns the hashes of all its blocks.
+    ///
+    /// If the original has holes, new blocks of zeros become holes. Other files get none, because a program may take a
+    /// file with holes for unfinished (`monitor.c` of `minidlna`).
     fn copy_blocks(
         &self,
         source: &File,
@@ -460,34 +522,39 @@ impl Mirror {
         metadata: &Metadata,
         advance: &dyn Fn(u64),
     ) -> io::Result<Vec<u64>> {
-        let last = self.copied.get(relative).map(|last| &last.block_hashes[..]);
+        let last_hashes = self.copied.get(relative).map(|last| &last.block_hashes[..]);
+        let is_new_file = last_hashes.is_none();
         let open = || {
             File::options()
                 .write(true)
-                .create(last.is_none())
+                .create(is_new_file)
                 .mode(metadata.mode() & 0o777)
                 .open(join(&self.to, relative))
         };
-        let mut target = if last.is_none() { Some(open()?) } else { None };
+        // An existing copy is opened only once a block differs.
+        let mut target = if is_new_file { Some(open()?) } else { None };
         // stat(2) counts in units of 512 bytes.
         let has_holes = metadata.blocks() * 512 < metadata.len();
         let mut hashes = Vec::new();
         let mut buffer = Vec::with_capacity(BUFFER_BYTES.min(metadata.len() as usize + 1));
-        let mut len = 0;
-        while read_up_to(source, &mut buffer)? > 0 {
+        let mut offset = 0;
+        while fill_buffer(source, &mut buffer)? > 0 {
             for block in buffer.chunks(BLOCK_BYTES) {
                 let hash = self.hasher.hash_one(block);
-                let is_there = match last.and_then(|last| last.get(hashes.len())) {
-                    Some(known) => *known == hash,
+                let block_number = hashes.len();
+                let needs_no_write = match last_hashes.and_then(|last| last.get(block_number)) {
+                    Some(last_hash) => *last_hash == hash,
                     None => has_holes && block.iter().all(|byte| *byte == 0),
                 };
-                if !is_there {
-                    let file = target.take().map_or_else(open, Ok)?;
-                    file.write_all_at(block, len)?;
-                    target = Some(file);
+                if !needs_no_write {
+                    let file = match &target {
+                        Some(file) => file,
+                        None => target.insert(open()?),
+                    };
+                    file.write_all_at(block, offset)?;
                 }
                 hashes.push(hash);
-                len += block.len() as u64;
+                offset += block.len() as u64;
             }
             advance(buffer.len() as u64);
             // Stop after a short read. If the file grows meanwhile, more data would no longer be aligned to blocks.
@@ -495,12 +562,15 @@ impl Mirror {
                 break;
             }
         }
-        if target.is_some() || last != Some(&hashes[..]) {
+
+        // Set the length, which can change without any write: the original may have shrunk, or have grown by a hole.
+        if target.is_some() || last_hashes != Some(&hashes[..]) {
             let file = target.map_or_else(open, Ok)?;
-            if file.metadata()?.len() != len {
-                file.set_len(len)?;
+            if file.metadata()?.len() != offset {
+                file.set_len(offset)?;
             }
-            // On the mount, closing a file replicates it, and dropping the `File` would hide an error of that.
+            // The mount replicates a file when it is synced or closed. Only the sync reports an error of that, because
+            // dropping a `File` ignores one.
             file.sync_all()?;
         }
         Ok(hashes)

@@ -7,9 +7,9 @@
 //! # Rules
 //!
 //! - **Only approved content runs.** The mount is not trusted. A machine runs a definition only if its hash is in an
-//!   approval, and uses a file only after a private copy of it has matched its id. A node changes an approval only for
-//!   a caller that has put a ticket into its data directory. Without this, whoever can restore a file through the API,
-//!   or write one from a container, would run code as root on all machines.
+//!   approval, and uses a file only after a private copy of it has matched its id. Only root can change an approval,
+//!   which the node enforces. Without this, whoever can restore a file through the API, or write one from a container,
+//!   would run code as root on all machines.
 
 use std::collections::BTreeSet;
 use std::fs::{self, DirBuilder, File};
@@ -42,8 +42,8 @@ pub struct Store {
     directory: PathBuf,
 }
 
-/// Copies a stream, and returns its id.
-fn copy(from: &mut impl Read, to: &mut impl Write) -> io::Result<String> {
+/// Copies a stream, and returns the id of its content.
+fn copy_and_hash(from: &mut impl Read, to: &mut impl Write) -> io::Result<String> {
     let mut hash = Sha256::new();
     let mut buffer = vec![0; BUFFER_BYTES];
     loop {
@@ -56,8 +56,9 @@ fn copy(from: &mut impl Read, to: &mut impl Write) -> io::Result<String> {
     }
 }
 
+/// Creates a new file that only its owner can open, in place of any file at this path.
 fn create_private(path: &Path) -> io::Result<File> {
-    // An interrupted run may have left it.
+    // An interrupted run may have left a file here.
     let _ = fs::remove_file(path);
     File::options().read(true).write(true).create_new(true).mode(0o600).open(path)
 }
@@ -101,8 +102,9 @@ impl Store {
     fn create(&self) -> io::Result<()> {
         DirBuilder::new().recursive(true).mode(0o700).create(&self.directory)?;
         for directory in self.directory.ancestors().take(2) {
-            let found = directory.symlink_metadata()?;
-            if found.uid() != rustix::process::geteuid().as_raw() || found.mode() & 0o077 != 0 {
+            let metadata = directory.symlink_metadata()?;
+            if metadata.uid() != rustix::process::geteuid().as_raw() || metadata.mode() & 0o077 != 0
+            {
                 let why = format!("other users have access to {}; remove it", directory.display());
                 return Err(io::Error::other(why));
             }
@@ -110,7 +112,8 @@ impl Store {
         Ok(())
     }
 
-    /// Hard-links a file of another store into this one. It takes no room, and stays when the other store removes it.
+    /// Hard-links a file of another application's store into this one, as for a clone. It takes no room, and stays when
+    /// the other store removes it.
     pub(super) fn share(&self, other: &Self, id: &str) -> Result<(), GuardError> {
         let path = self.directory.join(id);
         let link = || fs::hard_link(other.directory.join(id), &path);
@@ -126,7 +129,7 @@ impl Store {
             self.create()?;
             let partial = self.directory.join(PARTIAL);
             let mut file = create_private(&partial)?;
-            let id = copy(content, &mut file)?;
+            let id = copy_and_hash(content, &mut file)?;
             file.sync_all()?;
             fs::rename(partial, self.directory.join(&id)).map(|()| id)
         };
@@ -141,27 +144,35 @@ impl Store {
         part: &Range<u64>,
     ) -> Result<String, GuardError> {
         let cannot_read = GuardError::system("read a temporary file");
-        let mut content = || {
+        let mut rewind_to_part = || {
             file.seek(SeekFrom::Start(part.start)).map_err(&cannot_read)?;
             Ok::<_, GuardError>(file.take(part.end - part.start))
         };
-        let id = copy(&mut content()?, &mut io::sink()).map_err(&cannot_read)?;
-        if self.get(&id, u64::MAX, &mut io::sink()).is_ok() {
+        // Both copies into the sink only compute a hash: first of the part, and then of the stored file with that id.
+        let id = copy_and_hash(&mut rewind_to_part()?, &mut io::sink()).map_err(&cannot_read)?;
+        if self.copy_verified(&id, u64::MAX, &mut io::sink()).is_ok() {
             return Ok(id);
         }
-        self.put(&mut content()?)
+        self.put(&mut rewind_to_part()?)
     }
 
-    /// Copies up to `bytes_max` bytes of a file to `to`, and then fails unless they match the id.
-    fn get(&self, id: &str, bytes_max: u64, to: &mut impl Write) -> Result<(), GuardError> {
+    /// Copies up to `bytes_max` bytes of a file to `to`, and then fails unless they match the id. After an error, the
+    /// caller must not use what was copied.
+    fn copy_verified(
+        &self,
+        id: &str,
+        bytes_max: u64,
+        to: &mut impl Write,
+    ) -> Result<(), GuardError> {
+        // This also keeps an id such as `../x` from leading out of the directory.
         if unhex::<ID_BYTES>(id).is_none() {
             return Err(GuardError::Input(format!("{id:?} is not the id of a definition")));
         }
         let path = self.directory.join(id);
         let cannot_read = failed("read", &path);
         let file = File::open(&path).map_err(&cannot_read)?;
-        let found = copy(&mut file.take(bytes_max), to).map_err(&cannot_read)?;
-        if found != id {
+        let actual_id = copy_and_hash(&mut file.take(bytes_max), to).map_err(&cannot_read)?;
+        if actual_id != id {
             cov_mark::hit!(changed_definition_is_refused);
             let why = "its content has been changed; restore it from the backup";
             return Err(cannot_read(io::Error::other(why)));
@@ -169,11 +180,11 @@ impl Store {
         Ok(())
     }
 
-    /// Returns a verified concatenation of these files, as an unlinked temporary file in the local directory `beside`.
-    pub(super) fn open(&self, ids: &[String], beside: &Path) -> Result<File, GuardError> {
-        let mut file = nameless_file(beside)?;
-        ids.iter().try_for_each(|id| self.get(id, u64::MAX, &mut file))?;
-        file.rewind().map_err(failed("read a file in", beside))?;
+    /// Returns a verified concatenation of these files, as an unlinked temporary file in `local_directory`.
+    pub(super) fn open(&self, ids: &[String], local_directory: &Path) -> Result<File, GuardError> {
+        let mut file = nameless_file(local_directory)?;
+        ids.iter().try_for_each(|id| self.copy_verified(id, u64::MAX, &mut file))?;
+        file.rewind().map_err(failed("read a file in", local_directory))?;
         Ok(file)
     }
 
@@ -205,12 +216,12 @@ impl Store {
 
     /// Reads a definition, and also returns its stored bytes, which are what root has approved.
     pub(super) fn read_with_bytes(&self, id: &str) -> Result<(Definition, Vec<u8>), GuardError> {
-        // Without this check, a definition that is too large would be reported as changed.
+        // Without this check, a definition that is too large would be cut off below, and so be reported as changed.
         if let Ok(metadata) = self.directory.join(id).metadata() {
             check_size(metadata.len())?;
         }
         let mut bytes = Vec::new();
-        self.get(id, DEFINITION_BYTES_MAX, &mut bytes)?;
+        self.copy_verified(id, DEFINITION_BYTES_MAX, &mut bytes)?;
         let definition =
             format::decode(&bytes).map_err(failed("read", &self.directory.join(id)))?;
         Ok((definition, bytes))
@@ -227,10 +238,12 @@ impl Store {
 
     /// The id of the definition that was written last.
     pub fn newest(&self) -> Option<String> {
+        // Only definitions can be read as such, so the filter drops the archives.
         self.files().into_iter().filter(|(_, id)| self.read(id).is_ok()).max().map(|(_, id)| id)
     }
 
-    /// The references of the images of all definitions in the store. Returns `None` if one of its files cannot be read.
+    /// The references (digests or unique tags) of the container images of all definitions in the store. Returns `None`
+    /// if one of its files cannot be read.
     pub(super) fn image_references(&self) -> Option<BTreeSet<String>> {
         let mut references = BTreeSet::new();
         for entry in fs::read_dir(&self.directory).ok()? {
@@ -238,11 +251,13 @@ impl Store {
             if unhex::<ID_BYTES>(&id).is_none() {
                 continue;
             }
+            // The first bytes tell a definition from an archive.
             let mut head = Vec::new();
             let file = File::open(self.directory.join(&id)).ok()?;
             file.take(format::BEGINNING.len() as u64).read_to_end(&mut head).ok()?;
             if head == format::BEGINNING {
-                references.extend(self.read(&id).ok()?.images().map(|it| it.reference.clone()));
+                references
+                    .extend(self.read(&id).ok()?.images().map(|image| image.reference.clone()));
             }
         }
         Some(references)

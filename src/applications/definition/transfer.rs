@@ -1,11 +1,15 @@
 //! Copies an application's *places*, the directories and files that are to be replicated, onto the mount.
 //!
 //! To keep the downtime short, [`Transfer::begin`] copies most of the data while the application still runs, and
-//! [`Transfer::complete`] copies the rest once it has stopped. Each place has a [`Mirror`], whose *passes* copy what
-//! has changed.
+//! [`Transfer::complete`] copies the rest once it has stopped. Each place has a [`Mirror`], which works like `rsync`:
+//! each of its *passes* copies what has changed since the one before.
 //!
-//! During `app add`, a marker file in the application's directory says that the copy is incomplete. A repeated command
-//! overwrites a directory with that marker, and never any other.
+//! An interrupted copy must never be taken for the application's data. There are two protections:
+//!
+//! - Each copy is made in [`PARTIAL_DIRECTORY`], and renamed to its final path when it is complete.
+//! - `app add` also puts a marker file into the application's directory, which stays until the application first starts
+//!   there. A repeated `app add` overwrites a directory with that marker, and never any other. `app update` cannot use
+//!   the marker, because the directory already has live data.
 
 use std::collections::HashSet;
 use std::fs;
@@ -21,9 +25,7 @@ use litefs_py_guard::observation::{FileId, find_user_of};
 use litefs_py_guard::places::Place;
 use litefs_py_guard::tree::remove_all;
 
-/// The subdirectory in which the copies are made. Each is renamed to its place when it is complete, because
-/// `app update` has no marker. During `app add`, a copy with large databases is renamed earlier, before they are
-/// converted to replicated ones.
+/// The subdirectory of the application's directory in which the copies are made.
 const PARTIAL_DIRECTORY: &str = "partial-copy";
 
 /// Passes are repeated while the application runs, until one takes less than this. An application that writes faster
@@ -46,14 +48,15 @@ struct PlaceCopy {
 }
 
 /// Fails if a process other than those in `except` has one of these files open for writing. The copy could be damaged,
-/// and the writer would go on with the original.
+/// and that process would keep writing to the original after the application has switched to the copy.
 pub(super) fn check_unwritten(files: &HashSet<FileId>, except: &[u32]) -> Result<(), GuardError> {
     let writer = find_user_of(except, |file, is_written| is_written && files.contains(&file));
     let Some(writer) = writer else { return Ok(()) };
+    // `writer` is the beginning of a sentence that names the process and the file.
     Err(GuardError::Input(format!("{writer} for writing; stop it first")))
 }
 
-/// Repeats the passes of these mirrors until little is left.
+/// Repeats the passes of these mirrors until a round is quick, so that little is left for the pass after the stop.
 pub(crate) fn catch_up<'a>(
     mirrors: impl IntoIterator<Item = &'a mut Mirror>,
     progress: Progress<'_>,
@@ -70,8 +73,8 @@ pub(crate) fn catch_up<'a>(
 }
 
 impl Transfer {
-    /// Copies the places while the application may still run. `marker` is the content of the marker file: this node's
-    /// name for an addition, and `None` for an update.
+    /// Copies the places into `data`, the application's directory, while the application may still run. `marker` is the
+    /// content of the marker file: this node's name for an addition, and `None` for an update.
     pub(super) fn begin(
         data: &Path,
         places: &[&Place],
@@ -90,6 +93,7 @@ impl Transfer {
             fs::create_dir(&partial).map_err(cannot_create)?;
         }
         for (number, place) in places.iter().enumerate() {
+            // `original` is where this machine has the files so far. A place without one has nothing to mirror.
             let Some(original) = &place.original else { continue };
             let target = data.join(&place.directory);
             remove_all(&target).map_err(failed("remove", &target))?;
@@ -98,25 +102,27 @@ impl Transfer {
         }
         catch_up(mirrors.iter_mut().map(|place| &mut place.mirror), progress)?;
         let mut transfer = Self { data: data.to_owned(), mirrors };
+        // Converting needs the final paths before the copy is complete, which is safe only under the marker.
         if marker.is_some() {
             transfer.convert_databases(progress)?;
         }
         Ok(transfer)
     }
 
-    /// Makes the mount convert the copies of large SQLite databases to replicated ones, which would otherwise delay the
-    /// start.
+    /// Makes the mount convert the copies of large SQLite files into replicated databases. It would otherwise do that
+    /// when the application first opens them, which would delay the start.
     fn convert_databases(&mut self, progress: Progress<'_>) -> Result<(), GuardError> {
-        let mut is_behind = false;
+        let mut needs_more_passes = false;
         for PlaceCopy { mirror, target } in &mut self.mirrors {
             for database in mirror.large_databases() {
+                // Rename first, because a later rename would turn the databases back into ordinary files.
                 mirror.move_to(target).map_err(failed("create", target))?;
                 mirror.convert(&database, progress)?;
-                is_behind = true;
+                needs_more_passes = true;
             }
         }
         let mirrors = self.mirrors.iter_mut().map(|place| &mut place.mirror);
-        if is_behind { catch_up(mirrors, progress) } else { Ok(()) }
+        if needs_more_passes { catch_up(mirrors, progress) } else { Ok(()) }
     }
 
     /// Where the copies are now, within the application's directory.
@@ -133,18 +139,12 @@ impl Transfer {
             .map(|metadata| (metadata.uid(), metadata.gid()))
     }
 
-    /// Copies what has changed, and gives the places their names. The application has to be stopped.
+    /// Copies what has changed, and renames the copies to their final paths. The application has to be stopped.
     pub(super) fn complete(&mut self, progress: Progress<'_>) -> Result<(), GuardError> {
         self.mirrors.iter_mut().try_for_each(|place| place.mirror.last_pass(progress))?;
-        check_unwritten(
-            &self
-                .mirrors
-                .iter()
-                .flat_map(|place| place.mirror.entries())
-                .map(FileId::from_metadata)
-                .collect(),
-            &[],
-        )?;
+        // The application has stopped, so no process at all may still be writing to an original.
+        let originals = self.mirrors.iter().flat_map(|place| place.mirror.entries());
+        check_unwritten(&originals.map(FileId::from_metadata).collect(), &[])?;
         for PlaceCopy { mirror, target } in &mut self.mirrors {
             mirror.move_to(target).map_err(failed("create", target))?;
         }
@@ -153,8 +153,11 @@ impl Transfer {
     }
 }
 
-/// Removes these copies from an application's directory, with all that a transfer leaves there.
+/// Removes these copies from the application's directory `data`, together with the partial copies and the marker.
 pub(super) fn discard(data: &Path, copies: &[PathBuf]) -> Result<(), GuardError> {
-    let own = [PARTIAL_DIRECTORY, MARKER].map(|name| data.join(name));
-    copies.iter().chain(&own).try_for_each(|path| remove_all(path).map_err(failed("remove", path)))
+    let leftovers = [PARTIAL_DIRECTORY, MARKER].map(|name| data.join(name));
+    copies
+        .iter()
+        .chain(&leftovers)
+        .try_for_each(|path| remove_all(path).map_err(failed("remove", path)))
 }
