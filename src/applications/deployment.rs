@@ -1,16 +1,18 @@
-//! Replaces the running release of an application. These are the steps that `app update` and `app rollback` share.
+//! Replaces the running version of an application. These are the steps that `app update` and `app rollback` share.
 //!
-//! A *release* runs one *definition*, the stored description of the application. A [`Deployment`] records each step in
-//! the Raft log through an [`Operation`], so that the cluster can finish or undo it if this process dies. It first
-//! *offers* the new definition, so that the machines fetch its images. All that can fail or take long comes before the
-//! stop. Then there are two [strategies](Strategy):
+//! The machines run an application from its *definition*, a stored description. Each deployed definition is a numbered
+//! *release* in the history. A [`Deployment`] records each step in the Raft log through an [`Operation`], so that the
+//! cluster can finish or undo it if this process dies.
 //!
-//! - **Stop.** [`Deployment::save`] and [`Deployment::switch`] save the data, stop the application, and start the new
-//!   release, while clients wait for its first health check. If that fails, the release is *taken back*, and so are the
-//!   data.
-//! - **Roll.** An application that runs on every machine keeps serving. [`Deployment::roll`] only names a restore
-//!   point, and tells the cluster to begin. The leader then replaces the *instance* on one machine after the other, and
-//!   judges the release, whatever becomes of this process. No data go back if it fails.
+//! [`Deployment::offer`] first announces the new definition, so that the machines fetch its images while the old one
+//! still runs. Then there are two [strategies](Strategy):
+//!
+//! - **Stop.** [`Deployment::save`] saves most of the data. [`Deployment::switch`] stops the application, saves the
+//!   rest, and starts the new release, while clients wait for its first health check. If that fails, the release is
+//!   *taken back*: the earlier definition and the saved data return.
+//! - **Roll.** An application that runs on every machine keeps serving. [`Deployment::roll`] only makes a restore
+//!   point, and tells the cluster to begin. The leader then replaces the application's *instance* on one machine after
+//!   the other, whatever becomes of this process. If the release fails, it is taken back without the data.
 
 use crate::cluster::Cluster;
 use crate::definition::Definition;
@@ -34,7 +36,8 @@ pub enum Deployed {
     Nothing { why: String },
     /// The release is in effect, and the application stays stopped.
     Stopped,
-    /// The release has passed its first check. [`crate::start::confirm_release`] follows it further.
+    /// The release has passed its first health check. The caller watches it further with
+    /// [`crate::start::confirm_release`].
     Passed { release: u64 },
     /// All instances have been replaced by ones that work steadily.
     Rolled { release: u64 },
@@ -62,7 +65,7 @@ pub struct Deployment<'a> {
     is_code_replaced: bool,
 }
 
-/// Fails if the data could not be saved.
+/// Fails unless there is a backup, or else room for a local copy of the application's data.
 pub fn check_can_save(cluster: &Cluster<'_>, settings: &Settings) -> Result<(), Error> {
     let copies = cluster.installation().undo_directory();
     if cluster.has_backup() || has_room_to_undo(&settings.data(), &copies) {
@@ -87,6 +90,7 @@ impl<'a> Deployment<'a> {
         let settings = settings::from_definition(cluster, present)?;
         let feature = format!("the {} of {}", kind.as_str(), cluster.app_name);
         cluster.status()?.cluster_version.require(ClusterVersion::V6, &feature)?;
+        // This enables the systemd service that runs the cluster's applications on this machine.
         cluster.enable_service()?;
         let operation =
             Operation::begin(cluster, kind, Some(approval.revision), &present.software())?;
@@ -101,14 +105,15 @@ impl<'a> Deployment<'a> {
         })
     }
 
-    /// Removes the releases whose data have left the backup, and the stored definitions that no release has.
+    /// Removes from the history the releases whose data have expired from the backup. Then removes the stored
+    /// definitions that no release uses, except the one with the id `offered`, which is about to be deployed.
     pub fn expire(&self, offered: &str) -> Result<(), Error> {
         let cluster = self.cluster;
         let reach_ms = i64::try_from(cluster.config.backup.reach().as_millis()).unwrap_or(i64::MAX);
-        let before = cluster.history()?;
-        let kept_from = oldest_kept(&before, signed_unix_ms().saturating_sub(reach_ms));
+        let old_history = cluster.history()?;
+        let kept_from = oldest_kept(&old_history, signed_unix_ms().saturating_sub(reach_ms));
         let history = self.operation.act(Action::Expire { kept_from })?;
-        revert::forget_expired(cluster, &before, &history);
+        revert::forget_expired(cluster, &old_history, &history);
         let ids = history.releases.iter().filter_map(|release| release.definition.as_deref());
         Ok(cluster.store().keep_only(&ids.chain([offered]).collect::<Vec<_>>())?)
     }
@@ -119,6 +124,7 @@ impl<'a> Deployment<'a> {
         self.operation.offer(id, definition)?;
         self.is_code_replaced =
             self.present.why_code_is_replaced(definition, &self.settings.data()).is_some();
+        // Only a Compose project has images.
         if definition.project.is_none() {
             return Ok(());
         }
@@ -152,6 +158,7 @@ impl<'a> Deployment<'a> {
     /// Completes the saving once the application has stopped, and records the saved state in the log.
     fn save_rest(&mut self) -> Result<(), Error> {
         let directory = &self.settings.options.directory;
+        // `before` says where the data are kept, and `state` has their checksums.
         let (before, mut state) = match &mut self.saving {
             Saving::None => return Ok(()),
             Saving::Backup => backup::save(self.cluster, directory)?,
@@ -159,6 +166,17 @@ impl<'a> Deployment<'a> {
         };
         state.is_code_replaced = self.is_code_replaced;
         self.operation.act(Action::SaveState { before, state }).map(drop)
+    }
+
+    /// Stops the application, completes the saving, and runs `change` under the operation's lease.
+    fn stop_and_change(
+        &mut self,
+        change: impl FnOnce(&Operation<'_>) -> Result<(), Error>,
+    ) -> Result<(), Error> {
+        self.operation.pause()?;
+        self.save_rest()?;
+        // The outer result is that of renewing the lease, and the inner one that of `change`.
+        self.operation.while_writing(|| change(&self.operation))?
     }
 
     /// Stops the application, lets `change` work on its data, and starts the new release.
@@ -175,13 +193,12 @@ impl<'a> Deployment<'a> {
         // release.
         let has_own_copy = matches!(self.saving, Saving::Copy(_));
         let remove_copies = || UndoCopy::remove(&cluster.installation().undo_directory());
-        let switched = self.operation.pause().and_then(|()| self.save_rest()).and_then(|()| {
-            self.operation.while_writing(|| change(&self.operation))??;
-            self.operation.act(Action::Try)
-        });
+        // `Action::Try` puts the new release into effect, and starts it.
+        let switched = self.stop_and_change(change).and_then(|()| self.operation.act(Action::Try));
         cluster.observer.progress("");
         if let Err(error) = switched {
             self.operation.give_up(Action::Fail { why: one_line(&error.to_string()) });
+            // If the operation has not ended, the data still have to be restored from the copy.
             if has_own_copy && cluster.history().is_ok_and(|history| history.operation.is_none()) {
                 remove_copies();
             }
@@ -189,7 +206,8 @@ impl<'a> Deployment<'a> {
         }
         let release = self.operation.release;
         let start = await_start(cluster, &self.operation, None)?;
-        // The copy stays after a failure that is left to the operator, for a rollback.
+        // In these two cases, the data have been restored from the copy. After other outcomes, a rollback may still
+        // need it.
         if has_own_copy
             && matches!(start, StartOutcome::TakenBack { .. } | StartOutcome::Halted { .. })
         {
@@ -197,11 +215,14 @@ impl<'a> Deployment<'a> {
         }
         match start {
             StartOutcome::Passed => Ok(Deployed::Passed { release }),
+            // The application was stopped before, and stays so. The wait makes sure that it can be started on this
+            // machine.
             StartOutcome::Untested => cluster.wait_for_guard().map(|()| Deployed::Stopped),
             StartOutcome::Failed { why } => Err(Error::ReleaseFailed(format!(
                 "{name} is not running: {why}\n{}",
                 choices(cluster, release)
             ))),
+            // The data are back, but the earlier code was overwritten, so nothing was started.
             StartOutcome::Halted { why, advice } => Err(Error::ReleaseFailed(format!(
                 "the {kind} of {name} has failed: {why}; see litefs-py app logs {name}\n{name} stays down: {advice}"
             ))),
@@ -233,9 +254,11 @@ impl Strategy {
         }
         let is_running =
             cluster.application()?.is_some_and(|it| it.state == ApplicationState::Running);
-        let obstacle =
-            present.obstacle_to_rolling(next).or((!is_running).then_some("it is not running"));
-        Ok(obstacle.map_or(Self::Roll, |why| Self::Stop(Some(why))))
+        match present.obstacle_to_rolling(next) {
+            Some(why) => Ok(Self::Stop(Some(why))),
+            None if is_running => Ok(Self::Roll),
+            None => Ok(Self::Stop(Some("it is not running"))),
+        }
     }
 
     /// The lines of a plan that say why the release does not roll, or how it does.
@@ -289,6 +312,8 @@ fn roll_out(
         "replacing the instances of {name}; if this is interrupted, the cluster finishes the {word} or takes it back"
     ));
     operation.roll(saved)?;
+    // While the leader does the work, print each machine once as it starts the new release. The callback returns
+    // `None`, because this process never declares the release failed.
     let mut announced = Vec::new();
     let start = operation.await_start(&mut |_| {
         let instances = cluster.application()?.and_then(|it| it.instances).unwrap_or_default();

@@ -1,12 +1,13 @@
 //! Saves an application's directory on this machine's disk before an update, if the cluster has no backup.
 //!
-//! If the update fails, [`restore`] brings the copy back, because the earlier software must not start on data that the
-//! newer one has changed. An [`UndoCopy`] copies the files from the replicated mount, mostly while the application
-//! still runs.
+//! If the update fails, the data have to come back, because the earlier software must not start on data that the newer
+//! one has changed. There are two layers:
 //!
-//! A [`LocalCopy`] adds verification. It writes a *manifest* beside the copy, with a checksum of each database and each
-//! file, and returns checksums of the manifest, which go into the Raft log. A restore checks both the copy and its
-//! result against it.
+//! - An [`UndoCopy`] only copies the files from the replicated mount, and back. It copies in passes, each of which
+//!   takes what has changed since the last, so that little is left when the application has stopped.
+//! - A [`LocalCopy`] wraps it, and adds verification. It writes a *manifest* beside the copy, with a checksum of each
+//!   database and each file. Checksums of the manifest go into the Raft log, as a [`SavedState`]. [`restore`] checks
+//!   the manifest against those, and then both the copy and the restored directory against the manifest.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, DirBuilder, File, Metadata};
@@ -27,15 +28,15 @@ use litefs_py_guard::error::{GuardError, failed};
 use litefs_py_guard::tree::{TreeSize, join, remove_all, walk};
 use litefs_py_store::{SqliteFile, beside};
 
-/// The copy is made only if this much stays free beside it, because the node needs the disk too.
+/// The copy is made only if this much stays free, or a quarter of a small disk, because the node needs the disk too.
 const RESERVE_BYTES: u64 = 1 << 30;
 
 /// The files of a local copy. They stay when this is dropped, because another process may have to restore them.
 pub struct UndoCopy(Mirror);
 
-/// Whether the disk of `beside` has room for a copy of `data`.
-pub fn has_room_to_undo(data: &Path, beside: &Path) -> bool {
-    let disk = beside.ancestors().find_map(|path| rustix::fs::statvfs(path).ok());
+/// Whether the disk of `destination`, which need not exist yet, has room for a copy of `data`.
+pub fn has_room_to_undo(data: &Path, destination: &Path) -> bool {
+    let disk = destination.ancestors().find_map(|path| rustix::fs::statvfs(path).ok());
     disk.is_some_and(|disk| {
         let reserve = RESERVE_BYTES.min(disk.f_blocks.saturating_mul(disk.f_frsize) / 4);
         disk.f_bavail.saturating_mul(disk.f_frsize) > TreeSize::at(data).bytes + reserve
@@ -66,6 +67,7 @@ impl UndoCopy {
             DirBuilder::new().recursive(true).mode(0o700).create(parent).map_err(cannot_create)?;
         }
         let mut mirror = Mirror::new("a copy for undoing the update", data, copy);
+        // `catch_up` repeats the passes until one is quick.
         catch_up([&mut mirror], progress).inspect_err(|_| Self::remove(copy))?;
         Ok(Self(mirror))
     }
@@ -78,10 +80,12 @@ impl UndoCopy {
     /// Replaces `data` by a complete copy. It can be repeated after an interruption. Returns where the data of the failed
     /// update are now.
     pub fn restore(copy: &Path, data: &Path) -> Result<Option<PathBuf>, GuardError> {
+        // The copy goes to `<data>.restored` first, and then takes the place of `data`. No progress is reported.
         let restored = data.with_added_extension("restored");
         remove_all(&restored).map_err(failed("remove", &restored))?;
-        copy_all("the data from before the update", copy, &restored, &|_, _, _| ())?;
-        let kept = data.exists().then(|| keep_failed(data)).transpose()?;
+        let no_progress: Progress<'_> = &|_, _, _| ();
+        copy_all("the data from before the update", copy, &restored, no_progress)?;
+        let kept = if data.exists() { Some(keep_failed(data)?) } else { None };
         fs::rename(&restored, data).map_err(failed("rename", &restored))?;
         Ok(kept)
     }
@@ -140,21 +144,23 @@ impl Manifest {
         hashes: &mut Hashes,
     ) -> Result<Self, GuardError> {
         let mut manifest = Self::default();
-        let mut parts = BTreeSet::new();
+        // The main files of the databases, and SQLite's files beside them, which are not hashed as ordinary files.
+        let mut database_files = BTreeSet::new();
         for relative in databases {
+            // For an unreadable database, the error takes the place of the checksum, so that it matches no real one.
             let checksum = SqliteFile::open(&top.join(relative)).and_then(|file| file.checksum());
             let checksum =
-                checksum.map_or_else(|error| error.to_string(), |it| format!("{:016x}", it.0));
+                checksum.map_or_else(|error| error.to_string(), |sum| format!("{:016x}", sum.0));
             manifest.databases.insert(relative.clone(), checksum);
-            parts.extend(
+            database_files.extend(
                 DatabaseName::SUFFIXES
                     .into_iter()
                     .chain([""])
-                    .map(|it| beside(relative.as_ref(), it)),
+                    .map(|suffix| beside(relative.as_ref(), suffix)),
             );
         }
         for (relative, metadata) in walk(top).map_err(failed("read", top))? {
-            if !parts.contains(&relative) {
+            if !database_files.contains(&relative) {
                 let path = join(top, &relative);
                 let hash = hashes.hash(&path, &metadata).map_err(failed("read", &path))?;
                 manifest.files.insert(relative.to_string_lossy().into_owned(), hash);
@@ -165,18 +171,20 @@ impl Manifest {
 
     /// The checksums of the databases and of the files, for a [`SavedState`].
     fn checksums(&self) -> (String, Option<String>) {
-        let of =
-            |all: &BTreeMap<String, String>| checksum_of(all.iter().map(|it| format!("{it:?}")));
-        (of(&self.databases), Some(of(&self.files)))
+        let checksum = |entries: &BTreeMap<String, String>| {
+            checksum_of(entries.iter().map(|entry| format!("{entry:?}")))
+        };
+        (checksum(&self.databases), Some(checksum(&self.files)))
     }
 
     /// Fails unless a directory has exactly this content.
     fn compare(&self, top: &Path) -> Result<(), Error> {
-        let metadata = Self::read(top, self.databases.keys(), &mut Hashes::default())?;
-        let [wanted, metadata] = [self, &metadata]
-            .map(|it| it.databases.iter().chain(&it.files).collect::<BTreeSet<_>>());
+        let actual = Self::read(top, self.databases.keys(), &mut Hashes::default())?;
+        let [expected, actual] = [self, &actual].map(|manifest| {
+            manifest.databases.iter().chain(&manifest.files).collect::<BTreeSet<_>>()
+        });
         let paths: BTreeSet<_> =
-            wanted.symmetric_difference(&metadata).map(|(path, _)| path).collect();
+            expected.symmetric_difference(&actual).map(|(path, _)| path).collect();
         if paths.is_empty() { Ok(()) } else { Err(differs(paths.into_iter())) }
     }
 }
@@ -213,8 +221,10 @@ impl LocalCopy {
         directory: &str,
     ) -> Result<(Before, SavedState), Error> {
         for _ in 0..LAST_PASSES_MAX {
+            // The barrier waits until this node has all commits, and returns the index of the last log entry.
             let entry = cluster.barrier()?;
             self.mirror.complete(&cluster.copy_progress())?;
+            // The node knows the checksum of each database on the mount. The copy has to have the same.
             let mut on_mount = BTreeMap::new();
             for (path, position) in positions_in(directory, cluster.node.mount()?.databases) {
                 let relative = path.strip_prefix(directory).unwrap_or(&path).to_string_lossy();
@@ -252,13 +262,16 @@ pub fn restore(
     data: &Path,
     saved: Option<&SavedState>,
 ) -> Result<Option<PathBuf>, Error> {
-    let manifest = saved.map(|saved| read_manifest(copy, saved)).transpose()?;
-    manifest.iter().try_for_each(|manifest| manifest.compare(copy))?;
+    let Some(saved) = saved else { return Ok(UndoCopy::restore(copy, data)?) };
+    let manifest = read_manifest(copy, saved)?;
+    manifest.compare(copy)?;
     let kept = UndoCopy::restore(copy, data)?;
-    manifest.iter().try_for_each(|manifest| manifest.compare(data))?;
+    manifest.compare(data)?;
     Ok(kept)
 }
 
+/// Reads a copy's manifest, and fails unless it has the checksums that the log has recorded. One that cannot be parsed
+/// counts as empty.
 fn read_manifest(copy: &Path, saved: &SavedState) -> Result<Manifest, Error> {
     let path = manifest_path(copy);
     let manifest: Manifest =

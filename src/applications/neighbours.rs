@@ -15,7 +15,7 @@ use litefs_py_base::applications::ApplicationState;
 /// The applications to which one is tied, each with the reason as text for the user.
 pub type Ties = BTreeMap<String, String>;
 
-/// The definitions of the other applications.
+/// The definitions with which the other applications run. One that cannot be read is left out, with a warning.
 fn others(cluster: &Cluster<'_>) -> Result<BTreeMap<String, Definition>, Error> {
     let mut all = BTreeMap::new();
     for (name, approval) in
@@ -46,8 +46,10 @@ fn starts_after(all: &BTreeMap<String, Definition>, name: &str, first: &str) -> 
     seen.contains(first)
 }
 
-/// Fails if the definition collides with another application, or has an impossible `--with`. Otherwise records in it
-/// the ties to the projects that share a network with it, and returns all ties. `last` is the definition that an update
+/// Fails if the new `definition` collides with another application, or has an impossible `--with`. Otherwise records in
+/// it the ties to the projects that share a network with it, and returns all ties.
+///
+/// `adoption` is the result of inspecting the application on this machine. `last` is the definition that an update
 /// replaces.
 pub fn check_and_tie(
     cluster: &Cluster<'_>,
@@ -58,22 +60,26 @@ pub fn check_and_tie(
     let name = cluster.app_name;
     let refuse = |why: String| Err(Error::Usage(format!("cannot run {name}: {why}")));
     let others = others(cluster)?;
-    let claims = adoption.host_resources(definition);
+    let resources = adoption.host_resources(definition);
+    // What the application had before an update is not checked again, or an old collision would block every update.
     let earlier = last.map_or_else(HostResources::default, Definition::host_resources);
+
+    // Check for collisions, and tie the applications that share a network.
     let mut ties = Ties::new();
-    for (other, its) in &others {
-        let its_claims = its.host_resources();
-        if let Some(claim) = claims.collision(&its_claims, &earlier) {
+    for (other, other_definition) in &others {
+        let other_resources = other_definition.host_resources();
+        if let Some(claim) = resources.collision(&other_resources, &earlier) {
             return refuse(format!("{other} has {claim}"));
         }
-        if let Some(network) = claims.shared_network(&its_claims)
+        if let Some(network) = resources.shared_network(&other_resources)
             && !definition.options.apart
-            && !its.options.apart
+            && !other_definition.options.apart
         {
-            match (definition.options.every_machine, its.options.every_machine) {
+            match (definition.options.every_machine, other_definition.options.every_machine) {
                 (false, false) => {
                     ties.insert(other.clone(), format!("they share the network {network}"));
                 }
+                // Both run on every machine, so they are together anyway.
                 (true, true) => {}
                 _ => {
                     return refuse(format!(
@@ -83,19 +89,26 @@ pub fn check_and_tie(
             }
         }
     }
-    let names_it = |(_, its): &(&String, &Definition)| its.options.with.iter().any(|it| it == name);
-    if let Some((other, _)) = others.iter().find(names_it)
+
+    // An application on every machine cannot be what another one is tied to.
+    let is_tied_to_this = |(_, other): &(&String, &Definition)| {
+        other.options.with.iter().any(|partner| partner == name)
+    };
+    if let Some((other, _)) = others.iter().find(is_tied_to_this)
         && definition.options.every_machine
     {
         return refuse(format!("{other} has --with {name}; remove that first"));
     }
+    // Only the ties from networks are stored here. Those from `--with` are in the options already.
     if let Some(observed) = &mut definition.observed {
         observed.ties = ties.keys().cloned().collect();
     }
+
+    // Check each `--with`. One that the last definition had may name an application that has been removed since.
     let known = cluster.status()?.applications;
     for other in &definition.options.with {
-        let is_kept = last.is_some_and(|last| last.options.with.contains(other));
-        if !is_kept && known.iter().all(|it| it.name != *other) {
+        let was_there_before = last.is_some_and(|last| last.options.with.contains(other));
+        if !was_there_before && known.iter().all(|it| it.name != *other) {
             return refuse(format!("there is no application {other:?} for --with; add that first"));
         } else if known.iter().any(|it| it.name == *other && it.instances.is_some()) {
             return refuse(format!("{other} runs on every machine, so it needs no --with"));
@@ -109,9 +122,10 @@ pub fn check_and_tie(
 
 /// Fails if a complete definition, such as that of a clone, collides with another application.
 pub fn check_collisions(cluster: &Cluster<'_>, definition: &Definition) -> Result<(), Error> {
-    let claims = definition.host_resources();
-    for (other, its) in others(cluster)? {
-        if let Some(claim) = claims.collision(&its.host_resources(), &HostResources::default()) {
+    let resources = definition.host_resources();
+    let earlier = HostResources::default();
+    for (other, other_definition) in others(cluster)? {
+        if let Some(claim) = resources.collision(&other_definition.host_resources(), &earlier) {
             return Err(Error::Usage(format!(
                 "cannot run {}: {other} has {claim}",
                 cluster.app_name

@@ -1,9 +1,16 @@
 //! Drives an *operation*: an addition, update, rollback or restore of an application, which makes a new *release*.
 //!
 //! The operation is a state machine in the Raft log, and this process is its *worker*. The worker sends each step as an
-//! [`Action`], and renews a lease with the leader. Typically it *offers* a new definition of the application, pauses
-//! the application, changes its data, and starts a *trial*, in which clients wait for the first passed health check. A
-//! release that fails its trial is *taken back*, and the worker restores the data from before.
+//! [`Action`], and renews a lease with the leader. An update goes like this:
+//!
+//! 1. `Operation::begin` makes this process the worker.
+//! 2. `Operation::offer` announces the new *definition*, the stored description from which machines run the
+//!    application.
+//! 3. [`Operation::pause`] stops the application. The caller saves its data, and changes them within
+//!    [`Operation::while_writing`].
+//! 4. [`Action::Try`] starts the new release on *trial*: clients wait until it has passed a health check.
+//! 5. [`Operation::await_start`] waits for the outcome. If the release fails, it is *taken back*: the cluster returns
+//!    to the earlier definition, and the worker restores the saved data.
 //!
 //! # Rules
 //!
@@ -43,7 +50,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 pub enum StartOutcome {
     /// It has passed its first check, and clients are let in.
     Passed,
-    /// It is in effect, and was not started.
+    /// It is in effect, but was not started, as when an operator had stopped the application.
     Untested,
     /// It has not passed, but stays in effect, because clients may have reached it.
     Failed { why: String },
@@ -74,8 +81,8 @@ impl Worker {
         }
     }
 
-    /// Sends one step, and returns the application's history after it.
-    fn ask(&self, action: Action, ticket: Option<&RootTicket>) -> Result<ReleaseHistory, Error> {
+    /// Sends one step, and returns the application's history after it. Only an offer needs a `ticket`.
+    fn send(&self, action: Action, ticket: Option<&RootTicket>) -> Result<ReleaseHistory, Error> {
         let ticket = ticket.map(|ticket| ticket.secret().to_owned());
         let request = OperationRequest { worker: self.number, action, ticket };
         self.node.ask(&Operate {
@@ -88,7 +95,7 @@ impl Worker {
 
 /// Tells the cluster that this machine has the images of the definition that is offered for an application.
 pub fn report_fetched(cluster: &Cluster<'_>) -> Result<(), Error> {
-    Worker::new(cluster).ask(Action::Fetched, None).map(drop)
+    Worker::new(cluster).send(Action::Fetched, None).map(drop)
 }
 
 /// The time for which the cluster leaves the operation to this process.
@@ -103,13 +110,17 @@ struct Lease {
 impl Lease {
     /// Starts one thread that renews the lease, and one that ends the process if it runs out during a write. Both stop
     /// when the result is dropped.
-    fn keep(worker: Worker, name: &str, observer: &'static dyn ProgressObserver) -> Arc<Self> {
+    fn start(worker: Worker, name: &str, observer: &'static dyn ProgressObserver) -> Arc<Self> {
         let lease = Arc::new(Self::default());
         let (renewed, watched) = (Arc::downgrade(&lease), Arc::downgrade(&lease));
         std::thread::spawn(move || {
             std::thread::sleep(RENEW_INTERVAL);
-            // After a failed renewal, the next round tries again.
-            while renewed.upgrade().map(|lease| lease.renew(&worker)).is_some() {
+            loop {
+                let Some(lease) = renewed.upgrade() else { return };
+                // After a failed renewal, the next round tries again.
+                let _ = lease.renew(&worker);
+                // The thread must not keep the lease alive while it sleeps.
+                drop(lease);
                 std::thread::sleep(RENEW_INTERVAL);
             }
         });
@@ -118,6 +129,7 @@ impl Lease {
             while let Some(is_lost) = watched.upgrade().map(|lease| lease.is_lost_while_writing()) {
                 if is_lost {
                     // The cluster is about to start the application, so this process must not change its data any more.
+                    // `abort` ends it.
                     observer.abort(&why);
                 }
                 std::thread::sleep(POLL_INTERVAL);
@@ -126,10 +138,10 @@ impl Lease {
         lease
     }
 
-    /// The lease counts from the moment of sending, because the answer may be delayed for any time.
+    /// Renews the lease. It counts from the moment of sending, because the answer may be delayed for any time.
     fn renew(&self, worker: &Worker) -> Result<(), Error> {
         let sent = since_boot();
-        worker.ask(Action::Renew, None)?;
+        worker.send(Action::Renew, None)?;
         self.until_ms.fetch_max((sent + LEASE).as_millis() as u64, Ordering::SeqCst);
         Ok(())
     }
@@ -152,9 +164,9 @@ pub struct Operation<'a> {
 }
 
 impl<'a> Operation<'a> {
-    /// Waits for any other operation, and begins one. `revision` is that of the approved definition on which the plan
-    /// rests, so that the cluster can refuse an outdated plan. `software` names what the application runs now, for the
-    /// history.
+    /// Waits for any other operation, and begins one. `revision` counts the changes of the application's definition, as
+    /// the caller saw it when it made its plan, so that the cluster can refuse an outdated plan. `software` names what
+    /// the application runs now, for the history.
     pub(crate) fn begin(
         cluster: &'a Cluster<'a>,
         kind: ReleaseKind,
@@ -162,31 +174,34 @@ impl<'a> Operation<'a> {
         software: &str,
     ) -> Result<Self, Error> {
         cluster.await_other_operation()?;
-        Self::take(cluster, Action::Begin { kind, revision, software: one_line(software) })
+        let begin = Action::Begin { kind, revision, software: one_line(software) };
+        Self::become_worker(cluster, begin)
     }
 
     /// Takes over an operation whose command has died, and brings its data back.
     pub fn revert_abandoned(cluster: &'a Cluster<'a>) -> Result<(), Error> {
-        let operation = Self::take(cluster, Action::Claim)?;
-        cluster.history()?.operation.iter().try_for_each(|it| operation.bring_data_back(it))?;
+        let operation = Self::become_worker(cluster, Action::Claim)?;
+        if let Some(status) = cluster.history()?.operation {
+            operation.bring_data_back(&status)?;
+        }
         UndoCopy::remove(&cluster.installation().undo_directory());
         Ok(())
     }
 
     /// Becomes the worker of an operation, by an action that begins one or takes one over.
-    fn take(cluster: &'a Cluster<'a>, action: Action) -> Result<Self, Error> {
+    fn become_worker(cluster: &'a Cluster<'a>, action: Action) -> Result<Self, Error> {
         let worker = Worker::new(cluster);
-        let Some(status) = worker.ask(action, None)?.operation else {
+        let Some(status) = worker.send(action, None)?.operation else {
             return Err(Error::TryAgain("the operation has ended at once; try again".to_owned()));
         };
         let is_preparing = AtomicBool::new(status.phase == OperationPhase::Preparing);
-        let lease = Lease::keep(worker.clone(), cluster.app_name, cluster.observer);
+        let lease = Lease::start(worker.clone(), cluster.app_name, cluster.observer);
         Ok(Self { cluster, worker, lease, release: status.release, is_preparing })
     }
 
     /// Records a step in the log, and returns the application's history after it.
     pub fn act(&self, action: Action) -> Result<ReleaseHistory, Error> {
-        self.worker.ask(action, None)
+        self.worker.send(action, None)
     }
 
     /// Gives the operation the stored definition that is to replace the present one. A definition runs as root on all
@@ -195,7 +210,7 @@ impl<'a> Operation<'a> {
         let ticket = self.cluster.issue_ticket()?;
         let software = one_line(&definition.software());
         let offer = Offer { definition: id.to_owned(), software, changes_software: true };
-        self.worker.ask(Action::Offer(offer), Some(&ticket)).map(drop)
+        self.worker.send(Action::Offer(offer), Some(&ticket)).map(drop)
     }
 
     fn application(&self) -> Result<Option<ApplicationStatus>, Error> {
@@ -210,11 +225,13 @@ impl<'a> Operation<'a> {
         let began = Instant::now();
         self.is_preparing.store(false, Ordering::SeqCst);
         while began.elapsed() < STOP_TIMEOUT {
+            // The node delays its answer to wait for the stop, so this loop needs no sleep.
             self.act(Action::Pause)?;
             if self.application()?.is_none_or(|it| it.has_stopped()) {
-                // The last answer may have come just before the stop. It then has not closed the epoch, the period in
-                // which the application's machine may write, so the step is sent once more.
+                // The answer above may have come just before the stop. Only a `Pause` that sees the stop ends the
+                // period in which the application's machine may write to its directory, so the step is sent once more.
                 self.act(Action::Pause)?;
+                // The barrier waits until this node has applied all that is committed.
                 return self.cluster.barrier().map(drop);
             }
         }
@@ -239,8 +256,9 @@ impl<'a> Operation<'a> {
         Ok(done)
     }
 
-    /// Takes the operation back after a failure of this process, and waits for that. `ending` is [`Action::Fail`] or
-    /// [`Action::Cancel`]. The caller reports its own failure, so this only prints what has become of the application.
+    /// Takes the operation back after a failure of this process, and waits for that. `ending` is [`Action::Cancel`] if
+    /// the data are unchanged, and otherwise [`Action::Fail`]. The caller reports its own failure, so this only prints
+    /// what has become of the application.
     pub fn give_up(&self, ending: Action) {
         // If this fails, the lease runs out, with the same effect.
         let _ = self.act(ending);
@@ -259,6 +277,7 @@ impl<'a> Operation<'a> {
                 format!("the cluster goes on by itself, and litefs-py app history {name} shows how")
             };
             let mut history = self.cluster.history().map_err(|it| it.with_advice(advice()))?;
+            // Once the operation has left the history, its release has the outcome.
             let Some(status) = history.operation.take().filter(|it| it.release == self.release)
             else {
                 break history.numbered(self.release).cloned();
@@ -272,13 +291,19 @@ impl<'a> Operation<'a> {
                 | OperationPhase::Verifying
                 | OperationPhase::Rolling) => match examine(phase)? {
                     Some(why) => Some(Action::Fail { why: one_line(&why) }),
+                    // In this phase, the release has passed its health check, and the cluster waits for the worker's
+                    // own approval.
                     None if phase == OperationPhase::Verifying => Some(Action::Confirm),
                     None => None,
                 },
                 _ => None,
             };
-            // The action is refused if the cluster has decided meanwhile, which the next round sees.
-            if action.is_none_or(|action| self.act(action).is_err()) {
+            // An action is refused if the cluster has decided meanwhile, which the next round sees.
+            let has_acted = match action {
+                Some(action) => self.act(action).is_ok(),
+                None => false,
+            };
+            if !has_acted {
                 self.cluster
                     .observer
                     .progress(&format!("waiting for {name}: {} s", began.elapsed().as_secs()));
@@ -292,14 +317,19 @@ impl<'a> Operation<'a> {
             Some((ReleaseOutcome::Passed, _)) => StartOutcome::Passed,
             Some((ReleaseOutcome::Untested, _)) => StartOutcome::Untested,
             Some((ReleaseOutcome::Failed, _)) => StartOutcome::Failed { why },
+            // An addition has no earlier release that would start again. Without a release, the operation has left no
+            // trace.
             Some((_, ReleaseKind::Add)) | None => StartOutcome::TakenBack { why },
+            // The release was taken back. Wait for the earlier one, and tell the user how it does.
             Some(_) => {
                 let state = self.await_settled()?;
                 let application = self.application()?;
                 if let Some(halted) = application.as_ref().filter(|it| it.is_halted) {
                     return Ok(StartOutcome::Halted { why, advice: halted.advice_on_halt() });
-                } else if let Some(spread) = application.filter(|it| it.instances.is_some()) {
-                    self.cluster.observer.print_line(&describe_placement(&spread));
+                } else if let Some(on_every_machine) =
+                    application.filter(|it| it.instances.is_some())
+                {
+                    self.cluster.observer.print_line(&describe_placement(&on_every_machine));
                 } else if state == ApplicationState::Running {
                     self.cluster
                         .observer
@@ -310,23 +340,25 @@ impl<'a> Operation<'a> {
         })
     }
 
-    /// Waits until the application is running, stopped or failed, and returns its state. Gives up once it has been
-    /// waiting for a machine, or changing its instances, for six leases in a row.
+    /// Waits until the application is running, stopped or failed, and returns its state. A start may take any time. But
+    /// after a minute (six leases) in the state `Waiting`, this gives up, and returns that state.
     pub fn await_settled(&self) -> Result<ApplicationState, Error> {
         use ApplicationState::{Failed, Running, Stopped, Waiting};
         let _progress =
             self.cluster.observer.step(format!("waiting for {} to start", self.cluster.app_name));
-        let mut wanted_since = Instant::now();
+        let mut waiting_since = Instant::now();
         loop {
             let state = match self.application()? {
                 Some(application) if !application.has_changing_instance() => application.state,
+                // An application that is unknown, or whose instances are being started or replaced, counts as waiting
+                // too.
                 _ => Waiting,
             };
-            if matches!(state, Running | Stopped | Failed) || wanted_since.elapsed() > LEASE * 6 {
+            if matches!(state, Running | Stopped | Failed) || waiting_since.elapsed() > LEASE * 6 {
                 return Ok(state);
             }
             if state != Waiting {
-                wanted_since = Instant::now();
+                waiting_since = Instant::now();
             }
             std::thread::sleep(POLL_INTERVAL);
         }
@@ -340,6 +372,8 @@ impl<'a> Operation<'a> {
                 self.cluster.app_name
             ))
         };
+        // `Claim` makes this process the one that restores the data. If that is refused, `trouble` says whether the
+        // cluster knows of an obstacle. Without one, the caller keeps waiting.
         let Ok(history) = self.act(Action::Claim) else {
             return status.trouble.as_deref().map_or(Ok(()), |why| Err(stays_down(why)));
         };

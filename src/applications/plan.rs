@@ -2,7 +2,7 @@
 //!
 //! Most of it comes from an [`Adoption`], the result of inspecting the application on this machine: what runs, which
 //! *places* (its directories and files) are copied to the replicated mount, and what each machine needs in order to
-//! take over.
+//! take over. For a Compose project, the adoption has a [`Capture`] of the project's files and images.
 
 use std::path::Path;
 
@@ -54,6 +54,7 @@ pub fn describe_adoption(cluster: &Cluster<'_>, adoption: &Adoption, ties: &Ties
         InitialContent::OnTheMount => format!("{} (already there)", place.label),
         InitialContent::Empty => format!("{} (new, so it begins empty)", place.label),
     });
+    // The paths that the containers only read. They are stored with the definition, instead of being replicated.
     let frozen = adoption.capture.iter().flat_map(|capture| {
         capture
             .frozen()
@@ -71,37 +72,6 @@ pub fn describe_adoption(cluster: &Cluster<'_>, adoption: &Adoption, ties: &Ties
         }
         _ => need.to_string(),
     });
-    let mut notes: Vec<_> = adoption.notes().cloned().collect();
-    notes.extend(
-        adoption.dropped.iter().map(|it| format!("{} will no longer be used", it.display())),
-    );
-    notes.extend(adoption.capture.as_ref().map(|_| {
-        let by_hand =
-            if adoption.settings().every_machine { "" } else { "docker compose pull and up, or " };
-        format!("the images are pinned, so an updater such as Watchtower skips them; use {by_hand}app update --pull")
-    }));
-    if let Workload::Command(words) = &adoption.settings().workload {
-        let own = if cluster.dev.is_some() { "you" } else { "root" };
-        let user = adoption.settings().user.as_deref().unwrap_or(own);
-        notes.push(format!(
-            "the command runs as {user} in /, and finds {} in LITEFS_PY_APP_DATA",
-            data.display()
-        ));
-        let relative =
-            words.iter().skip(1).map(Path::new).filter(|it| it.is_relative() && it.is_file());
-        notes.extend(
-            relative.map(|it| {
-                format!("it will not find {} from there; give the full path", it.display())
-            }),
-        );
-    }
-    notes.extend(adoption.is_confined().then(|| {
-        "it can write only to the mount, to what is listed here, and to the directories for temporary files, logs, caches and outgoing mail".to_owned()
-    }));
-    notes.extend(
-        (!cluster.is_service_active())
-            .then(|| format!("{SERVICE} will be enabled on this machine")),
-    );
     [
         section("What runs", workload(adoption)),
         section(&format!("Replicated, in {}", data.display()), places),
@@ -114,8 +84,9 @@ pub fn describe_adoption(cluster: &Cluster<'_>, adoption: &Adoption, ties: &Ties
         section("Images", images),
         section("Each machine needs", needs),
         section("Moves together with", ties.iter().map(|(name, why)| format!("{name} ({why})"))),
-        section("Notes", notes),
+        section("Notes", notes(cluster, adoption)),
         write_behind(adoption.settings()).to_owned(),
+        // A plain application is a command without directories of its own, so there is nothing to copy.
         if adoption.is_plain() {
             String::new()
         } else {
@@ -125,11 +96,49 @@ pub fn describe_adoption(cluster: &Cluster<'_>, adoption: &Adoption, ties: &Ties
     .concat()
 }
 
+/// The remarks at the end of the plan: those from the inspection, and those that follow from the kind of application.
+fn notes(cluster: &Cluster<'_>, adoption: &Adoption) -> Vec<String> {
+    let mut notes: Vec<_> = adoption.notes().cloned().collect();
+    notes.extend(
+        adoption.dropped.iter().map(|path| format!("{} will no longer be used", path.display())),
+    );
+    if adoption.capture.is_some() {
+        let by_hand =
+            if adoption.settings().every_machine { "" } else { "docker compose pull and up, or " };
+        notes.push(format!("the images are pinned, so an updater such as Watchtower skips them; use {by_hand}app update --pull"));
+    }
+    if let Workload::Command(words) = &adoption.settings().workload {
+        // A `litefs-py dev` cluster runs as the user who has started it.
+        let default_user = if cluster.dev.is_some() { "you" } else { "root" };
+        let user = adoption.settings().user.as_deref().unwrap_or(default_user);
+        notes.push(format!(
+            "the command runs as {user} in /, and finds {} in LITEFS_PY_APP_DATA",
+            adoption.settings().data().display()
+        ));
+        // Warn of arguments that name a file relative to the present directory.
+        let arguments = words.iter().skip(1).map(Path::new);
+        for path in arguments.filter(|path| path.is_relative() && path.is_file()) {
+            notes.push(format!(
+                "it will not find {} from there; give the full path",
+                path.display()
+            ));
+        }
+    }
+    if adoption.is_confined() {
+        notes.push("it can write only to the mount, to what is listed here, and to the directories for temporary files, logs, caches and outgoing mail".to_owned());
+    }
+    if !cluster.is_service_active() {
+        notes.push(format!("{SERVICE} will be enabled on this machine"));
+    }
+    notes
+}
+
 /// Says whether the application will run on one machine at a time, or on all.
 pub fn describe_mode(Settings { name, every_machine, once, .. }: &Settings) -> String {
     if !every_machine {
         return format!("{name} will run on one machine at a time.\n");
     }
+    // `once` lists the services of a Compose project that run on only one of the machines.
     let apart = if once.is_empty() {
         String::new()
     } else {

@@ -23,6 +23,7 @@ pub struct Removal<'a> {
     pub text: Option<String>,
     /// The approval to withdraw, or `None` if an interrupted removal has done that.
     approval: Option<Approval>,
+    /// With `--copy-to`, the plan for copying the application out, and the definition to copy.
     handback: Option<(Handback, Definition)>,
 }
 
@@ -35,8 +36,9 @@ impl<'a> Removal<'a> {
         config_file: &Path,
     ) -> Result<Self, Error> {
         let name = cluster.app_name;
-        let is_repeated = cluster.approval()?.is_some_and(|it| it.definition.is_none());
-        if is_repeated && cluster.store().newest().is_some() {
+        // An interrupted removal has withdrawn the approval, but has left the stored definitions.
+        let is_withdrawn = cluster.approval()?.is_some_and(|it| it.definition.is_none());
+        if is_withdrawn && cluster.store().newest().is_some() {
             if copy_to.is_some() {
                 let why = format!(
                     "the removal of {name} has begun, so nothing can be copied now; repeat it without --copy-to, which leaves its directory on the mount"
@@ -49,6 +51,7 @@ impl<'a> Removal<'a> {
         let mut steps = format!("{name} will be stopped, and removed from all machines.\n");
         let mut handback = None;
         if let Some(directory) = copy_to {
+            // The copy is made from this machine's installation of the application, so that has to be up to date.
             if cluster
                 .installation()
                 .approval()
@@ -61,17 +64,16 @@ impl<'a> Removal<'a> {
             }
             let (definition, settings) = settings::installed(cluster, &approval, config_file)?;
             let planned = block_on(Handback::plan(settings, normalize(directory)))?;
-            let replaced = planned.replaced().map(|(_, original)| {
-            format!("{0} will get the present data, and this machine's old files stay in {0}{ASIDE_SUFFIX}.\n", original.display())
-        });
-            steps = std::iter::once(format!(
-                "{steps}Its data will be copied to {}.\n",
-                directory.display()
-            ))
-            .chain(replaced)
-            .collect();
+            let copy_step = format!("Its data will be copied to {}.\n", directory.display());
+            steps += &copy_step;
+            // A service also gets its data back at the paths where it had them before it was added.
+            steps.extend(planned.replaced().map(|(_, original)| {
+                format!("{0} will get the present data, and this machine's old files stay in {0}{ASIDE_SUFFIX}.\n", original.display())
+            }));
             handback = Some((planned, definition));
         }
+        // When the application was added, data on the mount may have taken the place of its own directories and files
+        // (its *places*). Unless the copy fills those paths, the originals return.
         let has_taken_paths = cluster
             .store()
             .read(&id)
@@ -124,8 +126,9 @@ pub fn await_removal(cluster: &Cluster<'_>) -> Result<Option<PathBuf>, Error> {
     let name = cluster.app_name;
     let is_gone_here =
         || cluster.installation().definition().is_err() || !cluster.is_service_active();
-    cluster.wait("the guards to stop", LEAVE_TIMEOUT, |_, one| {
-        one.is_none_or(|it| it.guards.is_empty()) && is_gone_here()
+    // A timeout is no error here. The removal goes on without a machine that does not answer, unless that is this one.
+    cluster.wait("the guards to stop", LEAVE_TIMEOUT, |_, application| {
+        application.is_none_or(|it| it.guards.is_empty()) && is_gone_here()
     })?;
     if !is_gone_here() {
         let why =

@@ -32,7 +32,8 @@ pub fn affected_by<'a>(
     })
 }
 
-/// A warning for the user if the application ran another definition at the time that is restored, and `None` otherwise.
+/// A warning for the user if the application ran other code or options (another *definition*) at the time that is
+/// restored, and `None` otherwise.
 pub fn note_on_code(name: &str, history: &ReleaseHistory, restored_ms: i64) -> Option<String> {
     let (then, present) = (history.release_at(restored_ms)?, history.effective().next_back()?);
     (then.definition != present.definition).then(|| {
@@ -56,7 +57,8 @@ struct Participant<'a> {
 }
 
 impl<'a> Affected<'a> {
-    /// Begins an operation for the application of each of `clusters`. Nothing is stopped yet.
+    /// Begins an operation for each application. Nothing is stopped yet. A [`Cluster`] is the connection to the node
+    /// for one application, so `clusters` has one for each.
     pub fn begin(clusters: &'a [Cluster<'a>], status: &Status) -> Result<Self, Error> {
         let mut operations = Vec::new();
         for cluster in clusters {
@@ -71,11 +73,15 @@ impl<'a> Affected<'a> {
                 ));
             }
             let feature = format!("a restore of {name}, unless you stop it first,");
+            // Operations need version 6 of the cluster. An older cluster can still restore a stopped application,
+            // without one.
             match status.cluster_version.require(ClusterVersion::V6, &feature) {
                 Err(_) if is_stopped => continue,
                 checked => checked?,
             }
-            let operation = Operation::begin(cluster, ReleaseKind::Restore, None, "")?;
+            // A restore does not depend on the definition, so it names neither a revision of that nor its software.
+            let (revision, software) = (None, "");
+            let operation = Operation::begin(cluster, ReleaseKind::Restore, revision, software)?;
             operations
                 .push(Participant { operation, directory: application.options.directory.clone() });
         }
@@ -106,10 +112,12 @@ impl<'a> Affected<'a> {
             operation.pause()?;
         }
         for Participant { operation, directory } in &self.operations {
-            // Without a backup, the restore itself decides whether it may go on.
+            // Record the saved state, to which a failed restore goes back. If the data cannot be saved, that is no
+            // error here: the restore itself decides whether it may replace them.
             if has_backup && let Ok((before, state)) = backup::save(operation.cluster, directory) {
                 operation.act(Action::SaveState { before, state })?;
             }
+            // From this step on, the cluster knows that the data may be half changed.
             operation.act(Action::Change { from_ms: Some(from_ms) })?;
         }
         Ok(())
@@ -118,6 +126,7 @@ impl<'a> Affected<'a> {
     /// After the restore, fails if the applications' directories differ from the backup. `removes` says whether the
     /// restore was to remove what the backup lacks.
     pub fn compare(&self, restore: &mut InPlace<'_>, removes: bool) -> Result<(), Error> {
+        // All applications share one node, so any of them can describe the mount.
         let Some(first) = self.operations.first() else { return Ok(()) };
         let mut differences =
             restore.differences(&first.operation.cluster.node.mount()?, removes)?;
@@ -127,6 +136,7 @@ impl<'a> Affected<'a> {
 
     /// Runs `work` under the leases of all operations. The process exits if one of them runs out meanwhile.
     pub fn while_writing<T>(&self, work: impl FnOnce() -> T) -> Result<T, Error> {
+        // This nests one call of `Operation::while_writing` for each operation, with `work` innermost.
         fn under<T>(
             operations: &[Participant<'_>],
             work: Box<dyn FnOnce() -> T + '_>,
@@ -141,11 +151,14 @@ impl<'a> Affected<'a> {
 
     /// Starts each application on the restored data, and returns the first failure.
     pub fn start_all(&self) -> Result<(), Error> {
-        let tried: Vec<_> =
+        // `Try` starts an application. All are started before any is waited for.
+        let requests: Vec<_> =
             self.operations.iter().map(|it| it.operation.act(Action::Try)).collect();
         let mut outcome = Ok(());
-        for (Participant { operation, .. }, tried) in self.operations.iter().zip(tried) {
-            outcome = outcome.and(tried.and_then(|_| report_start(operation)));
+        for (Participant { operation, .. }, request) in self.operations.iter().zip(requests) {
+            // Each one is reported, also after another has failed.
+            let started = request.and_then(|_| report_start(operation));
+            outcome = outcome.and(started);
         }
         outcome
     }
@@ -170,6 +183,7 @@ fn report_start(operation: &Operation<'_>) -> Result<(), Error> {
     let cluster = operation.cluster;
     let name = cluster.app_name;
     let why = match operation.await_start(&mut |_| Ok(None))? {
+        // The application was stopped before the restore, and stays so.
         StartOutcome::Untested => return Ok(()),
         StartOutcome::Passed => {
             cluster

@@ -30,7 +30,8 @@ fn failed_point(application: &str, saved: &SavedState) -> Option<PointName> {
 
 /// The name of the restore point with the data from before a rolling update, which does not stop the application.
 pub(crate) fn point_before(application: &str, release: u64) -> Result<PointName, Error> {
-    // Two applications whose names begin alike must not share it.
+    // A long name is cut short. It then gets a hash, so that two applications whose names begin alike do not share a
+    // point.
     let hash = checksum_of([application.to_owned()]);
     let short = application.get(..NAME_BYTES_MAX).map(|start| format!("{start}-{}", &hash[..8]));
     let name = format!("before-{}-{release}", short.as_deref().unwrap_or(application));
@@ -59,7 +60,7 @@ fn keep_failed(
     Ok(kept.display().to_string())
 }
 
-/// Removes the restore points of the releases that were in the history `before`, and have left it.
+/// Removes the restore points of the releases that are in the history `before`, and no longer in `after`.
 pub(crate) fn forget_expired(
     cluster: &Cluster<'_>,
     before: &ReleaseHistory,
@@ -68,7 +69,9 @@ pub(crate) fn forget_expired(
     let expired = before.releases.iter().filter(|it| after.numbered(it.number).is_none());
     let points = expired.filter_map(|release| {
         let saved = before.saved.get(&release.number)?;
-        // Only a stop sets `until_entry`, so this release was a rolling update.
+        // `until_entry` marks the end of the application's stop. Without it, this release was a rolling update, which
+        // has a point with the data from before. Any other release has a point only if it has failed and was taken
+        // back.
         if saved.until_entry.is_none() {
             return point_before(cluster.app_name, release.number).ok();
         }
@@ -99,19 +102,23 @@ pub(crate) fn restore_saved_state(
 ) -> Result<(), Error> {
     let data = cluster.config.mount.path.join(directory);
     let mut left_out = Vec::new();
+    // `before` says where the operation has saved the data. `kept` says where those of the failed release are kept.
     let kept = match operation.before {
         Some(Before::Backup { at_ms }) => {
             let backed_up = match saved {
                 Some(saved) => BackedUpDirectory::find_saved(cluster, directory, saved)?,
                 None => BackedUpDirectory::find_at(cluster, directory, at_ms)?,
             };
+            // Download the saved state. Then keep the present data, if they differ from it, before they are replaced.
             let mut prepared = backed_up.prepare(cluster)?;
             let mount = cluster.node.mount()?;
             left_out = excluded(&mount, directory);
             let has_written = !prepared.differences(&mount, REPLACING.removes)?.is_empty();
-            let kept = (has_written && data.exists())
-                .then(|| keep_failed(cluster, &data, saved))
-                .transpose()?;
+            let kept = if has_written && data.exists() {
+                Some(keep_failed(cluster, &data, saved)?)
+            } else {
+                None
+            };
             BackedUpDirectory::run(cluster, &mut prepared)?;
             kept
         }
@@ -119,8 +126,10 @@ pub(crate) fn restore_saved_state(
             let copy = cluster.installation().undo_copy(operation.release);
             local_copy::restore(&copy, &data, saved)?.map(|kept| kept.display().to_string())
         }
+        // `Original` belongs to the addition of an application, which saves nothing.
         Some(Before::Original) | None => return Err(Error::Missing("there is no copy".to_owned())),
     };
+    // Tell the user what has happened. An empty text clears the progress line.
     let Cluster { observer, app_name: name, .. } = cluster;
     observer.progress("");
     if let Some(SavedState { entry, .. }) = saved {

@@ -2,8 +2,9 @@
 //! present ones.
 //!
 //! A *release* is an entry in the application's history, and names the stored *definition* (options, files and images)
-//! that it ran. When a release is replaced, its *successor* saves the data in the backup or in a local copy.
-//! [`Rollback::plan`] finds the definition and those data, and [`Rollback::run`] deploys them as a new release.
+//! that it ran. The update that replaces a release, its *successor*, first saves the data, in the backup or in a local
+//! copy. So going back to release 4 takes the definition of release 4, and the data that release 5 has saved.
+//! [`Rollback::plan`] finds both, and [`Rollback::run`] deploys them as a new release.
 
 use std::fmt::Write;
 use std::path::PathBuf;
@@ -47,10 +48,11 @@ enum DataSource {
     Backup {
         backed_up: Box<BackedUpDirectory>,
         at_ms: i64,
-        /// The successor has recorded only a time, and no checksums of the saved state.
+        /// The successor has recorded only a time, and no checksums of the saved state, as version 0.5 did.
         is_by_time: bool,
     },
-    /// An update without a backup has left a copy on this machine, because it has failed.
+    /// The data come from the local copy that an update has made for lack of a backup. Such a copy stays only after a
+    /// failure.
     Copy { path: PathBuf, at_ms: i64, saved: Option<SavedState> },
 }
 
@@ -89,12 +91,17 @@ fn find_data(
     )))
 }
 
-/// Whether the last update has failed, and has left the present release in effect. A script that rolls back after a
-/// failed update would then discard all that the working release has written. `has_failed_here` says whether an update
-/// from a release has failed on this machine, which the history may not show.
+/// Whether the last update has failed, and has left the release before it in effect.
+///
+/// Consider the script `app update || app rollback --yes`. If the update was taken back automatically, or never began,
+/// the rollback would go back from the release that works, and discard all that it has written.
+///
+/// An update that fails early leaves nothing in the history. `has_failed_here` says whether this machine has seen such
+/// an update while the release with the given number was in effect.
 fn follows_failed_update(history: &ReleaseHistory, has_failed_here: impl Fn(u64) -> bool) -> bool {
     let is_taken_back =
         |it: &Release| it.kind == ReleaseKind::Update && it.outcome == ReleaseOutcome::TakenBack;
+    // `effective` gives the releases that have taken effect. If the last one has itself failed, a rollback is right.
     history.releases.last().is_some_and(is_taken_back)
         || history
             .effective()
@@ -117,6 +124,7 @@ pub struct Rollback<'a> {
 }
 
 impl<'a> Rollback<'a> {
+    /// Finds the release and its data, and fails if going back to them would be unsafe.
     pub fn plan(cluster: &'a Cluster<'a>, request: RollbackRequest) -> Result<Self, Error> {
         let name = cluster.app_name;
         let (approval, present) = cluster.current_definition()?;
@@ -132,6 +140,7 @@ impl<'a> Rollback<'a> {
             .definition
             .as_ref()
             .ok_or_else(|| missing(&"that release has no definition"))?;
+        // Refuse an unattended rollback, with data, that would go back one release further than the script means.
         let is_unreviewed = request.is_unattended
             && !request.keep_data
             && request.destination == Destination::Previous;
@@ -148,6 +157,7 @@ impl<'a> Rollback<'a> {
             .read(id)?
             .with_address(present.options.address, present.options.interface.as_deref());
         let settings = settings::from_definition(cluster, &definition)?;
+        // With the same definition and the same data, there is nothing to do.
         if request.keep_data && approval.definition.as_ref() == Some(id) {
             return Ok(Self {
                 cluster,
@@ -159,6 +169,8 @@ impl<'a> Rollback<'a> {
                 data: None,
             });
         }
+        // A definition does not contain the program of a command or a service. If that has been overwritten, the
+        // rollback would run the new program.
         if !request.force
             && let Some(why) = definition.why_code_is_replaced(&present, &settings.data())
         {
@@ -187,7 +199,7 @@ impl<'a> Rollback<'a> {
             None => return Ok(None),
             Some(DataSource::Present(strategy)) => format!(
                 "Its data stay as they are, so that release has to cope with what later ones have written.\n{}",
-                strategy.describe(self.cluster, false)
+                strategy.describe(self.cluster, /* is_code_replaced */ false)
             ),
             Some(DataSource::Backup { backed_up, is_by_time, .. }) => {
                 self.describe_loss(backed_up, *is_by_time)?
@@ -247,32 +259,37 @@ impl<'a> Rollback<'a> {
         let mut deployment =
             Deployment::begin(cluster, ReleaseKind::Rollback, &self.approval, &self.present)?;
         let store = cluster.store();
+        // With the present floating address, the definition may differ from the stored one. It is then stored under a
+        // new id.
         let id = match &release.definition {
             Some(id) if store.read(id)? == *definition => id.clone(),
             _ => store.write(definition)?,
         };
         deployment.offer(&id, definition)?;
         // This records in the log that the data are about to change, and from which time the new ones come.
-        let set_back = |operation: &Operation<'_>, at_ms| {
+        let announce_change = |operation: &Operation<'_>, at_ms| {
             operation.act(OperationAction::Change { from_ms: Some(at_ms) })
         };
         match data {
             DataSource::Present(Strategy::Roll) => deployment.roll(),
             DataSource::Present(Strategy::Stop(_)) => {
                 deployment.save()?;
-                // The directory records the images that have run on it, and older ones would be refused.
+                // The application's directory has a record of the images that have run on it, by which older ones are
+                // refused. The data stay here, so that record has to be cleared.
                 deployment.switch(|_| Ok(settings.forget_images()?))
             }
             DataSource::Backup { backed_up, at_ms, .. } => {
+                // The download comes first, while the application still runs.
                 let mut prepared = backed_up.prepare(cluster)?;
                 deployment.save()?;
                 deployment.switch(|operation| {
-                    set_back(operation, *at_ms)?;
+                    announce_change(operation, *at_ms)?;
                     BackedUpDirectory::run(cluster, &mut prepared)
                 })
             }
+            // There is no `save` here, because a new local copy would replace the one that is being restored.
             DataSource::Copy { path, at_ms, saved } => deployment.switch(|operation| {
-                set_back(operation, *at_ms)?;
+                announce_change(operation, *at_ms)?;
                 if let Some(kept) = local_copy::restore(path, &settings.data(), saved.as_ref())? {
                     cluster.observer.print_line(&format!(
                         "the data that this has replaced are in {}",

@@ -1,10 +1,12 @@
 //! Watches a new release of an application start, and describes the application's state for the user.
 //!
 //! On each machine, a *guard* supervises the application, and reports its *findings* in the cluster's status. The
-//! commands that add, update or roll back an application poll that status in three stages:
+//! application's processes on one machine are an *instance*. The commands that add, update or roll back an application
+//! poll the status in three stages:
 //!
-//! 1. [`await_start`] waits for the first passed health check. Until then, the cluster can still take the release back.
-//! 2. [`await_steadiness`] waits until the running *instance* is *steady*, which means fully working for [`STEADY_TIME`].
+//! 1. [`await_start`] waits for the first passed health check. Until then, the cluster can still *take the release
+//!    back*, which means returning to the earlier one and its data.
+//! 2. [`await_steadiness`] waits until the instance is *steady*, which means fully working for [`STEADY_TIME`].
 //! 3. [`await_standbys`] waits until the other machines are *standbys*, ready to take over, and says what keeps them
 //!    from it.
 
@@ -31,8 +33,8 @@ const INSTANCES_TIMEOUT: Duration = Duration::from_mins(3);
 /// A new release has failed if no machine has been able to start it for this long, and one says why.
 const OBSTACLE_TIME: Duration = Duration::from_secs(10);
 
-/// An instance that is ready has failed if it does not become steady within this time. That covers the first result of a
-/// container's own health check.
+/// An instance that is ready for clients has failed if it does not become steady within this time. That is long enough
+/// for the first result of a Docker container's own health check.
 const STEADINESS_TIMEOUT: Duration = Duration::from_secs(90);
 /// It has failed sooner if it is not steady this long after its guard first reported a problem.
 const PROBLEM_TIME: Duration = Duration::from_secs(30);
@@ -52,22 +54,25 @@ impl SteadinessCheck {
         self.ready.is_some()
     }
 
-    /// Takes the next status. Returns `Ok` once the instance is steady, the reason once it has failed, and `None` until
-    /// then.
+    /// Takes the next status. Returns `None` while the outcome is open, `Some(Ok(()))` once the instance is steady, and
+    /// `Some(Err(reason))` once it has failed.
     pub fn judge(&mut self, application: &ApplicationStatus) -> Option<Result<(), String>> {
         let is_running = application.state == ApplicationState::Running;
         if self.ready.is_none() && is_running {
             self.ready = Some((application.epoch, Instant::now()));
         }
         let (epoch, since) = self.ready?;
+        // The instance was ready. It has failed if it has stopped since, or was started anew.
         if !is_running || application.epoch != epoch {
             return Some(Err(describe_problem(application)
                 .unwrap_or_else(|| "it ended soon after its start".to_owned())));
         }
         let Some(findings) = application.active_findings() else {
-            // A guard of version 0.3 reports no findings, and a later one has reported some by then.
+            // Later guards report findings within `STEADY_TIME`. So this is one of version 0.3, and running that long
+            // has to do.
             return (since.elapsed() > STEADY_TIME).then_some(Ok(()));
         };
+        // The guard names the epoch of the instance that it has found steady.
         if findings.steady_epoch == epoch {
             return Some(Ok(()));
         }
@@ -76,12 +81,11 @@ impl SteadinessCheck {
         }
         let has_failed = since.elapsed() > STEADINESS_TIMEOUT
             || self.problem_since.is_some_and(|at| at.elapsed() > PROBLEM_TIME);
-        has_failed.then(|| {
-            Err(findings
-                .trouble
-                .clone()
-                .unwrap_or_else(|| "its health check does not pass".to_owned()))
-        })
+        if !has_failed {
+            return None;
+        }
+        let why = findings.trouble.clone();
+        Some(Err(why.unwrap_or_else(|| "its health check does not pass".to_owned())))
     }
 }
 
@@ -96,18 +100,20 @@ fn obstacle(status: &Status, name: &str) -> Option<String> {
     if status.applications.iter().any(may_start_soon) { None } else { Some(warning.clone()) }
 }
 
-/// Waits until the new release has passed its first check, or the operation has ended otherwise. A newly added
-/// application also has to match its `original`, which is how it ran before.
+/// Waits until the new release has passed its first check, or the operation has ended otherwise. For a newly added
+/// application, `original` describes how it ran outside the cluster, and the new instance has to match that.
 pub fn await_start(
     cluster: &Cluster<'_>,
     operation: &Operation<'_>,
     original: Option<&Adoption>,
 ) -> Result<StartOutcome, Error> {
     let mut blocked_since = None;
+    // The callback is polled, and returns the reason if the release has to count as failed.
     operation.await_start(&mut |phase| {
         if let Some(adoption) = original
             && phase == OperationPhase::Verifying
         {
+            // The health check has passed. Any difference from the original, such as a missing file, is a failure.
             return block_on(adoption.first_change());
         }
         let Some(obstacle) = obstacle(&cluster.status()?, cluster.app_name) else {
@@ -140,14 +146,20 @@ fn watch(
     let mut check = SteadinessCheck::default();
     let mut verdict = None;
     cluster.wait("the first seconds to pass", STEADINESS_TIMEOUT * 2, |_, application| {
-        verdict = application.and_then(|one| match &one.failure {
-            _ if is_enough(one) => Some(Ok(())),
-            Some(why) if one.state != ApplicationState::Running => Some(Err(why.clone())),
-            _ => check.judge(one),
-        });
+        let Some(application) = application else { return false };
+        verdict = match &application.failure {
+            _ if is_enough(application) => Some(Ok(())),
+            // `failure` may be left from an earlier start, so it counts only while the application is not running.
+            Some(why) if application.state != ApplicationState::Running => Some(Err(why.clone())),
+            _ => check.judge(application),
+        };
         verdict.is_some()
     })?;
-    Ok(verdict.map_or(Some("it does not become steady".to_owned()), Result::err))
+    Ok(match verdict {
+        Some(Ok(())) => None,
+        Some(Err(why)) => Some(why),
+        None => Some("it does not become steady".to_owned()),
+    })
 }
 
 /// What the operator can do about a release that stays although it does not work.
@@ -193,13 +205,21 @@ pub fn not_running(name: &str, why: &str) -> Error {
 }
 
 /// The members on whose machines the application neither runs nor could run.
-fn lacking<'a>(status: &'a Status, application: Option<&ApplicationStatus>) -> Vec<&'a String> {
-    let has = |member: &String| {
+fn unprepared_members<'a>(
+    status: &'a Status,
+    application: Option<&ApplicationStatus>,
+) -> Vec<&'a String> {
+    let runs_or_stands_by = |member: &String| {
         application.is_some_and(|one| {
             one.all_instances().contains_key(member) || one.standbys.contains(member)
         })
     };
-    status.members.iter().map(|it| &it.name).filter(|it| !has(it)).collect()
+    status
+        .members
+        .iter()
+        .map(|member| &member.name)
+        .filter(|name| !runs_or_stands_by(name))
+        .collect()
 }
 
 /// Where an application runs, and could run.
@@ -210,25 +230,32 @@ pub struct Placement {
     pub has_standby: bool,
 }
 
-/// Waits for the standbys of an application that is running.
+/// Waits for the standbys of an application that is running, and describes the result. None of the timeouts is an
+/// error.
 pub fn await_standbys(cluster: &Cluster<'_>) -> Result<Placement, Error> {
     let name = cluster.app_name;
     let is_complete = |status: &Status, one: Option<&ApplicationStatus>| {
-        // The report of an obstacle can outlast it by a moment.
-        lacking(status, one).is_empty() && warnings(status, Some(name)).next().is_none()
+        // A warning can stay for a moment after its cause is gone, so this waits for the warnings to clear too.
+        unprepared_members(status, one).is_empty() && warnings(status, Some(name)).next().is_none()
     };
     cluster.wait("the standbys", GUARD_TIMEOUT, is_complete)?;
-    // Wait while a machine is fetching images, and then for its guard once more.
-    let mut fetched_at = None;
+    // Wait while a machine is fetching images, and then for its guard once more. If none is fetching, this ends at
+    // once.
+    let mut last_seen_fetching = None;
     cluster.wait("the standbys' images", IMAGE_TIMEOUT, |status, one| {
         let is_fetching =
             one.is_some_and(|one| one.machines.values().any(|findings| findings.is_fetching));
-        fetched_at = is_fetching.then(Instant::now).or(fetched_at);
-        is_complete(status, one) || fetched_at.is_none_or(|at| at.elapsed() > GUARD_TIMEOUT)
+        if is_fetching {
+            last_seen_fetching = Some(Instant::now());
+        }
+        is_complete(status, one)
+            || last_seen_fetching.is_none_or(|seen: Instant| seen.elapsed() > GUARD_TIMEOUT)
     })?;
+    // This wait concerns only an application that runs on every machine. Only such a one has `instances`.
     let status = cluster.wait("the other instances", INSTANCES_TIMEOUT, |_, one| {
         !one.is_some_and(ApplicationStatus::has_changing_instance)
     })?;
+    // Describe where the application runs, and why any other machine is no standby.
     let Some(application) = status.applications.iter().find(|one| one.name == name) else {
         return Ok(Placement::default());
     };
@@ -243,8 +270,9 @@ pub fn await_standbys(cluster: &Cluster<'_>) -> Result<Placement, Error> {
     }];
     lines.extend(warnings(&status, Some(name)).cloned());
     lines.extend(notes(application));
-    // A running guard has reported its own obstacle above. The other members get advice here.
-    for member in lacking(&status, Some(application))
+    // `machines` has the members whose guards report. Those have explained themselves in the warnings above. The other
+    // members, and drained ones, get advice here.
+    for member in unprepared_members(&status, Some(application))
         .into_iter()
         .filter(|it| !application.machines.contains_key(*it) || status.drained.contains(it))
     {
@@ -270,6 +298,7 @@ pub fn describe_placement(application: &ApplicationStatus) -> String {
         let place = node.as_ref().map_or_default(|node| format!(" on {node}"));
         return format!("{name} is {}{place}", state.as_str());
     };
+    // Group the machines by what they do, as in "running on n1 and n2 and starting on n3".
     let mut by_words: BTreeMap<String, Vec<&String>> = BTreeMap::new();
     for (node, instance) in instances {
         let release = if instance.is_outdated { " another release" } else { "" };

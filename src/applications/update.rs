@@ -4,9 +4,12 @@
 //! project its files and pinned images. Each deployed definition is a *release* in the history. A release that fails
 //! its first health check is *taken back* automatically.
 //!
-//! [`Update::plan`] applies the command line to the present definition, and inspects the application on this machine
-//! again, which gives an [`Adoption`]. With `--definition`, it takes a stored definition instead. [`Update::run`]
-//! deploys the result, unless nothing has changed, or `--pull` has only brought an image that was rejected before.
+//! 1. [`Update::plan`] applies the command line to the present definition. It then inspects the application on this
+//!    machine again, for its directories, ports and images. The result of that is an [`Adoption`]. With `--definition`,
+//!    it takes a stored definition instead.
+//! 2. [`Update::describe`] gives the text that the user confirms.
+//! 3. [`Update::run`] deploys the new definition. It does nothing if that equals the present one, or if `--pull` has
+//!    only brought an image that was taken back or rolled back before.
 
 use std::collections::BTreeSet;
 use std::fmt::Write;
@@ -48,37 +51,43 @@ pub struct UpdateRequest {
     pub as_started: bool,
 }
 
-/// Returns the last definition's options and command with the changes of the command line, as a new definition.
-fn changed(
+/// Returns the present definition's options and command with the changes of the command line, as a new definition.
+fn apply_arguments(
     cluster: &Cluster<'_>,
     args: &UpdateRequest,
-    last: &Definition,
+    present: &Definition,
 ) -> Result<Definition, Error> {
-    let mut kept = last.given.clone();
-    let mut command = last.command.clone();
+    // `given` are the options as the user has typed them, without anything that was derived.
+    let mut kept = present.given.clone();
+    let mut command = present.command.clone();
+    // A workload is what runs: Compose files, systemd units or a command. A new one replaces the old one entirely.
     if args.common.has_workload() {
         kept.compose.clear();
         kept.unit.clear();
         command.clone_from(&args.common.command);
     }
-    // Whether a value names a volume or a path depends on whether this is a Compose project.
-    let mut named = args.common.given.clone();
-    named.compose.extend(kept.compose.clone());
-    named.make_absolute(&cluster.config.mount.path);
-    Ok(Definition::new(&cluster.config.node.name, kept.changed(&args.unset, &named)?, command))
+    // `make_absolute` has to know whether this is a Compose project, because a value may then name a volume and not a
+    // path. So the new options get the kept Compose files first.
+    let mut new_options = args.common.given.clone();
+    new_options.compose.extend(kept.compose.clone());
+    new_options.make_absolute(&cluster.config.mount.path);
+    let options = kept.changed(&args.unset, &new_options)?;
+    Ok(Definition::new(&cluster.config.node.name, options, command))
 }
 
-/// Gives `invocation` the Compose options of the last definition, unless the command line has new ones. Fails if the
-/// user's files on this machine conflict with an earlier update.
-fn inherit(
+/// Gives `invocation`, the arguments for `docker compose`, those of the `last` definition's project, unless the command
+/// line has new ones. Fails if the user's files on this machine conflict with an earlier update.
+fn inherit_compose_options(
     cluster: &Cluster<'_>,
     args: &UpdateRequest,
     last: &ProjectCopy,
     invocation: &mut Invocation,
 ) -> Result<(), Error> {
     let earlier = last.invocation.clone().unwrap_or_default();
-    let has_own_files = args.common.has_workload();
-    if !has_own_files {
+    let names_compose_files = args.common.has_workload();
+    if !names_compose_files {
+        // The update reads the user's project directory on this machine. If the application was added on another
+        // machine, `offer_project` creates that directory from the installed definition.
         let installation = cluster.installation();
         if installation.approval().is_some() {
             installation.offer_project()?;
@@ -98,6 +107,7 @@ fn inherit(
     }
     if invocation.env_files.is_empty() && !args.unset.iter().any(|name| name.ends_with("env-file"))
     {
+        // Keep the earlier env files. Those within the old project directory are looked for in the new one.
         let directory = invocation.expanded()?.directory().to_owned();
         let moved =
             |file: &PathBuf| directory.join(file.strip_prefix(last.directory()).unwrap_or(file));
@@ -111,7 +121,7 @@ fn inherit(
 
 /// Inspects the application on this machine for the new `definition`. For a Compose project, it first pulls and builds
 /// the images.
-fn observe(
+fn inspect(
     cluster: &Cluster<'_>,
     args: &UpdateRequest,
     last: &Definition,
@@ -128,10 +138,11 @@ fn observe(
         );
         return Err(Error::Usage(why));
     }
+    // Carry over what the inspection cannot find out again.
     match (&mut settings.workload, &old.workload) {
         (Workload::Units { units, .. }, Workload::Units { units: earlier, .. }) => {
-            // On a machine where the service does not run, nothing shows its units and directories, so the known ones
-            // stay.
+            // A machine on which the service does not run cannot discover its units and directories. So the known units
+            // stay, and so do the directories that were discovered earlier, unless `--local` excludes them by now.
             if !args.common.has_workload() {
                 *units = earlier.clone();
             }
@@ -142,9 +153,9 @@ fn observe(
             settings.choices.replicate.extend(kept);
         }
         (Workload::Compose { invocation, .. }, _) => {
-            last.project
-                .iter()
-                .try_for_each(|project| inherit(cluster, args, project, invocation))?;
+            if let Some(project) = &last.project {
+                inherit_compose_options(cluster, args, project, invocation)?;
+            }
             if !args.as_started {
                 let _progress = cluster.observer.step("pulling and building the images".to_owned());
                 let which = if args.pull { Pull::Newest } else { Pull::Missing };
@@ -159,6 +170,7 @@ fn observe(
         is_forced: args.force,
     };
     block_on(async {
+        // A new floating address must not be in use by another machine.
         if settings.options.address != old.options.address {
             check_address(&settings).await?;
         }
@@ -166,9 +178,14 @@ fn observe(
     })
 }
 
-/// Records in a new definition that the application's program may have been replaced, although no hash shows it. That
-/// is so if the user has given a new `--app-version`. It is also so if nothing at all has changed and `may_be_code`
-/// holds, because the user then must mean the code. `revision` serves as a unique mark.
+/// Records in a new definition that the application's program may have been replaced, although no hash shows it. A
+/// rollback past such an update cannot bring the earlier code back. There are two signs:
+///
+/// - The user has given a new `--app-version`.
+/// - Nothing at all has changed, and `may_be_code` holds. The user can then only mean to deploy new code.
+///
+/// The record is `unseen_revision`. It gets `revision`, which is different for each update, and is otherwise inherited.
+/// So it differs between two definitions exactly if such an update lies between them.
 fn note_unseen_code(
     definition: &mut Definition,
     present: &Definition,
@@ -187,17 +204,17 @@ fn note_unseen_code(
 
 /// The updates that were taken back, and those that came before a rollback.
 fn rejected(history: &ReleaseHistory) -> impl DoubleEndedIterator<Item = &Release> {
-    let rolled_back =
+    let last_rollback =
         history.effective().filter(|it| it.kind == ReleaseKind::Rollback).map(|it| it.number).max();
     history.releases.iter().filter(move |release| {
         release.kind == ReleaseKind::Update
             && (release.outcome == ReleaseOutcome::TakenBack
-                || rolled_back.is_some_and(|number| release.number < number))
+                || last_rollback.is_some_and(|number| release.number < number))
     })
 }
 
-/// Whether the `new` set of images has all that an `earlier` release added to the `present` set, and that was at least
-/// one.
+/// Whether the `new` images would repeat an `earlier`, rejected release. That is so if the earlier release had images
+/// that the `present` one lacks, and the new set has all of those.
 fn repeats_images(
     new: &BTreeSet<&str>,
     earlier: &BTreeSet<&str>,
@@ -207,9 +224,11 @@ fn repeats_images(
     brought.peek().is_some() && brought.all(|image| new.contains(image))
 }
 
-/// A marker file on this machine which says that an update has begun, and from which release. It stays unless
-/// [`Self::succeed`] is called, so that `app rollback` after a failed update does not go back from the release that
-/// works.
+/// A marker file on this machine which says that an update has begun. It has the number of the release that was in
+/// effect then, or is empty if that is unknown. It stays unless [`Self::succeed`] is called.
+///
+/// An update that fails early leaves nothing in the history. The marker keeps an unattended `app rollback` after it
+/// from going back from the release that works.
 pub struct Attempt(PathBuf);
 
 impl Attempt {
@@ -233,7 +252,7 @@ impl Attempt {
         let _ = fs::remove_file(self.0);
     }
 
-    /// Whether the last update on this machine has failed without replacing this release.
+    /// Whether the last update on this machine has failed, while the release with the number `present` was in effect.
     pub(crate) fn has_failed(cluster: &Cluster<'_>, present: u64) -> bool {
         let marked = fs::read_to_string(cluster.installation().attempt_file());
         marked.is_ok_and(|number| number.is_empty() || number == present.to_string())
@@ -242,12 +261,9 @@ impl Attempt {
 
 /// Where the new definition comes from.
 enum DefinitionSource {
-    /// It was derived on this machine. `ties` are the applications that have to run on the same machine.
-    Observed {
-        definition: Box<Definition>,
-        adoption: Box<Adoption>,
-        ties: Ties,
-    },
+    /// It was made by inspecting the application on this machine. `ties` are the applications that have to run with it.
+    Observed { definition: Box<Definition>, adoption: Box<Adoption>, ties: Ties },
+    /// It was on the mount already, and `--definition` names it.
     Stored(Box<StoredDefinition>),
 }
 
@@ -263,6 +279,7 @@ pub struct Update<'a> {
 }
 
 impl<'a> Update<'a> {
+    /// Makes or finds the new definition, checks it, and chooses between a stop and a rolling update.
     pub fn plan(cluster: &'a Cluster<'a>, request: &'a UpdateRequest) -> Result<Self, Error> {
         let (approval, present) = cluster.current_definition()?;
         let source = if let Some(id) = &request.common.definition {
@@ -273,8 +290,10 @@ impl<'a> Update<'a> {
                 Some(&present),
             )?))
         } else {
-            let mut definition = changed(cluster, request, &present)?;
-            let adoption = observe(cluster, request, &present, &definition)?;
+            let mut definition = apply_arguments(cluster, request, &present)?;
+            let adoption = inspect(cluster, request, &present, &definition)?;
+            // The running application may have written files to unreplicated paths, which the update could lose. The
+            // user has to decide about each, with `--replicate` or `--local`.
             if let Some(status) = &cluster.application()?
                 && !request.as_started
                 && let Some((active, findings)) = status.node.as_ref().zip(status.active_findings())
@@ -303,8 +322,9 @@ impl<'a> Update<'a> {
         if let DefinitionSource::Stored(stored) = &self.source { Some(stored) } else { None }
     }
 
-    /// Whether an update that changes nothing else is meant to deploy a program that was replaced at the same path. A
-    /// periodic `--pull` does not mean that, and neither does stating this machine's `--app-version`.
+    /// Whether an update that changes nothing else is meant to deploy a program that was replaced at the same path.
+    /// That requires code outside the definition, as a command or a service has. An update has another purpose if it
+    /// has `--pull` for a Compose project, takes over started containers, or states this machine's `--app-version`.
     fn may_mean_code(&self, adoption: &Adoption) -> bool {
         let UpdateRequest { common, pull, as_started, .. } = self.request;
         let is_pull = *pull && adoption.capture.is_some();
@@ -322,6 +342,8 @@ impl<'a> Update<'a> {
         if settings.every_machine != present.options.every_machine {
             text += &plan::describe_mode(settings);
         }
+        // The plan has to say whether the earlier code could come back. So a copy of the definition gets the mark that
+        // `run` sets.
         let mut definition = (**definition).clone();
         note_unseen_code(
             &mut definition,
@@ -335,6 +357,8 @@ impl<'a> Update<'a> {
             return Ok(text);
         }
         check_can_save(cluster, settings)?;
+        // A release is taken back only if no client can have reached it. The first two arms are the cases where one
+        // can.
         let after_failure = match (adoption.obstacle_to_holding_clients(), replacement) {
             _ if self.request.as_started => {
                 "It has run already, so it stays even if it does not pass.".to_owned()
@@ -426,6 +450,7 @@ impl<'a> Update<'a> {
         Ok(None)
     }
 
+    /// Deploys a definition that was made on this machine. It is completed and stored first.
     fn deploy_observed(
         &self,
         mut definition: Definition,
@@ -446,11 +471,13 @@ impl<'a> Update<'a> {
         );
         // A definition that is too large is refused before anything is copied.
         store.encode(&definition)?;
-        // A definition of version 0.5 has no record of its code, which is no reason for a stop.
-        let is_unrecorded = present.code.is_none()
-            && definition.code.as_ref().is_some_and(|it| it.unseen_revision == 0);
+
+        // Stop here if there is nothing to deploy. A definition of version 0.5 has no hashes of its programs (`code`).
+        // Merely adding those is not worth a restart.
+        let only_adds_hashes = present.code.is_none()
+            && definition.code.as_ref().is_some_and(|code| code.unseen_revision == 0);
         if definition.is_same_as(present)
-            || (is_unrecorded
+            || (only_adds_hashes
                 && Definition { code: None, ..definition.clone() }.is_same_as(present))
         {
             return Ok(self.unchanged());
@@ -459,6 +486,8 @@ impl<'a> Update<'a> {
         {
             return Ok(skipped);
         }
+        // While the application still runs, copy newly replicated directories to the mount, and let the machines fetch
+        // images.
         let begun = adoption.begin_transfer(&mut definition, &cluster.copy_progress());
         cluster.observer.progress("");
         let mut transfer = begun?;
@@ -473,11 +502,14 @@ impl<'a> Update<'a> {
         if !request.as_started {
             deployment.save()?;
         }
+        // Stop the application, finish the copying, and start the new release.
         deployment.switch(|operation| {
+            // `Change` tells the cluster that the data are no longer those that the earlier release has left.
             if adoption.has_copies() || request.as_started {
                 operation.act(OperationAction::Change { from_ms: None })?;
             }
             adoption.complete_transfer(&mut transfer, &definition, &cluster.copy_progress())?;
+            // This clears the record of the images that have run, by which older ones would be refused.
             if request.force {
                 adoption.settings().forget_images()?;
             }

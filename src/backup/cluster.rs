@@ -3,7 +3,10 @@
 //!
 //! The cluster stores its directories and ordinary files in one database, the *tree*. The content of large files is in
 //! separate *blocks*. A block is *published* when a file first uses it, and then gets a number that is higher than all
-//! earlier ones. A *claim* is the token by which one leader marks a backup as its own.
+//! earlier ones.
+//!
+//! A *claim* is a random token that a leader stores on a quorum and writes into the backup, to mark the backup as its
+//! own. A later leader that finds a known claim there can tell that the backup belongs to its cluster.
 //!
 //! # Rules
 //!
@@ -45,8 +48,9 @@ impl DatabaseVersion {
 pub struct Committed {
     pub index: u64,
     pub databases: BTreeMap<DatabaseName, DatabaseVersion>,
-    /// Whether the log has changes of files that have not been written into the tree yet. The other databases may then be
-    /// ahead of the tree, so that a restored row could name a missing file.
+    /// Whether the log has *records* that the tree lacks. A record is a change of a file that goes into the log at
+    /// once, and into the tree only later. The other databases may then be ahead of the tree, so that a restored row
+    /// could name a missing file.
     pub lacks_records: bool,
 }
 
@@ -58,7 +62,8 @@ pub type Pause = Arc<dyn Send + Sync>;
 pub struct BlockList {
     /// Each block with the number of its publication, which is 0 if no file has used it yet.
     pub blocks: Vec<(i64, Block)>,
-    /// A bound for later blocks: they have higher ids, and later publications have higher numbers.
+    /// Blocks that are created after this list have higher ids than this, and those that are published after it get
+    /// higher numbers.
     pub last_number: i64,
     /// Keeps this node from deleting the blocks for as long as the list lives.
     pub pin: Pin,
@@ -75,8 +80,9 @@ pub trait Cluster: Send + Sync {
     /// Whether somebody accepts connections at this address.
     fn is_listening(&self, address: &str) -> bool;
 
-    /// Begins a pause, and returns once the transactions that were under way can be read, and the tree has all changes of
-    /// files. The pause may end early, so only the positions that are read afterwards show whether it has worked.
+    /// Holds back new commits. Returns once the transactions that were under way can be read, and the tree has all
+    /// changes of files. The pause may time out early, so the caller has to check the positions at which it reads the
+    /// databases.
     fn pause(&self) -> Pause;
 
     /// The index of the last log entry that this node has applied.
@@ -104,9 +110,11 @@ pub trait Cluster: Send + Sync {
     /// Tracks from now on which pages of a database change.
     fn watch(&self, name: &DatabaseName) -> Result<Box<dyn ChangeTracker>, BackupError>;
 
-    /// Lists all blocks, or those that were published after a number. They include those of each state of the tree
-    /// since `read_at`, which is a time since the machine's start. Returns `None` if the tree has format 1, which has
-    /// no blocks.
+    /// Lists all blocks, or those that were published after a number. Returns `None` if the tree has format 1, which
+    /// has no blocks.
+    ///
+    /// `read_at` is when the caller began to read the tree, as a time since the machine's start. The list includes the
+    /// blocks of the state that it has read. If that is so long ago that some may have been deleted since, this fails.
     fn list_blocks(
         &self,
         published_after: Option<i64>,
@@ -145,7 +153,9 @@ pub const SKEW_MAX_MS: i64 = 10_000;
 /// Returns what this node has to add to its clock to get a time on which a quorum agrees, or `None` if no quorum does.
 /// `others_ms` says how far the clock of each other voter that has answered is ahead of this one.
 pub fn agreed_offset_ms(others_ms: &[i64], voters: usize) -> Option<i64> {
-    let all = || std::iter::once(0).chain(others_ms.iter().copied());
-    let agreeing = |one: &i64| all().filter(|other| (other - one).abs() <= SKEW_MAX_MS).count();
-    all().find(|one| agreeing(one) >= QuorumSet::size(voters))
+    // The candidates are this node's own clock, with the offset 0, and then each other clock.
+    let offsets = || std::iter::once(0).chain(others_ms.iter().copied());
+    let count_agreeing =
+        |offset: &i64| offsets().filter(|other| (other - offset).abs() <= SKEW_MAX_MS).count();
+    offsets().find(|offset| count_agreeing(offset) >= QuorumSet::size(voters))
 }

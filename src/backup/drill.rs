@@ -1,14 +1,20 @@
 //! Tests the backup by a *drill*: it restores databases from the *target*, the bucket or directory, and discards the
-//! result.
+//! result. A follower runs drills regularly, and sends the [`DrillFindings`] to the leader, which uploads damaged data
+//! again.
 //!
-//! A follower runs drills regularly, and sends the [`DrillFindings`] to the leader, which uploads damaged data again. A
-//! drill reads what a restore would read: the newest *moment* (restore point), and each database as of that. The pages
-//! must have the checksum that the cluster had, and SQLite must find no corruption.
+//! [`drill`] takes these steps:
 //!
-//! The *tree*, the database with the cluster's ordinary files, refers to *blocks*, the pieces of large files, which are
-//! numbered in the order in which files first used them. Each drill of the tree reads the new blocks. A drill of all
-//! databases also reads a rotating sample of the others, and one *kept copy* of each database, which belongs to a
-//! daily, weekly, monthly or named state.
+//! 1. It finds the newest *moment*, a restore point that lists the position of each database.
+//! 2. It restores each database as of that moment. The pages must have the checksum that the cluster had, and SQLite
+//!    must find no corruption.
+//! 3. One database, the *tree*, stores the ordinary files, and refers to *blocks*, the pieces of large files. The drill
+//!    reads the blocks that are new since the last drill. A drill of all databases also reads a sample of the older
+//!    ones.
+//! 4. A drill of all databases then checks the *kept copies*, which hold the daily, weekly, monthly and named restore
+//!    points.
+//!
+//! Blocks are numbered in the order in which files first used them. A [`DrillCursor`] in the *catalog*, the backup's
+//! index, has the number of the newest block that was read, and that of the last one that was sampled.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -37,8 +43,8 @@ pub type BlockLister<'a> = &'a dyn Fn(&Path) -> std::io::Result<Vec<(i64, Block)
 #[derive(Clone, Copy)]
 pub struct BlockCheck<'a> {
     pub list: BlockLister<'a>,
-    /// Every block and every kept copy is read, whatever earlier drills have read, and even if only earlier states use
-    /// it.
+    /// Whether every block and every kept copy is read, as for `litefs-py backup drill`. That includes those that
+    /// earlier drills have read, and the blocks that only earlier states use.
     pub reads_all: bool,
 }
 
@@ -67,26 +73,29 @@ pub struct DrillFindings {
     pub cursor: Option<DrillCursor>,
 }
 
-/// Chooses the blocks to read: all that are newer than the cursor, and with `samples` also the next of the older ones,
-/// wrapping around at the end. Returns them with the cursor for the next drill.
+/// Chooses the blocks to read: all that are newer than the cursor, and with `takes_sample` also the next of the older
+/// ones, wrapping around at the end. Returns them with the cursor for the next drill.
 fn choose(
     blocks: &[(i64, Block)],
     cursor: DrillCursor,
-    samples: bool,
+    takes_sample: bool,
 ) -> (Vec<Block>, DrillCursor) {
     let (old, new) =
         blocks.split_at(blocks.partition_point(|(number, _)| *number <= cursor.newest));
     let all_bytes: u64 = blocks.iter().map(|(_, block)| block.bytes).sum();
     let mut left_bytes =
-        if samples { (all_bytes / 100).clamp(SAMPLE_BYTES_MIN, SAMPLE_BYTES_MAX) } else { 0 };
+        if takes_sample { (all_bytes / 100).clamp(SAMPLE_BYTES_MIN, SAMPLE_BYTES_MAX) } else { 0 };
     let (sampled, unsampled) =
         old.split_at(old.partition_point(|(number, _)| *number <= cursor.sampled));
-    let has_room_for = |(_, block): &&(i64, Block)| {
-        let has_room = left_bytes > 0;
-        left_bytes = left_bytes.saturating_sub(block.bytes);
-        has_room
-    };
-    let sample: Vec<_> = unsampled.iter().chain(sampled).take_while(has_room_for).collect();
+    // Continue behind the last sample, until the budget is used up. The last block may exceed it.
+    let mut sample = Vec::new();
+    for numbered_block in unsampled.iter().chain(sampled) {
+        if left_bytes == 0 {
+            break;
+        }
+        left_bytes = left_bytes.saturating_sub(numbered_block.1.bytes);
+        sample.push(numbered_block);
+    }
     let cursor = DrillCursor {
         newest: new.last().map_or(cursor.newest, |(number, _)| *number),
         sampled: sample.last().map_or(cursor.sampled, |(number, _)| *number),
@@ -94,7 +103,8 @@ fn choose(
     (new.iter().chain(sample).map(|(_, block)| *block).collect(), cursor)
 }
 
-/// Checks the blocks of the restored tree. Returns the first damage after it has looked for all.
+/// Reads the chosen blocks of the restored tree. A drill of all databases also checks that all blocks exist. Damage
+/// does not end the check: each unreadable block goes into `findings`, and the first damage is returned at the end.
 fn check_blocks(
     target: &Target,
     blocks: &[(i64, Block)],
@@ -124,8 +134,9 @@ fn check_blocks(
     damage.map_or(Ok(()), Err)
 }
 
-/// Restores all databases, or `only` these, one at a time into the directory `scratch`. On a node, `position_of`
-/// returns its present position of a database, which has to agree with the backup's for the same transaction.
+/// Restores all databases, or `only` these, one at a time into the directory `scratch`. When the drill runs on a node,
+/// `position_of` returns that node's position of a database. At the same transaction id, the node and the backup must
+/// have the same checksum.
 pub fn drill(
     target: &Target,
     catalog: &Catalog,
@@ -140,12 +151,15 @@ pub fn drill(
     let moment = newest_moment(target, catalog, &mut findings);
     // The blocks that the restored tree uses.
     let mut used = Vec::new();
+    // `live` gives each database that was not deleted, with its newest *line*: the directory of its backup files.
     for (name, line) in
         catalog.live().filter(|(name, _)| only.is_none_or(|only| only.contains(*name)))
     {
-        let restored = plan_of(target, catalog, name, moment.as_ref()).and_then(|plan| {
+        // Restore the database, and check its blocks if it is the tree.
+        let restored = plan_database(target, catalog, name, moment.as_ref()).and_then(|plan| {
             if let Some(own) = position_of(name)
-                .filter(|own| own.txid == plan.position.txid && *own != plan.position)
+                && own.txid == plan.position.txid
+                && own != plan.position
             {
                 let why = format!("it results in {}, and this node has {own}", plan.position);
                 return Err(target.damaged(&line.directory(name), why));
@@ -158,6 +172,8 @@ pub fn drill(
             }
             Ok(copy)
         });
+        // Record the result. If the checksum was right, corruption is in the cluster's own data, and another upload
+        // would not help. So only a failed restore puts the database into `damaged`.
         let failure = match &restored {
             Ok(copy) => find_corruption(copy.path())
                 .map(|why| format!("SQLite finds {name} damaged, as the cluster has it: {why}")),
@@ -185,15 +201,16 @@ pub fn drill(
     findings
 }
 
-/// The moment that a restore of everything would take. It records a failure if damage makes that an older one, or if
-/// the moment names a database that is gone from the backup.
+/// Finds the moment that a restore of everything would take. It sets `findings.failure` if a later moment is damaged,
+/// or if the moment names a database that is gone from the backup.
 fn newest_moment(
     target: &Target,
     catalog: &Catalog,
     findings: &mut DrillFindings,
 ) -> Option<Moment> {
+    // Search with all databases needed, and without a time limit. Then check whether a later moment should exist.
     let is_needed = &|_: &_| true;
-    let judged = MomentSearch::new(target, catalog, None, is_needed).and_then(|search| {
+    let checked = MomentSearch::new(target, catalog, None, is_needed).and_then(|search| {
         let (time_ms, positions) = search
             .moment
             .as_ref()
@@ -203,34 +220,38 @@ fn newest_moment(
                 .check_freshness(None)?;
         Ok((search.moment, freshness))
     });
-    let (moment, failure) = match judged {
+    let (moment, failure) = match checked {
         Ok((moment, Freshness::Older(Shortfall::Damaged(why)))) => (moment, Some(why)),
         // Uploads that merely lag are no damage. The status of the backup reports them.
         Ok((moment, _)) => (moment, None),
         Err(error) => (None, Some(error.to_string())),
     };
-    let unknown = moment.iter().flat_map(|moment| &moment.positions);
-    let mut unknown = unknown.filter(|(name, _)| !catalog.databases().contains_key(*name));
-    let lost = unknown.find_map(|(name, at)| Plan::for_moment(target, catalog, name, *at).err());
+    // The drill goes through the catalog's databases, so it would miss one that only the moment names. The catalog may
+    // just be outdated, in which case `Plan::for_moment` finds the database in a newer one.
+    let positions = moment.iter().flat_map(|moment| &moment.positions);
+    let mut unlisted = positions.filter(|(name, _)| !catalog.databases().contains_key(*name));
+    let lost = unlisted
+        .find_map(|(name, position)| Plan::for_moment(target, catalog, name, *position).err());
     findings.failure = failure.or(lost.map(|error| error.to_string()));
     moment
 }
 
-/// Plans a database as a restore of its directory would, which is as of the moment. A restore of the database alone may
-/// need later files, so those are read and checked here.
-fn plan_of(
+/// Lists the files that restore a database as of the moment, as a restore of its directory would. A restore of the
+/// database alone may use later files too, so those are downloaded and checked here.
+fn plan_database(
     target: &Target,
     catalog: &Catalog,
     name: &DatabaseName,
     moment: Option<&Moment>,
 ) -> Result<Plan, BackupError> {
     let newest = Plan::new(target, catalog, name, Wanted::Newest)?;
-    let named = moment.and_then(|moment| moment.positions.get(name));
-    let Some(position) = named.filter(|position| **position != newest.position) else {
+    let in_moment = moment.and_then(|moment| moment.positions.get(name));
+    let Some(position) = in_moment.filter(|position| **position != newest.position) else {
         return Ok(newest);
     };
     let plan = Plan::for_moment(target, catalog, name, *position)?;
-    // The moment may refer to a damaged series of files, which a new full copy has replaced since.
+    // A plan's first file is its full copy. If the newest state has a later one, that is tested. The moment's files may
+    // be the damaged ones that it was uploaded to replace.
     if plan.files.first() != newest.files.first() && plan.time_ms < newest.time_ms {
         return Ok(newest);
     }
@@ -241,7 +262,7 @@ fn plan_of(
 }
 
 /// Checks that all kept copies and their blocks exist, and reads one copy of each database, another one each day.
-/// Returns the first damage after it has looked at all.
+/// Damage does not end the check: it goes into `findings`, and the first is returned at the end.
 fn check_copies(
     target: &Target,
     catalog: &Catalog,
@@ -254,17 +275,18 @@ fn check_copies(
     let stored: BTreeSet<_> = target.storage.list(&kept_directory(), "")?.into_iter().collect();
     let blocks: BTreeSet<_> =
         stored_blocks(target)?.iter().filter_map(|name| Block::id_in(name)).collect();
+    // The number of the day since 1970, which selects the copy to read.
     let day =
         (catalog.summary.midnight_ms.unwrap_or_default() / (24 * HOUR_MS)).unsigned_abs() as usize;
     let mut damage = None;
     for (name, history) in catalog.databases() {
-        for (at, copy) in history.copies.iter().enumerate() {
+        for (index, copy) in history.copies.iter().enumerate() {
             let Some(content) = &copy.content else { continue };
-            let is_read = check.reads_all
-                || at == day % history.copies.len()
-                || !stored.contains(&format!("{}.ltx", content.file));
+            let is_todays_turn = index == day % history.copies.len();
+            // Trying to read a missing file produces the error that reports it.
+            let is_missing = !stored.contains(&format!("{}.ltx", content.file));
             // A damaged copy cannot be uploaded again, so the scheduled drills report it only once.
-            if is_read && (check.reads_all || !content.is_damaged) {
+            if check.reads_all || ((is_todays_turn || is_missing) && !content.is_damaged) {
                 match read_copy(target, content, copy.position) {
                     Err(error) if error.is_damage() => {
                         findings.damaged_copies.push((name.clone(), content.file.clone()));
@@ -273,6 +295,7 @@ fn check_copies(
                     read => read?,
                 }
             }
+            // Missing blocks are also reported only once.
             if check.reads_all || !content.lacks_blocks {
                 match check_list(target, content, &blocks) {
                     Err(error) if error.is_damage() => {

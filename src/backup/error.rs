@@ -145,6 +145,7 @@ pub enum Shortfall {
     Incomplete { since_ms: i64 },
     #[error("the cluster was down or did not reach the target after {}", utc(*since_ms))]
     Outage { since_ms: i64 },
+    /// The database has a later state, which is part of no restore point with the other databases.
     #[error("it has {name} as of {}, but only for a restore by itself", utc(*time_ms))]
     LaterAlone { name: DatabaseName, time_ms: i64 },
     #[error("beyond backup.keep, only daily, weekly, monthly and named states are kept")]

@@ -1,8 +1,9 @@
 //! Stores and reads *blocks*, the immutable pieces of large files, in a backup *target* (a bucket or a directory).
 //!
 //! The cluster keeps its ordinary files in one database, the *tree*, which only refers to the blocks. The tree is
-//! backed up in *lines*, each a full copy with its later changes, and in *kept states*, which outlive the lines. A
-//! block is stored once for all of those, and each has a [`BlockManifest`] that says which blocks it may need.
+//! backed up in *lines*, each a full copy with its later changes, and in *kept states*, the daily, weekly, monthly and
+//! named restore points. A block is stored once for all of those. Each line and each kept state has a [`BlockManifest`]
+//! that says which blocks it may need.
 
 use std::collections::BTreeSet;
 use std::io::Cursor;
@@ -25,9 +26,11 @@ fn path_of(name: &str) -> String {
 /// The name of a block in the target. If that is encrypted, the name does not show the block's hash, by which somebody
 /// could confirm a guess of its content.
 pub fn block_name(target: &Target, block: &Block) -> String {
-    target
-        .disguise(&block.file_name())
-        .map_or_else(|| block.file_name(), |tag| format!("{:016x}-{tag}", block.id))
+    match target.disguise(&block.file_name()) {
+        // The target has a key, and `tag` is a keyed hash of the plain name.
+        Some(tag) => format!("{:016x}-{tag}", block.id),
+        None => block.file_name(),
+    }
 }
 
 /// The names of all blocks in the target.
@@ -56,6 +59,7 @@ pub fn put_block(
 pub fn read_block(target: &Target, block: &Block) -> Result<Content, BackupError> {
     let path = path_of(&block_name(target, block));
     let mut bytes = target.read_all(&path, block.bytes.next_multiple_of(PIECE_BYTES))?;
+    // This removes the padding of an encrypted block.
     bytes.truncate(block.bytes as usize);
     let content = Content::from_bytes(bytes);
     if content.sha256 != block.sha256 {
@@ -70,13 +74,15 @@ pub fn read_block(target: &Target, block: &Block) -> Result<Content, BackupError
 /// Reads and checks a block of which only the name is known. The name has a part of the hash, except in an encrypted
 /// target, where the cipher authenticates the content.
 pub fn check_stored_block(target: &Target, name: &str) -> Result<(), BackupError> {
-    // An upload to a directory has a longer name until it is complete.
+    // A block's name is its id, a dash and 32 hexadecimal digits. A longer name is that of an unfinished upload to a
+    // directory.
     let is_complete = name.split_once('-').is_some_and(|(_, tag)| tag.len() == 32);
     if !is_complete {
         return Ok(());
     }
     let Some(id) = Block::id_in(name) else { return Ok(()) };
     let path = path_of(name);
+    // The block's size is not known here, so the generous limit for the backup's JSON files is used.
     let content = match target.read_all(&path, JSON_BYTES_MAX) {
         // It has expired since it was listed.
         Err(error) if error.is_damage() && !target.has(&path)? => return Ok(()),
@@ -102,7 +108,7 @@ pub fn remove_blocks(target: &Target, names: &[String]) -> Result<(), BackupErro
 /// The blocks that the tree had when one of its lines began, or in a kept state. Its file has a SHA-256, and then 8
 /// bytes for `last_number` and for each id, big-endian.
 pub struct BlockManifest {
-    /// All blocks that were created later have higher ids.
+    /// All blocks that were created later have higher ids than this. The line may use any of those too.
     pub last_number: i64,
     /// The ids of the blocks, in ascending order.
     pub ids: Vec<BlockId>,
@@ -123,11 +129,12 @@ impl BlockManifest {
 
     /// Reads the file, and checks its hash, because needed blocks would be removed on the strength of a damaged list.
     pub fn read(target: &Target, path: &str) -> Result<Self, BackupError> {
-        let mut hash = target.read_all(path, JSON_BYTES_MAX)?;
-        let bytes = hash.split_off(hash.len().min(32));
+        let file = target.read_all(path, JSON_BYTES_MAX)?;
+        let (hash, bytes) = file.split_at(file.len().min(32));
         let mut numbers = bytes.as_chunks().0.iter().copied().map(i64::from_be_bytes);
         match numbers.next() {
-            Some(last_number) if Content::from_bytes(bytes.clone()).sha256 == hash[..] => {
+            // `Content` serves only to compute the SHA-256.
+            Some(last_number) if Content::from_bytes(bytes.to_vec()).sha256 == hash[..] => {
                 Ok(Self { last_number, ids: numbers.collect() })
             }
             _ => Err(target.damaged(path, "its hash is wrong")),

@@ -22,12 +22,13 @@ use litefs_py_base::date::utc;
 use litefs_py_base::{DatabaseName, Position};
 use litefs_py_logic::cluster::BackupClaim;
 
-/// The version of everything in a target. Format 3 has kept states, whose blocks a writer of format 2 would remove. Until
-/// the cluster keeps states, its catalog has nothing that format 2 lacks, and says so.
+/// The version of everything in a target. Format 3 adds kept states. A catalog without any is still written as format
+/// 2, which older versions accept. They have to refuse one with kept states, because they would remove the files that
+/// those need.
 const FORMAT: u32 = 3;
 const FORMAT_WITHOUT_KEPT_STATES: u32 = 2;
 
-/// The distance between two revisions that list all databases. The simulation sees more of them with a short period.
+/// The distance between two revisions that list all databases. Tests use a short one, so that they cross it often.
 const FULL_PERIOD: u64 = if cfg!(test) { 2 } else { 32 };
 
 /// How many directories of a target without a catalog are searched for files of Litestream.
@@ -45,7 +46,7 @@ pub struct Summary {
     pub index: u64,
     /// No time in the catalog is later.
     pub time_ms: i64,
-    /// The time of the newest state that has arrived.
+    /// The time of the newest state of a database that has reached the target.
     pub stored_ms: Option<i64>,
     /// Restores of everything reach back to this time. Lines that were needed only before it may have expired.
     pub horizon_ms: i64,
@@ -61,9 +62,10 @@ pub struct Summary {
     /// The kept states, the oldest first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub kept: Vec<KeptState>,
-    /// The last midnight whose state has been looked for.
+    /// The last midnight for which a leader has tried to add a kept state.
     pub midnight_ms: Option<i64>,
-    /// The midnight as of which kept states have expired. It lags behind `midnight_ms` after a jump of the clocks.
+    /// The time that counts as the present when the ages of kept states are judged. It is normally `midnight_ms`, but
+    /// follows a jump of the clocks only slowly, so that wrong clocks cannot expire all states at once.
     pub expiry_ms: Option<i64>,
 }
 
@@ -71,9 +73,9 @@ pub struct Summary {
 /// them.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DrillCursor {
-    /// Each block up to this one has been read at least once.
+    /// Each block up to this number has been read at least once.
     pub newest: i64,
-    /// The next sample begins after this one.
+    /// The daily drill reads a sample of the older blocks again. The next sample begins after this number.
     pub sampled: i64,
 }
 
@@ -124,6 +126,7 @@ impl Catalog {
         };
         target.check_key(&path(last))?;
         let newest = read_revision(target, last)?;
+        // Start at the last revision that lists all databases. Each later one overrides the entries that it has.
         let mut databases = BTreeMap::new();
         for number in newest.full..last {
             databases.extend(read_revision(target, number)?.databases);
@@ -155,7 +158,7 @@ impl Catalog {
         self.databases.get(name).map_or(&[], |history| &history.copies)
     }
 
-    /// The last kept state up to this time that has been copied out of the lines.
+    /// The last kept state up to this time whose data have been copied, so that it no longer depends on the lines.
     pub(crate) fn kept_before(&self, at_ms: i64) -> Option<&KeptState> {
         self.summary
             .kept
@@ -183,8 +186,8 @@ impl Catalog {
 
     /// The earliest time to which everything can be restored.
     pub fn restorable_from_ms(&self) -> Option<i64> {
-        let first = self.databases.values().filter_map(|history| history.lines.first());
-        first.map(|line| line.began_ms.max(self.summary.horizon_ms)).min()
+        let oldest_lines = self.databases.values().filter_map(|history| history.lines.first());
+        oldest_lines.map(|line| line.began_ms.max(self.summary.horizon_ms)).min()
     }
 
     /// Fails unless the catalog still knows all databases that were there at this time.
@@ -208,15 +211,18 @@ impl Catalog {
         }
     }
 
-    /// Fails with `Displaced` if somebody else has written since, or the catalog is gone.
+    /// Fails with `Displaced` if another leader has written a revision since this one's last, or if the catalog is
+    /// gone. It advances `next` past revisions that this leader turns out to have written itself.
     pub(crate) fn check_claim(&mut self, target: &Target) -> Result<(), BackupError> {
         while target.has(&path(self.next))? {
-            // It may be a write of our own, whose answer was lost.
+            // The revision may be this leader's own, if the storage's answer to that write was lost.
             if read_revision(target, self.next)?.summary.claim != self.summary.claim {
                 return Err(displaced(target));
             }
             self.next += 1;
         }
+        // The last revision has to exist still. Otherwise, the catalog was deleted, or a later leader has removed it as
+        // old.
         match self.next.checked_sub(1) {
             Some(last) if !target.has(&path(last))? => Err(displaced(target)),
             _ => Ok(()),
@@ -228,29 +234,32 @@ impl Catalog {
         // This check also catches most of the races that a storage without conditional writes would let through.
         self.check_claim(target)?;
         let name = path(self.next);
+        // Build the revision.
         let full = self.next - self.next % FULL_PERIOD;
-        let listed = self
-            .databases
-            .iter()
-            .filter(|(name, _)| full == self.next || self.unwritten.contains(*name));
+        let lists_all = full == self.next;
+        let listed =
+            self.databases.iter().filter(|(name, _)| lists_all || self.unwritten.contains(*name));
         let databases = listed.map(|(name, history)| (name.clone(), history.clone())).collect();
         let has_copies = self.databases.values().any(|history| !history.copies.is_empty());
         let keeps_states = has_copies || !self.summary.kept.is_empty();
         let format = if keeps_states { FORMAT } else { FORMAT_WITHOUT_KEPT_STATES };
         let revision = Revision { format, full, summary: self.summary.clone(), databases };
+        // Create its file, which fails if the name is taken.
         if !target.storage.create(&name, &json_file::encode(target, &name, &revision)?)? {
             cov_mark::hit!(catalog_revision_is_taken);
             return Err(displaced(target));
         }
-        // The name is also free if a later leader has used it, and has removed it since. Then there is a later revision.
+        // Creating also succeeds if a later leader has used this number, and has removed that revision as old since. In
+        // that case, a higher number exists.
         let numbers = revisions(target)?;
         if numbers.last().is_some_and(|last| *last > self.next) {
             return Err(displaced(target));
         }
         self.next += 1;
         self.unwritten.clear();
+        // An empty entry was only needed to tell readers that the database has left the catalog.
         self.databases.retain(|_, history| *history != History::default());
-        // The previous period is kept, because a reader may still need it.
+        // Remove old revisions. Those since the full one before the last stay, because a reader may still need them.
         let old = numbers.into_iter().filter(|number| number + FULL_PERIOD < full);
         if let Err(error) = target.storage.remove(&old.map(path).collect::<Vec<_>>()) {
             tracing::warn!(%error, "cannot remove old revisions of the backup's catalog");
@@ -277,9 +286,11 @@ fn revisions(target: &Target) -> Result<Vec<u64>, BackupError> {
 fn read_revision(target: &Target, number: u64) -> Result<Revision, BackupError> {
     let name = path(number);
     let json = target.read_all(&name, JSON_BYTES_MAX)?;
+    // Revisions of old formats have no checksum in front, and are parsed separately.
     if let Some(revision) = old_formats::revision(target, &name, &json)? {
         return Ok(revision);
     }
+    // `decode` verifies the checksum, so `parse` below need not.
     let Format { format } = json_file::decode(target, &name, &json)?;
     if format > FORMAT {
         return Err(BackupError::Newer { place: target.url_of("") });
@@ -294,6 +305,7 @@ fn check_for_litestream(target: &Target) -> Result<(), BackupError> {
         // Somebody else's directory, such as lost+found, need not be readable.
         names.extend(target.storage.list(directory, "").unwrap_or_default());
     }
+    // These are the names of the top directories in Litestream's layouts.
     let version = names.iter().find_map(|name| match name.as_str() {
         "generations" => Some("0.3"),
         "ltx" | "0009" => Some("0.5"),

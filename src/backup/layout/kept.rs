@@ -1,9 +1,10 @@
 //! The catalog's entries for *kept states*: the daily, weekly, monthly and named restore points.
 //!
-//! They outlive the *lines*, the continuous series of a database's backup files, so they are copied out of those. Each
-//! database has a *chain* of *copies*, one for each kept state in which it differs from the one before. The first copy
-//! has all pages, and each later one those that have changed. When no state needs a copy any more, it is merged into
-//! the next one, so the target stores no page that nobody can restore.
+//! The continuous backup stores a database in *lines*, each a full copy with the later changes, and those expire after
+//! `backup.keep`. So the data of a kept state are copied out of the lines. The *catalog*, the backup's index, lists for
+//! each database a *chain* of such *copies*, one for each kept state in which the database differs from the state
+//! before. The first copy has all pages, and each later one those that have changed. When no state needs a copy any
+//! more, it is merged into the next one, so the backup stores no page that nobody can restore.
 
 use std::collections::BTreeSet;
 
@@ -18,7 +19,7 @@ pub enum Stage {
     /// Only the lines have it so far, and they do not expire meanwhile.
     Pending,
     Copied,
-    /// Its moment, the object with the positions of its databases, could not be read when it was to be copied.
+    /// The restore point could not be read when it was to be copied, so this state cannot be restored.
     Lost,
 }
 
@@ -39,6 +40,7 @@ pub struct KeptState {
 }
 
 impl KeptState {
+    /// Whether the cluster is known to have had this state at that time.
     pub fn covers(&self, at_ms: i64) -> bool {
         (self.time_ms..=self.until_ms).contains(&at_ms)
     }
@@ -47,9 +49,12 @@ impl KeptState {
 /// One link of a database's chain, which serves all kept states in a range of time.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeptCopy {
-    /// The states from this time on have the database at this position, and those from `until_ms` on do not.
+    /// This copy serves the kept states from this time on.
     pub from_ms: i64,
+    /// It does not serve those from this time on, in which the database has changed or is gone. `None` means no end
+    /// yet.
     pub until_ms: Option<i64>,
+    /// The transaction id and the checksum of the database in this copy.
     pub position: Position,
     /// This is `None` if the line was damaged when the copy was to be made.
     pub content: Option<CopyContent>,
@@ -59,9 +64,9 @@ pub struct KeptCopy {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[expect(clippy::struct_excessive_bools, reason = "each is a field of the catalog")]
 pub struct CopyContent {
-    /// The name of the files with the checksums of its pages, and with the ids of its blocks.
+    /// The file name, without its extension, of the copy's page checksums and of its list of blocks. It never changes.
     pub id: String,
-    /// The name of the file with its pages, which changes with each merge.
+    /// The file name, without its extension, of the copy's pages. It equals `id` until a merge writes a new file.
     pub file: String,
     /// Whether it has all pages, and not only those that differ from the copy before.
     pub is_whole: bool,
@@ -109,7 +114,8 @@ pub fn kept_directory() -> String {
     format!("{CATALOG_DIRECTORY}/kept")
 }
 
-/// Marks the copy with this file, and those that build on it. The next copy then has all pages.
+/// Marks as damaged the copy whose pages are in `file`, and the later ones up to the next full copy, which depend on
+/// it.
 pub fn mark_damaged(chain: &mut [KeptCopy], file: &str) {
     let mut is_base_damaged = false;
     for content in chain.iter_mut().filter_map(|copy| copy.content.as_mut()) {
@@ -118,11 +124,13 @@ pub fn mark_damaged(chain: &mut [KeptCopy], file: &str) {
     }
 }
 
-/// The index of a copy that no state needs, and that can leave its chain. One that a damaged copy builds on cannot.
+/// The index of a copy that no state needs, and that can leave its chain.
 pub fn find_unneeded(chain: &[KeptCopy], states: &[KeptState]) -> Option<usize> {
-    (0..chain.len()).find(|at| {
-        let next = chain.get(at + 1).and_then(|next| next.content.as_ref());
-        !states.iter().any(|state| chain[*at].is_of(state))
-            && next.is_none_or(|next| next.is_whole || !next.is_damaged)
+    (0..chain.len()).find(|index| {
+        let is_needed = states.iter().any(|state| chain[*index].is_of(state));
+        // If the next copy has only differences, this one has to be merged into it first. Damage makes that impossible.
+        let next = chain.get(index + 1).and_then(|next| next.content.as_ref());
+        let can_leave = next.is_none_or(|next| next.is_whole || !next.is_damaged);
+        !is_needed && can_leave
     })
 }

@@ -30,18 +30,18 @@ pub struct LineInfo {
     pub incarnation: Incarnation,
     /// Restores use this line from this time on, until the next one begins.
     pub began_ms: i64,
-    /// The transaction at which the database was then.
+    /// The database's transaction at `began_ms`, which is the earliest that is restored from this line.
     pub first: Txid,
-    /// The transaction of the full copy. It is earlier than `first` if the copy was taken over from the line before.
+    /// The transaction of the full copy. It is earlier than `first` if the copy was duplicated from the line before.
     pub whole: Txid,
     /// When the full copy was made.
     pub whole_ms: i64,
     /// The line reaches at least this far.
     pub position: Position,
-    /// Whether its writer may have added files beyond `position`.
+    /// Whether a leader is still extending the line, so that it may have files beyond `position`.
     pub is_open: bool,
-    /// Whether another cluster's history may have continued in this line. The database then needs a new line even if it
-    /// does not change.
+    /// Whether this cluster has taken the backup over by force since the line began. The line may then hold another
+    /// cluster's history, so the database needs a new line even if it does not change.
     pub is_stale: bool,
     /// Whether a test restore has failed. The next line then takes nothing from this one.
     pub is_damaged: bool,
@@ -66,7 +66,8 @@ impl LineInfo {
 pub struct History {
     /// Its lines, the oldest first.
     pub lines: Vec<LineInfo>,
-    /// Lines that began before this time have expired, but their files may not be removed yet.
+    /// If this is set, the lines that began before this time have been dropped from `lines`, and their files are still
+    /// to be removed.
     pub given_up_ms: Option<i64>,
     /// Its copies for the daily, weekly, monthly and named states, the oldest first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -94,6 +95,7 @@ impl History {
     pub fn expire(&mut self, horizon_ms: i64) {
         while self.has_expired(horizon_ms) {
             let line = self.lines.remove(0);
+            // A job later removes the files of all lines that began before this time.
             self.given_up_ms = self.lines.first().map(|next| next.began_ms).or(line.ended_ms);
         }
     }
@@ -178,8 +180,8 @@ pub fn header_of(target: &Target, path: &str) -> Result<Header, BackupError> {
     Ok(*decoder.map_err(|error| BackupError::decoding(target.url_of(path), &error))?.header())
 }
 
-/// The transaction id and the checksum that the database had after a file. The checksum is stored in the header's node
-/// id.
+/// The transaction id and the checksum that the database had after a file. Litestream restores only files whose fields
+/// for the database's checksum are 0. So the checksum is stored in the header's node id, which Litestream ignores.
 pub fn position_after(header: &Header) -> Position {
     Position { txid: header.max_txid, checksum: Checksum(header.node_id) }
 }
@@ -208,6 +210,7 @@ pub fn read_sums(
         bytes => bytes?,
     };
     let sums: Vec<u64> = bytes.as_chunks().0.iter().copied().map(u64::from_be_bytes).collect();
+    // A database's checksum is the XOR of those of its pages.
     let total = sums.iter().fold(Checksum(0), |total, sum| total.toggle(Checksum(*sum)));
     Ok((sums.len() == pages as usize && total == checksum).then_some(sums))
 }

@@ -1,20 +1,25 @@
 //! Writes and finds *moments*, the restore points in a backup *target* (a bucket or a directory).
 //!
 //! Each database is uploaded by itself. A moment lists the *positions* (transaction id and checksum) that all of them
-//! had at one entry of the Raft log. It is *partial* if the target lacks some of those states.
+//! had at one entry of the Raft log. It is *partial* if the target lacks some of those states, and *complete*
+//! otherwise.
 //!
-//! Moments are JSON files in `.catalog/moments/<hour>/`, named by their time and their entry. In a cluster with many
-//! databases, a moment lists only what differs from a *base*, a full list that is in the same directory and has its
-//! hash in its name.
+//! Moments are JSON files in `.catalog/moments/<hour>/`, named `<time>-<entry>`, or `<time>-<entry>-partial`. In a
+//! cluster with many databases, a moment lists only what differs from a *base*, a full list of positions that is in the
+//! same directory and has its hash in its name.
+//!
+//! The *catalog* is the target's index. Two of its times matter here: the backup has moments from `moments_since_ms`
+//! on, and the data from before `horizon_ms` may have expired.
 //!
 //! # Rules
 //!
 //! - **Several databases are restored from one moment.** The leader records a moment while no transaction enters the
 //!   log, and uploads it after the states that it refers to. Without this, the upload of the ordinary files could be
 //!   slower than that of a database, and a restored row would name a file that is missing.
-//! - **Moments form a chain.** Each names the one before it, and says how long that one lasted. The [`Head`] does so
-//!   for the last. A restore that finds a hole there fails, and names the state that it has. Without this, a lost
-//!   object or an outage of the target would give an older state, and the restore would report success.
+//! - **Moments form a chain.** Each names the moment before it, and says until when the cluster had that earlier state.
+//!   The [`Head`] says the same of the newest moment. A restore that finds a hole in this chain fails, and names the
+//!   state that it has. Without this, a lost object or an outage of the target would give an older state, and the
+//!   restore would report success.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Cursor;
@@ -62,7 +67,8 @@ pub struct Moment {
     pub exclude: Vec<String>,
     /// The path of the last moment that was written before it.
     pub previous: Option<String>,
-    /// Until this time, the cluster had the state of the moment before, as far as `backup.interval` lets anybody know.
+    /// The cluster had the state of the moment before until this time, give or take one `backup.interval`. A gap from
+    /// here to `time_ms` is an outage of the backup.
     pub previous_until_ms: Option<i64>,
 }
 
@@ -109,9 +115,11 @@ impl MomentWriter {
             previous_until_ms,
         } = moment;
         let directory = format!("{}/{}", hours_directory(), hour_of(time_ms));
+        // A base is removed together with its hour, so a new hour cannot use the old one.
         self.base.take_if(|(path, _)| !path.starts_with(&directory));
         let mut positions = difference(self.base.as_ref().map(|(_, base)| base), &all);
-        // A new base costs its size once, and a long difference costs its size with each moment.
+        // A new base costs its size once, and a long difference costs its size with each moment. As a compromise, the
+        // difference may grow to four times the square root of the number of databases.
         if positions.len() > WITHOUT_BASE_MAX.max(4 * all.len().isqrt()) {
             let json = json_file::to_json(&directory, &all)?;
             let path = format!("{directory}/{}", base_name(&json));
@@ -193,6 +201,7 @@ impl MomentSearch {
         let times = since_ms..=until_ms;
         for hour in hours(target, &times)?.iter().rev() {
             for (time_ms, path) in moments_of(target, hour, &times)?.into_iter().rev() {
+                // After a long run of partial moments, they are skipped by their names, without a download.
                 if path.ends_with(PARTIAL) && skipped.len() >= PARTIAL_READ_MAX {
                     skipped.push((time_ms, SkipReason::Lacks(BTreeSet::new())));
                     continue;
@@ -252,24 +261,30 @@ impl Moment {
         newest_moment(target)?.map(|path| Self::read(target, catalog, &path)).transpose()
     }
 
-    /// The complete or partial moments whose entries are nearest to this one, the nearest first. Damaged ones are left
-    /// out.
+    /// The complete or partial moments that are nearest to the log entry `index`, the nearest first. Damaged ones are
+    /// left out.
     pub fn near_entry(
         target: &Target,
         catalog: &Catalog,
         index: u64,
     ) -> Result<Vec<Self>, BackupError> {
         let times = catalog.summary.moments_since_ms.unwrap_or(i64::MAX)..=i64::MAX;
-        let mut found = Vec::new();
+        // Collect entries and paths from the newest hour backwards, until an hour begins before the wanted entry.
+        let mut candidates = Vec::new();
         for hour in hours(target, &times)?.iter().rev() {
             let paths = moments_of(target, hour, &times)?.into_iter().rev();
-            found.extend(paths.filter_map(|(_, path)| Some((parse_name(&path)?.1, path))));
-            if found.last().is_some_and(|(earliest, _)| *earliest < index) {
+            candidates.extend(paths.filter_map(|(_, path)| {
+                let (_, entry) = parse_name(&path)?;
+                Some((entry, path))
+            }));
+            if candidates.last().is_some_and(|(earliest, _)| *earliest < index) {
                 break;
             }
         }
-        found.sort_by_key(|(its, path)| (its.abs_diff(index), path.ends_with(PARTIAL)));
-        let read = found.iter().take(NEAR_MAX).map(|(_, path)| Self::read(target, catalog, path));
+        // At the same distance, a complete moment comes before a partial one.
+        candidates.sort_by_key(|(entry, path)| (entry.abs_diff(index), path.ends_with(PARTIAL)));
+        let nearest = candidates.iter().take(NEAR_MAX);
+        let read = nearest.map(|(_, path)| Self::read(target, catalog, path));
         read.filter(|moment| !moment.as_ref().is_err_and(BackupError::is_damage)).collect()
     }
 
@@ -295,12 +310,15 @@ impl Moment {
         Ok(None)
     }
 
-    /// Reads a moment. One of an old format has no checksum, so its time and its databases' names are checked instead.
+    /// Downloads and checks a moment.
     fn read(target: &Target, catalog: &Catalog, path: &str) -> Result<Self, BackupError> {
         let json = target.read_all(path, JSON_BYTES_MAX)?;
         let Some(stored) = old_formats::moment(target, path, &json)? else {
+            // This is the present format, whose checksum `decode` verifies.
             return Self::from_stored(target, json_file::decode(target, path, &json)?);
         };
+        // A moment of an old format has no checksum. So its time is compared with its name, and its databases have to
+        // be in the catalog, unless they may have expired from there.
         let moment = Self::from_stored(target, stored)?;
         if Some(moment.time_ms) != time_of(path) {
             return Err(target.damaged(path, "its time is not that of its name"));
@@ -312,7 +330,7 @@ impl Moment {
                     catalog.databases().contains_key(name)
                 })
             };
-            // The moment may be newer than the catalog.
+            // The moment may be newer than the caller's catalog, so a failure is checked against a fresh one.
             check(catalog).or_else(|_| check(&Catalog::read(target)?))?;
         }
         Ok(moment)
@@ -362,10 +380,11 @@ fn parse_name(path: &str) -> Option<(i64, u64)> {
     time_ms.parse().ok().zip(index.parse().ok())
 }
 
-/// Removes the moments that no restore to `horizon_ms` or later needs. The last hour before that stays.
+/// Removes the moments that no restore to `horizon_ms` or later needs.
 pub fn remove_moments(target: &Target, horizon_ms: i64) -> Result<(), BackupError> {
     let mut hours = target.storage.list(&hours_directory(), "")?;
     hours.retain(|hour| hour.parse().is_ok_and(|hour: i64| hour < horizon_ms / HOUR_MS));
+    // The last of these hours stays. If nothing has changed since, it has the moment that was current at `horizon_ms`.
     hours.pop();
     hours.iter().try_for_each(|hour| {
         target.storage.remove_directory(&format!("{}/{hour}", hours_directory()))
@@ -383,7 +402,7 @@ pub struct Head {
     pub claim: BackupClaim,
     /// The path of the moment.
     pub moment: String,
-    /// The cluster had no later state until this time.
+    /// The cluster still had that moment's state at this time.
     pub time_ms: i64,
 }
 

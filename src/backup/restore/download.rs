@@ -3,8 +3,8 @@
 //! A [`Plan`] lists the LTX files for that state: a full copy, and then changes. [`download`] writes their pages in
 //! order, and compares the result with the checksum that the cluster had.
 //!
-//! It periodically writes a bookmark beside the file, and resumes from there after an interruption. Neither is synced:
-//! if the checksum is wrong at the end, the download begins again with an empty file.
+//! It periodically writes a bookmark beside the file, and resumes from there after an interruption. Neither the file
+//! nor the bookmark is synced: if the checksum is wrong after resuming, the download begins again with an empty file.
 
 use std::fs::{self, File, TryLockError};
 use std::io;
@@ -29,7 +29,8 @@ use litefs_py_store::beside;
 /// How many bytes of pages are written between two bookmarks.
 const BOOKMARK_PERIOD_BYTES: usize = 8 << 20;
 
-/// Where a download resumes: in this file of the target, after this page, which ends at this offset.
+/// Where a download resumes: in the LTX `file` of the target, after the page `pgno`, which ends at `offset` in that
+/// file.
 #[derive(Serialize, Deserialize)]
 struct Bookmark {
     file: String,
@@ -102,20 +103,25 @@ impl Download<'_> {
     /// bytes of an earlier attempt it has kept.
     fn resume_or_begin(&mut self) -> Result<u64, BackupError> {
         self.partial.scan().map_err(io_at("reading", self.path))?;
-        let there = self.partial.bytes();
-        if there == self.plan.bytes() && self.partial.checksum() == self.plan.position.checksum {
+        let existing_bytes = self.partial.bytes();
+        if existing_bytes == self.plan.bytes()
+            && self.partial.checksum() == self.plan.position.checksum
+        {
+            // This cuts off an incomplete page at the end, which `scan` does not count.
             self.partial.resize(self.plan.pages).map_err(io_at("writing", self.path))?;
-            return Ok(there);
+            return Ok(existing_bytes);
         }
         let directory = self.path.parent().filter(|directory| directory.is_dir());
-        check_room(directory.unwrap_or(".".as_ref()), self.plan.bytes().saturating_sub(there))?;
+        let needed_bytes = self.plan.bytes().saturating_sub(existing_bytes);
+        check_room(directory.unwrap_or(".".as_ref()), needed_bytes)?;
         if let Ok(json) = fs::read(&self.bookmark_path)
             && let Ok(bookmark) = serde_json::from_slice::<Bookmark>(&json)
-            && let Some(at) = self.plan.files.iter().position(|file| *file == bookmark.file)
+            && let Some(index) = self.plan.files.iter().position(|file| *file == bookmark.file)
         {
-            match self.resume(&bookmark).and_then(|()| self.apply_from(at + 1)) {
+            match self.resume(&bookmark).and_then(|()| self.apply_from(index + 1)) {
+                // The fault may be in the local file or the bookmark, so the download begins anew below.
                 Err(error) if error.is_damage() => {}
-                done => return done.map(|()| there),
+                done => return done.map(|()| existing_bytes),
             }
         }
         self.partial.resize(0).map_err(io_at("writing", self.path))?;
@@ -164,12 +170,13 @@ impl Download<'_> {
                 (self.progress)(self.partial.bytes());
             }
         }
+        // In an LTX header, `commit` is the database's size in pages.
         self.partial.resize(pages.header.commit).map_err(&writing)
     }
 }
 
-/// Overwrites the previous bookmark in place, so that a kill never leaves an empty file. It is padded with spaces,
-/// which cover the end of a longer one.
+/// Overwrites the previous bookmark in place, so that a kill never leaves an empty file. The JSON is padded with spaces
+/// to 1024 bytes, which overwrites the end of a longer bookmark.
 fn write_bookmark(path: &Path, bookmark: &Bookmark) -> std::io::Result<()> {
     let mut options = fs::File::options();
     options.write(true).create(true).truncate(false).custom_flags(libc::O_NOFOLLOW);
@@ -180,7 +187,8 @@ fn write_bookmark(path: &Path, bookmark: &Bookmark) -> std::io::Result<()> {
 /// Pages that follow each other are written together, up to this size.
 const RUN_BYTES_MAX: usize = 1 << 20;
 
-/// A database file while it is restored. It buffers consecutive pages in *runs*.
+/// A database file while it is restored. It collects consecutive pages in a buffer, the *run*, and writes them
+/// together.
 pub struct PartialDatabase {
     file: File,
     page_size: u32,
@@ -219,6 +227,7 @@ impl PartialDatabase {
         Ok(())
     }
 
+    /// Adds a page to the run. The run is written out first if it is full, or if the page does not directly follow it.
     pub fn write(&mut self, pgno: u32, page: &[u8]) -> io::Result<()> {
         let offset = u64::from(pgno - 1) * u64::from(self.page_size);
         if offset != self.run_offset + self.run.len() as u64 || self.run.len() >= RUN_BYTES_MAX {
@@ -257,8 +266,8 @@ impl PartialDatabase {
 
     /// Waits for the writing thread, if there is one, and returns an empty buffer.
     fn join_writer(&mut self) -> io::Result<Vec<u8>> {
-        let joined = self.writer.take().map(JoinHandle::join).transpose();
-        joined.unwrap_or_else(|panic| std::panic::resume_unwind(panic)).unwrap_or(Ok(Vec::new()))
+        let Some(writer) = self.writer.take() else { return Ok(Vec::new()) };
+        writer.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
     }
 
     pub fn resize(&mut self, pages: u32) -> io::Result<()> {
@@ -267,7 +276,7 @@ impl PartialDatabase {
         self.file.set_len(self.bytes())
     }
 
-    /// The checksum of the database.
+    /// The checksum of the database: the XOR of those of its pages, without SQLite's lock page.
     pub fn checksum(&self) -> Checksum {
         let sums = (1..).zip(&self.sums).filter(|(pgno, _)| *pgno != lock_page(self.page_size));
         sums.fold(Checksum(0), |total, (_, sum)| total.toggle(*sum))

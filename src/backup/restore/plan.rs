@@ -5,6 +5,9 @@
 //! the full copy, and then from each level the files that continue it, the highest level first. A missing file is an
 //! error, never an older state.
 //!
+//! For example, transaction 100 may take the full copy at 40, then 41-90 from level 2, 91-98 from level 1, and 99-100
+//! from level 0.
+//!
 //! A state is identified by its *position*, which is its transaction id and checksum.
 
 use super::pages::PageReader;
@@ -16,8 +19,8 @@ use crate::storage::Target;
 use litefs_py_base::date::utc;
 use litefs_py_base::{Checksum, DatabaseName, Position, Txid};
 
-/// Above this size, the size of a database in the last file's header is verified before it is believed. A wrong bit
-/// there would otherwise be reported as a lack of room.
+/// If the last file's header says that the database is larger than this, that size is verified before it is used. A
+/// flipped bit there would otherwise be reported as a lack of disk space.
 const UNCHECKED_BYTES_MAX: u64 = 64 << 20;
 
 /// Which state of a database is to be restored.
@@ -58,6 +61,7 @@ impl Plan {
             Wanted::Newest => i64::MAX,
             Wanted::At(ms) => ms,
             Wanted::Position(txid, checksum) => {
+                // Try each line that began at or before this transaction, the newest first.
                 let mut nearest = None;
                 for line in lines.iter().rev().filter(|line| line.first <= txid) {
                     let plan = Self::in_line(target, database, line, wanted)?;
@@ -72,6 +76,7 @@ impl Plan {
                 return Err(BackupError::NoPosition { name, nearest });
             }
         };
+        // For a time, the line is the last one that had begun by then.
         let Some(line) = lines.iter().rfind(|line| line.began_ms <= until_ms) else {
             return Err(BackupError::TooEarly { name, begins: utc(oldest.began_ms) });
         };
@@ -97,7 +102,7 @@ impl Plan {
         if let Some(plan) = find(catalog)? {
             return Ok(plan);
         }
-        // The moment may be newer than the catalog.
+        // The moment may be newer than the caller's catalog, so a fresh one gets a second try.
         find(&Catalog::read(target)?)?.ok_or_else(|| {
             let why = format!("its state {position} is gone; an earlier time may be intact");
             target.damaged(database.as_str(), why)
@@ -118,6 +123,7 @@ impl Plan {
             let why = format!("its copy of {} could not be made", utc(state.time_ms));
             return Err(target.damaged(database.as_str(), why));
         };
+        // The state needs the last full copy up to its own, and the differences that follow that.
         let mut files = Vec::new();
         for content in chain[..=last].iter().filter_map(|copy| copy.content.as_ref()) {
             if content.is_whole {
@@ -148,20 +154,24 @@ impl Plan {
         wanted: Wanted,
     ) -> Result<Self, BackupError> {
         let directory = line.directory(database);
+        // A line that was copied here from the other kind of storage has other names for its levels.
         let target = &target.for_line(&directory)?;
         let files = match chain(target, &directory, line, wanted) {
-            // The listing of a directory may skip a file that is added meanwhile, and show the next (readdir(3)).
+            // While the leader adds files, a directory's listing may skip one and show the next (readdir(3)). So a gap
+            // is believed only if a second listing has it too.
             Err(BackupError::Gap { .. }) => chain(target, &directory, line, wanted),
             files => files,
         }?;
         let files: Vec<_> = files.iter().map(|file| file.path(target, &directory)).collect();
         let last = files.last().map_or("", String::as_str);
         let header = header_of(target, last)?;
+        // In an LTX header, `commit` is the database's size in pages.
         if u64::from(header.commit) * u64::from(header.page_size) > UNCHECKED_BYTES_MAX {
             check_size(target, last)?;
         }
         let position = position_after(&header);
-        // A file need not say to which database it belongs, so one that was moved here shows only by its checksum.
+        // An LTX file does not name its database. So a file that was moved here from another one shows only by its
+        // checksum.
         if position.txid == line.position.txid && position != line.position {
             let why = format!("it results in {position}, and the catalog has {}", line.position);
             return Err(BackupError::Damaged { place: target.url_of(&directory), why });
@@ -176,8 +186,9 @@ impl Plan {
     }
 }
 
-/// Verifies the number of pages in a file's header. The first page of a database has it at offset 28 ("Database File
-/// Format", 1.3). If the file has no such page with the same number, it is read up to its checksum.
+/// Verifies the number of pages in a file's header. The cheap way is to compare it with offset 28 of the database's
+/// first page ("Database File Format", 1.3). If the file lacks that page, or the numbers differ, the whole file is
+/// read, so that its checksum decides.
 fn check_size(target: &Target, path: &str) -> Result<(), BackupError> {
     let mut pages = PageReader::open(target, path)?;
     let mut page = Vec::new();
@@ -200,29 +211,38 @@ pub fn chain(
         Wanted::At(ms) => Ok(header_of(target, &file.path(target, directory))?.timestamp_ms <= ms),
     };
     let mut chain = vec![FileName::whole(line.whole)];
-    // `reached` is the last transaction in the chain, and `end` the last that the line is known to have.
+    // The last transaction in the chain so far.
     let mut reached = line.whole;
-    let mut end = line.position.txid;
-    // Whether the line continues without a gap after the wanted files.
-    let mut goes_on = false;
+    // The last transaction that the line is known to have, from the catalog or from any file.
+    let mut line_end = line.position.txid;
+    // Whether the first file that is too late for the wanted state connects to the chain. Only the value from the last
+    // pass counts, which is for level 0, because that level has every upload.
+    let mut next_file_connects = false;
     for level in (0..LEVELS).rev() {
         let files = files_of(target, directory, level, reached)?;
-        end = end.max(files.last().map_or(end, |file| file.last));
-        let (early, late) = files.split_at(partition_point(&files, is_wanted)?);
-        // An upload that seemed to fail is repeated from the same transaction to a later one, so the longest such file
-        // counts.
-        let mut begin = reached;
-        for file in early.chunk_by(|a, b| a.first == b.first).filter_map(<[_]>::last) {
+        line_end = line_end.max(files.last().map_or(line_end, |file| file.last));
+        let (early_enough, too_late) = files.split_at(partition_point(&files, is_wanted)?);
+        // An upload that seemed to fail may have arrived, and was repeated from the same transaction to a later one. So
+        // several files can begin alike, and the longest of them is taken.
+        let longest_files =
+            early_enough.chunk_by(|a, b| a.first == b.first).filter_map(<[_]>::last);
+        let mut reached_before_last_file = reached;
+        for file in longest_files {
             if file.follows(reached) {
                 chain.push(*file);
-                begin = reached;
+                reached_before_last_file = reached;
                 reached = file.last;
             }
         }
-        goes_on = late.first().is_some_and(|file| file.follows(reached) || file.follows(begin));
+        // The next file either follows the chain, or is a longer repetition of the chain's last file.
+        next_file_connects = too_late
+            .first()
+            .is_some_and(|file| file.follows(reached) || file.follows(reached_before_last_file));
     }
+    // A chain may end before the line does only because the next file is too late, or because it has the exact
+    // transaction. Otherwise, a file is missing.
     let is_exact = matches!(wanted, Wanted::Position(txid, _) if txid == reached);
-    if reached < end && !goes_on && !is_exact {
+    if reached < line_end && !next_file_connects && !is_exact {
         cov_mark::hit!(restore_finds_a_gap);
         return Err(BackupError::Gap { place: target.url_of(directory), after: reached.0 });
     }
@@ -235,8 +255,15 @@ fn partition_point(
     is_wanted: impl Fn(&FileName) -> Result<bool, BackupError>,
 ) -> Result<usize, BackupError> {
     let mut failure = None;
+    // After the first error, the search runs to its end without further requests, and its result is discarded.
     let count = files.partition_point(|file| {
-        failure.is_none() && is_wanted(file).map_err(|error| failure = Some(error)).unwrap_or(false)
+        if failure.is_some() {
+            return false;
+        }
+        is_wanted(file).unwrap_or_else(|error| {
+            failure = Some(error);
+            false
+        })
     });
     failure.map_or(Ok(count), Err)
 }

@@ -1,8 +1,8 @@
 //! Implements the backup's [`Storage`] on S3, or on another service with its API, over blocking HTTP.
 //!
-//! A `name` is the path of a file within the backup, and its key is that behind the prefix from the URL. Each request
-//! is signed, and is retried with back-off after a transient failure. A download that breaks off continues with a range
-//! request. Large files are uploaded and copied in multipart uploads.
+//! A `name` is the path of a file within the backup. Its S3 key is the prefix from the URL, followed by the name. Each
+//! request is signed, and is retried with back-off after a transient failure. A download that breaks off continues with
+//! a range request. Large files are uploaded and copied in multipart uploads.
 
 use std::fmt::{Display, Write as _};
 use std::io::{self, Read, SeekFrom};
@@ -53,7 +53,8 @@ pub struct Bucket {
     agent: Agent,
     address: Address,
     settings: BackupTarget,
-    /// If this is set, requests are retried for minutes, as a restore wants, and it is told about the failures.
+    /// If this is set, as during a restore, requests are retried for minutes, and the callback is told about the
+    /// failures.
     on_outage: Option<OutageCallback>,
 }
 
@@ -98,17 +99,17 @@ impl Bucket {
     }
 
     /// Signs and sends a request for a file, or for the bucket if `name` is empty, and retries transient failures.
-    /// Returns the last response, whatever its status. `query` has to be sorted by its keys, and `more` has further
-    /// headers.
+    /// Returns the last response, whatever its status. `query` has to be sorted by its keys, for the signature.
     fn send(
         &self,
         method: &'static str,
         name: &str,
         query: &[(&str, &str)],
-        more: &[(&'static str, String)],
+        extra_headers: &[(&'static str, String)],
         mut content: Payload<'_>,
     ) -> Result<Response<Body>, BackupError> {
         let failed = |why: String| self.failed("requesting", name, &why);
+        // Build the parts of the request that AWS Signature Version 4 covers.
         let key = if name.is_empty() { String::new() } else { self.key(name) };
         let path = format!("{}/{}", self.address.root, percent_encode_path(&key));
         let pair = |(key, value): &(&str, &str)| {
@@ -127,7 +128,7 @@ impl Bucket {
         headers.extend(credentials.token.clone().map(|token| ("x-amz-security-token", token)));
         // A bucket with Object Lock takes no upload without this, and no bucket takes a removal without it.
         headers.extend(md5.map(|md5| ("content-md5", md5)));
-        headers.extend_from_slice(more);
+        headers.extend_from_slice(extra_headers);
         headers.sort_unstable();
         let request = Request {
             method,
@@ -138,21 +139,27 @@ impl Bucket {
         };
         let signed = credentials.sign(&request, &self.address.region, &time);
         let url = format!("{}{path}?{query}", self.address.origin);
+        // Send it until there is a final answer, or no retry is left.
         let mut retries = Retries::new();
         loop {
             let request = Builder::new().method(method).uri(&url).header("authorization", &signed);
             let request =
                 headers.iter().fold(request, |all, (name, value)| all.header(*name, value));
-            // A file's content is left to the caller to stream. The flag says whether the response calls for a retry.
-            let answer = self.run_with(request, &mut content).and_then(|answer| {
+            // A file's content is left to the caller to stream, and any other body is read here. Each response is
+            // paired with whether it calls for a retry.
+            let answer = self.send_once(request, &mut content).and_then(|answer| {
                 let is_file = method == "GET" && !name.is_empty() && answer.status().is_success();
                 if is_file { Ok((answer, false)) } else { read_whole(answer) }
             });
-            let is_transient = answer.as_ref().map_or_else(is_transient_error, |answer| answer.1);
+            let is_transient = match &answer {
+                Ok((_, calls_for_retry)) => *calls_for_retry,
+                Err(error) => is_transient_error(error),
+            };
             let why = || match &answer {
                 Ok((answer, _)) => failed(format!("the storage answered {}", answer.status())),
                 Err(error) => failed(error.to_string()),
             };
+            // `back_off` sleeps before the next attempt, or returns false if there is none.
             if !is_transient || !retries.back_off(self.on_outage.as_ref(), &why()) {
                 let failure = |error| failed(format!("{error}{}", certificate_advice(&error)));
                 return answer.map(|(answer, _)| answer).map_err(failure);
@@ -161,7 +168,7 @@ impl Bucket {
     }
 
     /// Sends a request once.
-    fn run_with(
+    fn send_once(
         &self,
         request: Builder,
         content: &mut Payload<'_>,
@@ -182,6 +189,7 @@ impl Bucket {
         self.text_or_failure(name, answer).map_err(|refusal| refusal.error)
     }
 
+    /// Like [`Self::text`], but the error also says whether the bucket is missing.
     fn text_or_failure(
         &self,
         name: &str,
@@ -214,7 +222,7 @@ impl Bucket {
 
     /// Lists the keys with a prefix that come after `after`, without the prefix. With a delimiter, it lists only the
     /// files and directories directly below the prefix.
-    fn names(
+    fn list_keys(
         &self,
         prefix: &str,
         after: &str,
@@ -232,6 +240,7 @@ impl Bucket {
                 ("prefix", prefix),
                 ("start-after", &after),
             ];
+            // Parameters without a value are left out.
             let query: Vec<_> = query.into_iter().filter(|(_, value)| !value.is_empty()).collect();
             let answer = self.send("GET", "", &query, &[], Payload::Nothing)?;
             let text = self.text("", answer)?;
@@ -260,7 +269,7 @@ impl Bucket {
 
     /// Writes a file by a multipart upload. `send_part` gets the query and the range of each part, and returns its
     /// `ETag`.
-    fn in_parts(
+    fn write_in_parts(
         &self,
         name: &str,
         len: u64,
@@ -292,7 +301,7 @@ impl Bucket {
         })
     }
 
-    /// The text of an XML element in an answer.
+    /// The text of the XML element `field` in a successful answer about the file `name`.
     fn field(
         &self,
         name: &str,
@@ -309,7 +318,7 @@ impl Bucket {
 
     /// Begins to read a range of a file. Returns `None` if there is no such file.
     fn get(&self, name: &str, range: &Range<u64>) -> Result<Option<Reader>, BackupError> {
-        let range = (*range != ALL).then(|| ("range", bytes_of(range)));
+        let range = (*range != ALL).then(|| ("range", range_header(range)));
         let answer = self.send("GET", name, &[], range.as_slice(), Payload::Nothing)?;
         let status = answer.status();
         if status.is_success() {
@@ -322,10 +331,10 @@ impl Bucket {
         let is_missing = match status {
             StatusCode::NOT_FOUND => !refusal.is_missing_bucket,
             // S3 gives this answer for a missing file to somebody who may not list the whole bucket. A listing with the
-            // key as its prefix decides: the file itself appears as an empty name.
+            // key as its prefix decides. `list_keys` strips the prefix, so the file itself appears as an empty string.
             StatusCode::FORBIDDEN => self
-                .names(&self.key(name), "", "/")
-                .is_ok_and(|rests| !rests.iter().any(String::is_empty)),
+                .list_keys(&self.key(name), "", "/")
+                .is_ok_and(|suffixes| !suffixes.iter().any(String::is_empty)),
             _ => false,
         };
         if is_missing { Ok(None) } else { Err(refusal.error) }
@@ -365,7 +374,7 @@ impl Storage for Bucket {
             "" => self.key(""),
             directory => self.key(directory) + "/",
         };
-        let mut names = self.names(&prefix, after, "/")?;
+        let mut names = self.list_keys(&prefix, after, "/")?;
         names.retain(|name| !name.is_empty() && name.as_str() > after);
         names.sort_unstable();
         Ok(names)
@@ -374,7 +383,7 @@ impl Storage for Bucket {
     fn put(&self, name: &str, content: &mut dyn Content, time_ms: i64) -> Result<(), BackupError> {
         let len = content.seek(SeekFrom::End(0)).map_err(io_at("reading", name.as_ref()))?;
         if len > PART_BYTES {
-            return self.in_parts(name, len, time_ms, |query, range| {
+            return self.write_in_parts(name, len, time_ms, |query, range| {
                 let answer = self.send("PUT", name, query, &[], Payload::Part(content, range))?;
                 self.header(name, answer, "etag")
             });
@@ -387,6 +396,7 @@ impl Storage for Bucket {
     fn create(&self, name: &str, bytes: &[u8]) -> Result<bool, BackupError> {
         let condition = [("if-none-match", "*".to_owned())];
         let mut answer = self.send("PUT", name, &[], &condition, Payload::Bytes(bytes))?;
+        // A service without conditional writes gets a plain one, which cannot notice that the name is taken.
         if answer.status() == StatusCode::NOT_IMPLEMENTED {
             answer = self.send("PUT", name, &[], &[], Payload::Bytes(bytes))?;
         }
@@ -402,8 +412,8 @@ impl Storage for Bucket {
         let head = self.send("HEAD", from, &[], &[], Payload::Nothing)?;
         let len = self.header(from, head, "content-length")?.parse().unwrap_or_default();
         if len > PART_BYTES {
-            return self.in_parts(to, len, time_ms, |query, range| {
-                let headers = [source.clone(), ("x-amz-copy-source-range", bytes_of(&range))];
+            return self.write_in_parts(to, len, time_ms, |query, range| {
+                let headers = [source.clone(), ("x-amz-copy-source-range", range_header(&range))];
                 self.field(to, self.send("PUT", to, query, &headers, Payload::Bytes(b""))?, "ETag")
             });
         }
@@ -438,7 +448,7 @@ impl Storage for Bucket {
     }
 
     fn remove_directory(&self, directory: &str) -> Result<(), BackupError> {
-        let names = self.names(&(self.key(directory) + "/"), "", "")?;
+        let names = self.list_keys(&(self.key(directory) + "/"), "", "")?;
         let names: Vec<String> = names.iter().map(|name| format!("{directory}/{name}")).collect();
         self.remove(&names)
     }
@@ -481,6 +491,7 @@ impl Read for Download {
             if !retries.back_off(self.bucket.on_outage.as_ref(), &why) {
                 return Err(error);
             }
+            // Request the rest. If the file is gone by now, the original error is returned.
             self.body =
                 self.bucket.get(&self.name, &self.rest).map_err(io::Error::other)?.ok_or(error)?;
         }
@@ -494,7 +505,7 @@ fn timestamp(time_ms: i64) -> [(&'static str, String); 1] {
 }
 
 /// A range as HTTP writes it (RFC 9110, 14.1.2).
-fn bytes_of(range: &Range<u64>) -> String {
+fn range_header(range: &Range<u64>) -> String {
     match range.end {
         u64::MAX => format!("bytes={}-", range.start),
         end => format!("bytes={}-{}", range.start, end - 1),
@@ -506,7 +517,7 @@ fn part_of<'a>(file: &'a mut dyn Content, range: &Range<u64>) -> io::Result<impl
     Ok(Read::take(file, range.end - range.start))
 }
 
-/// The SHA-256 of a body in hexadecimal, and its MD5 in Base64 unless it is empty.
+/// The SHA-256 of a body in hexadecimal, and its MD5 in Base64. An empty body has no MD5.
 fn digests(content: &mut Payload<'_>) -> io::Result<(String, Option<String>)> {
     let mut body: Box<dyn Read> = match content {
         Payload::Part(file, range) => Box::new(part_of(*file, range)?),

@@ -1,14 +1,20 @@
 //! Encrypts the files of a backup before they leave the machine, and decrypts any range of them.
 //!
-//! A file is `LFPYENC1`, a random salt of 32 bytes, and chunks of 64 KiB that are sealed with ChaCha20-Poly1305 (RFC
-//! 8439). Its key comes by HKDF-SHA256 (RFC 5869) from the key file's text, the salt, and the last part of the file's
-//! name. The nonce is the chunk's number. The last chunk is shorter than the others, and may be empty: so a reader
-//! notices a file that was truncated.
+//! [`Sealer`] encrypts and [`Opener`] decrypts. An encrypted file has this layout:
 //!
-//! The salt also binds the file to its database, so that a file that was moved to another one is refused. It has 16
-//! random bytes, 8 that mark it as bound, and 8 that depend on its directory; the last two parts are HMACs. A salt
-//! without the mark is all random, and binds nothing. A *line* is a directory with one full copy of a database and its
-//! later changes.
+//! ```text
+//! "LFPYENC1" | salt (32 bytes) | chunk 0 | chunk 1 | ... | last chunk
+//! salt:        16 random bytes | mark (8 bytes) | directory tag (8 bytes)
+//! ```
+//!
+//! Each chunk has 64 KiB of content, sealed with ChaCha20-Poly1305 (RFC 8439), and its nonce is its number. The last
+//! chunk is shorter than the others, and may be empty, so a reader notices a file that was truncated. The file's key
+//! comes by HKDF-SHA256 (RFC 5869) from the key file's text, the salt, and the last part of the file's name.
+//!
+//! Files of different databases can have the same last part. So the salt *binds* the file to its directory, and a file
+//! that was moved to another database is refused. The directory tag is an HMAC of the random bytes and the directory.
+//! The mark is an HMAC of the random bytes alone, and says that the tag has to be checked. A salt without a valid mark
+//! is taken as 32 random bytes, and binds nothing.
 
 use std::io::{self, Read, Write};
 use std::ops::Range;
@@ -25,6 +31,7 @@ use litefs_py_base::{hex, text};
 
 pub const MAGIC: &[u8; 8] = b"LFPYENC1";
 const RANDOM_BYTES: usize = 16;
+/// The size of the mark, and of the directory tag.
 const TAG_BYTES: usize = 8;
 const SALT_BYTES: usize = RANDOM_BYTES + 2 * TAG_BYTES;
 pub const HEADER_BYTES: u64 = (MAGIC.len() + SALT_BYTES) as u64;
@@ -68,9 +75,10 @@ impl Key {
     /// Fails if a file with this salt was written for another directory.
     fn check_directory(&self, name: &str, salt: &[u8]) -> io::Result<()> {
         let expected = self.salt(name, salt.get(..RANDOM_BYTES).unwrap_or_default());
-        if salt != expected
-            && expected.get(..SALT_BYTES - TAG_BYTES).is_some_and(|mark| salt.starts_with(mark))
-        {
+        // The random bytes and the mark are the salt without its last tag.
+        let has_mark =
+            expected.get(..SALT_BYTES - TAG_BYTES).is_some_and(|start| salt.starts_with(start));
+        if has_mark && salt != expected {
             let why = "it belongs to another database or line, and was moved here";
             return Err(io::Error::new(io::ErrorKind::InvalidData, why));
         }
@@ -86,16 +94,21 @@ impl Key {
     }
 }
 
-/// The directory that a file is bound to, which is that of its line. The storage duplicates a full copy (level 9) and
-/// its `sums` from one line to the next, so these are bound to the database. The files in `.catalog` need no binding,
-/// because no two of them have the same name.
+/// The directory that a file is bound to.
+///
+/// Most files are in `<database>/<line>/<level>/`. A *line* has one full copy of the database and its later changes.
+/// The level is `ltx/N` in a directory, and `000N` in a bucket. The order of the arms matters.
 fn bound_directory(name: &str) -> String {
     let parts: Vec<&str> = name.split('/').collect();
     let directory = match &parts[..] {
+        // These files need no binding, because no two of them have the same name.
         [".catalog", ..] => &[],
+        // The storage duplicates a full copy (level 9) and its page checksums from one line to the next. So they are
+        // bound only to the database.
         [database @ .., _, "sums"]
         | [database @ .., _, "ltx", "9", _]
         | [database @ .., _, "0009", _] => database,
+        // Files with changes are bound to their line.
         [line @ .., "ltx", _, _] | [line @ .., _, _] => line,
         _ => &[],
     };
@@ -129,15 +142,15 @@ pub struct Sealer<W: Write> {
 
 impl<W: Write> Sealer<W> {
     pub fn new(mut file: W, name: &str, key: Option<&Key>) -> io::Result<Self> {
-        let begin = |key: &Key| {
+        let mut file_key = None;
+        if let Some(key) = key {
             let mut random = [0; RANDOM_BYTES];
             SystemRandom::new().fill(&mut random).map_err(|_| failed())?;
             let salt = key.salt(name, &random);
             file.write_all(&[MAGIC.as_slice(), &salt].concat())?;
-            key.of_file(name, &salt)
-        };
-        let key = key.map(begin).transpose()?;
-        Ok(Self { file, key, number: 0, chunk: Vec::new() })
+            file_key = Some(key.of_file(name, &salt)?);
+        }
+        Ok(Self { file, key: file_key, number: 0, chunk: Vec::new() })
     }
 
     fn write_chunk(&mut self) -> io::Result<()> {
@@ -214,6 +227,7 @@ impl<R: Read> Opener<R> {
 
 impl<R: Read> Read for Opener<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        // Only a full chunk has a successor. After the short last one, the cursor returns 0.
         if self.chunk.position() == CHUNK_BYTES {
             self.read_chunk()?;
         }

@@ -73,7 +73,7 @@ impl Storage for Directory {
         self.check()?;
         let path = self.path(directory);
         let entries = match fs::read_dir(&path) {
-            Err(error) if is_no_directory(&error) => return Ok(Vec::new()),
+            Err(error) if is_absent(&error) => return Ok(Vec::new()),
             entries => entries.map_err(io_at("reading", &path))?,
         };
         let mut names = Vec::new();
@@ -93,6 +93,7 @@ impl Storage for Directory {
 
     fn create(&self, name: &str, mut bytes: &[u8]) -> Result<bool, BackupError> {
         let path = self.prepare(name)?;
+        // Moves the temporary file to its name, unless that is taken.
         let give_name =
             |from: &Path| match renameat_with(CWD, from, CWD, &path, RenameFlags::NOREPLACE) {
                 // The file system lacks this flag, as NFS does (rename(2)). A link replaces nothing either.
@@ -127,7 +128,8 @@ impl Storage for Directory {
     fn read(&self, name: &str, range: Range<u64>) -> Result<Option<Reader>, BackupError> {
         let path = self.path(name);
         let mut file = match File::open(&path) {
-            Err(error) if is_no_directory(&error) => return self.check().map(|()| None),
+            // A missing file is reported as such only if the top directory is there, and so its disk is mounted.
+            Err(error) if is_absent(&error) => return self.check().map(|()| None),
             file => file.map_err(io_at("opening", &path))?,
         };
         file.seek(SeekFrom::Start(range.start)).map_err(io_at("reading", &path))?;
@@ -137,7 +139,7 @@ impl Storage for Directory {
     fn remove(&self, names: &[String]) -> Result<(), BackupError> {
         for path in names.iter().map(|name| self.path(name)) {
             match fs::remove_file(&path) {
-                Err(error) if !is_no_directory(&error) => {
+                Err(error) if !is_absent(&error) => {
                     return Err(io_at("removing", &path)(error));
                 }
                 _ => {}
@@ -149,7 +151,7 @@ impl Storage for Directory {
     fn remove_directory(&self, directory: &str) -> Result<(), BackupError> {
         let path = self.path(directory);
         match fs::remove_dir_all(&path) {
-            Err(error) if !is_no_directory(&error) => return Err(io_at("removing", &path)(error)),
+            Err(error) if !is_absent(&error) => return Err(io_at("removing", &path)(error)),
             _ => {}
         }
         if let Some((parent, _)) = directory.rsplit_once('/') {
@@ -188,6 +190,6 @@ fn write(
 
 /// Whether the error means that nothing has this name, or that a part of the path is a file, which somebody else has
 /// put there.
-fn is_no_directory(error: &io::Error) -> bool {
+fn is_absent(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory)
 }

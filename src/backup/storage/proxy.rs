@@ -89,16 +89,17 @@ impl SharedDirectory {
     }
 }
 
-/// Whether a name can belong to a backup: it is below `.catalog` or `.litefs-files`, or in a directory of a database's
-/// files, whose name begins with a date.
+/// Whether a name can belong to a backup. It has to be below `.catalog` or `.litefs-files`, or in a *line*. That is a
+/// directory with backup files of one database, and has a name such as `2026-11-29T12-00-00.000Z-5f3a9c01`.
 fn is_of_backup(name: &str) -> bool {
     let is_line = |part: &str| {
         part.split_once("Z-").is_some_and(|(time, _)| {
             time.contains('T') && time.chars().all(|it| it.is_ascii_digit() || "T-.".contains(it))
         })
     };
-    let is_own = [".catalog", ".litefs-files"].iter().any(|top| Path::new(name).starts_with(top));
-    (is_own || name.split('/').any(is_line)) && !name.split('/').any(|part| part == "..")
+    let is_internal =
+        [".catalog", ".litefs-files"].iter().any(|top| Path::new(name).starts_with(top));
+    (is_internal || name.split('/').any(is_line)) && !name.split('/').any(|part| part == "..")
 }
 
 /// The user's side of the proxy. It cannot write.
@@ -180,6 +181,7 @@ impl Pieces {
         let Some(piece) = self.proxy.read(&self.name, start, end - start)? else {
             return Ok(false);
         };
+        // An empty piece means that the file has ended, so nothing is left to fetch.
         self.unfetched.start = if piece.is_empty() { end } else { start + piece.len() as u64 };
         self.piece = Cursor::new(piece);
         Ok(true)

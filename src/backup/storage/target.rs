@@ -37,8 +37,8 @@ impl Target {
         Self::with_key(storage, settings)
     }
 
-    /// Opens a target in a directory for a user who may not read it, so that the node reads the files. They are
-    /// decrypted here.
+    /// Opens a target in a directory that the user may not read. All reads go through the `proxy` to the node, which
+    /// owns the files. They are decrypted in this process.
     pub fn through(settings: &BackupTarget, proxy: Arc<dyn Proxy>) -> Result<Self, BackupError> {
         let directory = Directory::from_url(&settings.url)?;
         Self::with_key(Arc::new(Proxied { directory, proxy }), settings)
@@ -55,13 +55,20 @@ impl Target {
         Self { level_names: storage.level_names(), storage, key: None }
     }
 
-    /// The same target, with the level names that this *line* uses, the directory with one full copy of a database and
-    /// its changes. A line may have been copied here from the other kind of storage.
+    /// The same target, with the level names that the *line* in `directory` uses.
+    ///
+    /// A line has one full copy of a database and its changes, in one subdirectory for each level. Those are named like
+    /// `ltx/9` in a directory and like `0009` in a bucket, and a line may have been copied from one kind to the other.
     pub(crate) fn for_line(&self, directory: &str) -> Result<Self, BackupError> {
-        let found = self.storage.list(directory, "")?;
+        // Every line has this level, so the first part of its path tells the kind.
+        const FULL_COPY_LEVEL: u8 = 9;
+        let entries = self.storage.list(directory, "")?;
         let is_used = |names: &LevelNames| {
-            found.iter().any(|name| names.directory(9).split('/').next() == Some(name))
+            entries
+                .iter()
+                .any(|name| names.directory(FULL_COPY_LEVEL).split('/').next() == Some(name))
         };
+        // The storage's own kind is tried first.
         let all = [self.level_names, LevelNames::OfDirectory, LevelNames::OfBucket];
         Ok(Self {
             level_names: all.into_iter().find(is_used).unwrap_or(self.level_names),
@@ -157,6 +164,7 @@ impl Target {
         self.storage.read(name, range)?.ok_or_else(|| self.damaged(name, "it is gone"))
     }
 
+    /// Reads all that is left in `reader`. `name` is for the error.
     fn to_end(&self, name: &str, mut reader: Reader) -> Result<Vec<u8>, BackupError> {
         let mut bytes = Vec::new();
         reader

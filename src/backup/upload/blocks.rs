@@ -1,8 +1,9 @@
 //! Uploads *blocks*, the immutable pieces of large files, and removes those that the backup no longer needs.
 //!
-//! The *tree*, the database with the cluster's ordinary files, only refers to the blocks. It is backed up in *lines*,
-//! each a full copy with the later changes, and in *kept states*, which outlive the lines. A block is *published* once
-//! a file has used it.
+//! The *tree*, the database with the cluster's ordinary files, only refers to the blocks. The backup has the tree in
+//! *lines*, each a full copy with the later changes, and in copies for the daily, weekly, monthly and named restore
+//! points (*kept states*). The backup's index, the *catalog*, lists both. Each block is stored only once, and each line
+//! or copy has a [`BlockManifest`] of the blocks that it may need.
 //!
 //! # Rules
 //!
@@ -31,12 +32,13 @@ const THREADS_MAX: usize = 4;
 /// The blocks that were not sent, because no node provided them. The other files are backed up without them.
 pub type Skipped = BTreeSet<BlockId>;
 
-/// Uploads these blocks in parallel, and returns those that are lost. The caller sends the tree afterwards, so that the
-/// stored tree names no block that never arrives.
+/// Uploads these blocks in parallel, and returns those that it had to skip. The caller sends the tree afterwards, so
+/// that the stored tree names no block that is still on its way.
 pub fn send_blocks(context: &UploadContext, blocks: &[&Block]) -> Result<Skipped, BackupError> {
     let next = AtomicUsize::new(0);
     let skipped = Mutex::new(Skipped::new());
-    let send_next = || {
+    // Each thread runs this, and takes blocks from the shared list until none is left.
+    let send_remaining = || {
         while let Some(block) = blocks.get(next.fetch_add(1, Ordering::Relaxed)) {
             let sent = context.cluster.read_block(block).and_then(|content| {
                 let Some(content) = content else {
@@ -45,40 +47,46 @@ pub fn send_blocks(context: &UploadContext, blocks: &[&Block]) -> Result<Skipped
                 };
                 put_block(&context.target, block, &content, context.cluster.now_ms())
             });
+            // After a failure, the index is moved to the end, so that the other threads stop too.
             sent.inspect_err(|_| next.store(blocks.len(), Ordering::Relaxed))?;
         }
         Ok(())
     };
     std::thread::scope(|scope| {
-        let spawn =
-            |_| std::thread::Builder::new().name("backup".into()).spawn_scoped(scope, send_next);
+        let spawn = |_| {
+            std::thread::Builder::new().name("backup".into()).spawn_scoped(scope, send_remaining)
+        };
+        // This thread is one of the senders, so it does no harm if others cannot be started.
         let threads: Vec<_> =
             (1..THREADS_MAX.min(blocks.len())).map(spawn).filter_map(Result::ok).collect();
-        let own = send_next();
-        let busy = || Err(BackupError::Busy(DatabaseName::tree()));
-        threads
-            .into_iter()
-            .fold(own, |all, thread| all.and(thread.join().unwrap_or_else(|_| busy())))
+        let mut outcome = send_remaining();
+        // All threads are joined, and the first error counts. A panic becomes `Busy`, so that the upload is retried.
+        for thread in threads {
+            let sent =
+                thread.join().unwrap_or_else(|_| Err(BackupError::Busy(DatabaseName::tree())));
+            outcome = outcome.and(sent);
+        }
+        outcome
     })?;
     Ok(skipped.into_inner())
 }
 
-/// Sends the published blocks of a list that the target lacks, or has in a damaged copy.
+/// Sends the blocks of `list` that the target lacks, or whose stored copy is `damaged`.
 pub fn send_missing(
     context: &UploadContext,
     list: &BlockList,
     damaged: &BTreeSet<BlockId>,
 ) -> Result<Skipped, BackupError> {
     let stored = stored_blocks(&context.target)?;
-    let published =
-        list.blocks.iter().filter(|(published, _)| *published > 0).map(|(_, block)| block);
+    // A block gets its number when a file first uses it. Until then, it has 0, and the backup does not need it.
+    let used = list.blocks.iter().filter(|(number, _)| *number > 0).map(|(_, block)| block);
     let is_needed = |block: &&Block| {
         damaged.contains(&block.id) || !stored.contains(&block_name(&context.target, block))
     };
-    send_blocks(context, &published.filter(is_needed).collect::<Vec<_>>())
+    send_blocks(context, &used.filter(is_needed).collect::<Vec<_>>())
 }
 
-/// Uploads the blocks that a new line of the tree needs, and their list.
+/// Uploads the blocks that a new line of the tree needs, and then the line's manifest.
 pub fn begin_line(
     context: &UploadContext,
     line: &LineInfo,
@@ -86,6 +94,7 @@ pub fn begin_line(
     damaged: &BTreeSet<BlockId>,
 ) -> Result<Skipped, BackupError> {
     let skipped = send_missing(context, list, damaged)?;
+    // `list.pin` has the ids of all listed blocks.
     BlockManifest { last_number: list.last_number, ids: list.pin.to_vec() }.put(
         &context.target,
         &BlockManifest::path(line),
@@ -94,8 +103,9 @@ pub fn begin_line(
     Ok(skipped)
 }
 
-/// Removes the blocks that no retained state of the tree may need, provided that the catalog still has this leader's
-/// `claim`. The catalog is read after the blocks are listed, so that no block of a later writer is among them.
+/// Removes the blocks that no retained state of the tree may need. It does nothing unless the catalog still has
+/// `claim`, the token of this leader. The catalog is read after the blocks are listed, so that no block of a later
+/// leader is among them.
 pub fn remove_unneeded(context: &UploadContext, claim: BackupClaim) -> Result<(), BackupError> {
     let target = &context.target;
     let tree = DatabaseName::tree();
@@ -104,7 +114,8 @@ pub fn remove_unneeded(context: &UploadContext, claim: BackupClaim) -> Result<()
         return Ok(());
     }
     let catalog = Catalog::read(target)?;
-    // Without a line of its own history, nothing protects the blocks that this leader is sending.
+    // Blocks that are being uploaded right now are protected only by the manifest of the newest line, which covers all
+    // later blocks. So that line must exist, and must not be stale, which means left by another cluster.
     let has_own_line =
         catalog.live_line(&tree).is_some_and(|line| line.has_blocks && !line.is_stale);
     if catalog.summary.claim != claim || !has_own_line {
@@ -114,9 +125,10 @@ pub fn remove_unneeded(context: &UploadContext, claim: BackupClaim) -> Result<()
     let of_lines = lines.filter(|line| line.has_blocks).map(BlockManifest::path);
     let of_copies =
         catalog.copies(&tree).iter().filter_map(|copy| copy.content.as_ref()?.blocks_path());
+    // `names` began as all stored blocks. Each manifest takes out those that have to stay.
     for path in of_lines.chain(of_copies) {
-        let first = BlockManifest::read(target, &path)?;
-        names.retain(|name| Block::id_in(name).is_some_and(|id| !first.may_need(id)));
+        let manifest = BlockManifest::read(target, &path)?;
+        names.retain(|name| Block::id_in(name).is_some_and(|id| !manifest.may_need(id)));
     }
     remove_blocks(target, &names)
 }

@@ -2,12 +2,18 @@
 //! alone.
 //!
 //! The target's *catalog* is its index, a series of numbered revisions. It lists the *lines* of each database, each a
-//! full copy with the later changes. To *claim* the catalog, a leader stores a new token, its [`Claim`], on a quorum,
-//! and writes it into the next revision. So a later leader can tell whether the last writer belonged to its own
-//! cluster.
+//! full copy with the later changes. To *claim* the catalog, a leader stores a new random token, a [`BackupClaim`], on
+//! a quorum, and writes it into the next revision. The next leader reads that token, and [`claim`] decides by it:
 //!
-//! A clone of the cluster knows the same claims. It is refused if the backup has anything that the clone lacks. If not,
-//! the original finds itself displaced while it still leads, and takes the catalog back for good.
+//! | The catalog's claim is | The leader |
+//! |---|---|
+//! | known to this cluster | continues the backup, unless that has transactions that the cluster lacks (a *fork*) |
+//! | that of the cluster from which this one was restored | continues the backup if the original is gone |
+//! | unknown | refuses, unless it takes the catalog *by force*, after which each database gets a new line |
+//!
+//! A clone of the cluster knows the same claims. So it can claim the catalog if it has all that the backup has. The
+//! original's leader then finds an unknown claim in the middle of its term, and takes the catalog back by force. The
+//! clone does not know that new claim, and is refused from then on.
 //!
 //! # Rules
 //!
@@ -41,8 +47,8 @@ pub struct ClaimState {
     /// The lineage of the catalog that this leader had earlier in its term. The lineage is a random number that changes
     /// only when a catalog is taken by force, so a foreign claim with the same lineage is that of a clone.
     pub lineage: Option<u64>,
-    /// The claim of a failed attempt, which is reused. With a new claim for each attempt, the nodes would soon forget
-    /// the one in the catalog.
+    /// The claim of a failed attempt, which the next attempt reuses. The nodes remember only a limited number of
+    /// claims. With a new one for each attempt, they would soon forget the one that is in the catalog.
     pub unused: Option<BackupClaim>,
 }
 
@@ -64,34 +70,46 @@ pub fn claim(
         Err(BackupError::NoCatalog { .. }) => (Catalog::default(), true),
         catalog => (catalog?, false),
     };
+    // A quorum confirms that this node still leads, and says which claims this cluster knows.
     let claims = cluster.confirm()?;
-    let found = catalog.summary.clone();
-    let is_own = claims.knows(found.claim);
-    let takes_back = !is_own && claim_state.lineage == Some(found.lineage);
+
+    // Decide whose catalog this is.
+    let previous = catalog.summary.clone();
+    let is_known = claims.knows(previous.claim);
+    let takes_back_from_clone = !is_known && claim_state.lineage == Some(previous.lineage);
     // A claim is abandoned if it is from before `litefs-py recover`, whose operator has given up later transactions.
-    let by_force =
-        is_new || takes_back || claim_state.takes_over || claims.is_abandoned(found.claim);
-    if !by_force && !is_own {
-        return Err(BackupError::OtherCluster { place: target.url_of(""), name: found.cluster });
+    let by_force = is_new
+        || takes_back_from_clone
+        || claim_state.takes_over
+        || claims.is_abandoned(previous.claim);
+    if !by_force && !is_known {
+        return Err(BackupError::OtherCluster { place: target.url_of(""), name: previous.cluster });
     }
-    let may_continue = !by_force
-        && claims.restored_ms(found.claim).is_none()
-        && catalog.live().any(|(_, line)| line.is_open);
+    // This is set if the present cluster was made by restoring this backup.
+    let restored_ms = claims.restored_ms(previous.claim);
+    // A line is open if the last leader was still adding to it. That leader may yet hand it over to this one.
+    let may_get_handover =
+        !by_force && restored_ms.is_none() && catalog.live().any(|(_, line)| line.is_open);
+
+    // Find out how far the backup really reaches, and check that this cluster's history continues it.
     close_lines(target, &mut catalog)?;
     let committed = cluster.committed();
-    match claims.restored_ms(found.claim) {
-        _ if by_force => {}
-        Some(restored_ms) => check_original_is_gone(context, &catalog, restored_ms)?,
-        None if claims.is_forked(found.claim) || is_ahead(&catalog, &committed) => {
-            cluster.store_claims(BackupClaims::from_fork(found.claim))?;
+    if !by_force {
+        if let Some(restored_ms) = restored_ms {
+            check_original_is_gone(context, &catalog, restored_ms)?;
+        } else if claims.is_forked(previous.claim) || is_ahead(&catalog, &committed) {
+            // The fork is stored on a quorum, because `is_ahead` would miss it once this cluster has committed more.
+            cluster.store_claims(BackupClaims::from_fork(previous.claim))?;
             return Err(BackupError::Fork { place: target.url_of("") });
         }
-        None => {}
     }
     let now_ms = check_clock(context, &catalog)?;
+
+    // Prepare and write the next revision. `moments_since_ms` is the time from which the backup has restore points.
     catalog.summary.moments_since_ms.get_or_insert(now_ms.max(catalog.summary.time_ms));
     catalog.summary.addresses = cluster.addresses();
-    // The lines may have another history, so each database gets a new one, and earlier test restores prove nothing.
+    // After a claim by force, the lines may hold another history. Marking them as stale gives each database a new line.
+    // The results of earlier test restores (drills) prove nothing any more.
     if by_force {
         catalog.summary.lineage = rand::random();
         catalog.summary.drill = None;
@@ -103,18 +121,21 @@ pub fn claim(
         }
     }
     catalog.summary.cluster = cluster.name();
-    catalog.summary.claim = claim_state.unused.map_or_else(|| cluster.new_claim(), Ok)?;
+    catalog.summary.claim = match claim_state.unused {
+        Some(unused) => unused,
+        None => cluster.new_claim()?,
+    };
     claim_state.unused = Some(catalog.summary.claim);
     catalog.summary.index = committed.index;
     catalog.write(target)?;
     *claim_state = ClaimState { lineage: Some(catalog.summary.lineage), ..ClaimState::default() };
-    if takes_back {
+    if takes_back_from_clone {
         tracing::error!(
             url = target.url_of(""),
             "a clone of this cluster had claimed the backup, and is refused from now on; give it a target of its own"
         );
     }
-    Ok(Claimed { catalog, predecessor: may_continue.then_some(found.claim) })
+    Ok(Claimed { catalog, predecessor: may_get_handover.then_some(previous.claim) })
 }
 
 /// Fails unless a leader could use this target: it is read, and a small file is created, read and removed. Whose backup
@@ -158,6 +179,8 @@ fn check_original_is_gone(
     restored_ms: i64,
 ) -> Result<(), BackupError> {
     let own = context.cluster.addresses();
+    // The catalog has the addresses of the original's members. Those that the restored cluster has taken over prove
+    // nothing.
     let mut theirs = catalog.summary.addresses.iter().filter(|address| !own.contains(address));
     let why = if catalog.summary.stored_ms.is_some_and(|ms| ms > restored_ms) {
         "which has written to it since".to_owned()
@@ -172,35 +195,42 @@ fn check_original_is_gone(
 /// Whether the backup has something that this cluster has not committed.
 fn is_ahead(catalog: &Catalog, committed: &Committed) -> bool {
     let is_line_ahead = |(name, line): (_, &LineInfo)| {
-        committed.databases.get(name).is_some_and(|own| {
-            let is_same_incarnation = !line.is_stale && own.incarnation == line.incarnation;
+        committed.databases.get(name).is_some_and(|in_cluster| {
+            // Positions can be compared only within one incarnation, which lasts until the database is deleted.
+            let is_same_incarnation = !line.is_stale && in_cluster.incarnation == line.incarnation;
+            // The line has later transactions, or the same transaction id with another checksum.
             is_same_incarnation
-                && own.position.txid <= line.position.txid
-                && own.position != line.position
+                && in_cluster.position.txid <= line.position.txid
+                && in_cluster.position != line.position
         })
     };
     catalog.summary.index > committed.index || catalog.live().any(is_line_ahead)
 }
 
-/// Records in the catalog how far the last leader's open lines really reach, and closes them. It may have uploaded
-/// files after its last revision.
+/// Records in the catalog how far the last leader's open lines really reach, and closes them. That leader may have
+/// uploaded files after its last revision.
 fn close_lines(target: &Target, catalog: &mut Catalog) -> Result<(), BackupError> {
     let open: Vec<_> = catalog.live().filter(|(_, line)| line.is_open).collect();
-    let look = |lines: &[(&DatabaseName, &LineInfo)]| -> Result<Vec<_>, BackupError> {
-        let one = |(name, line): &(&DatabaseName, &LineInfo)| match last_header(target, name, line)
-        {
-            Err(error) if !error.is_damage() => Err(error),
-            header => Ok(((*name).clone(), header)),
-        };
-        lines.iter().map(one).collect()
+    // Returns each database with the result of `last_header`. Damage concerns only that one line, so it stays in the
+    // inner result. Any other error fails the whole claim.
+    let read_headers = |lines: &[(&DatabaseName, &LineInfo)]| -> Result<Vec<_>, BackupError> {
+        let mut headers = Vec::new();
+        for (name, line) in lines {
+            match last_header(target, name, line) {
+                Err(error) if !error.is_damage() => return Err(error),
+                header => headers.push(((*name).clone(), header)),
+            }
+        }
+        Ok(headers)
     };
+    // Each line takes requests to the target, so the lines are shared among threads.
     let shares = open.chunks(open.len().div_ceil(THREADS_MAX).max(LINES_PER_THREAD_MIN));
-    let found: Result<Vec<_>, _> = std::thread::scope(|scope| {
-        let threads: Vec<_> = shares.map(|lines| scope.spawn(|| look(lines))).collect();
+    let headers_by_share: Result<Vec<_>, _> = std::thread::scope(|scope| {
+        let threads: Vec<_> = shares.map(|lines| scope.spawn(|| read_headers(lines))).collect();
         let joined = threads.into_iter().map(std::thread::ScopedJoinHandle::join);
-        joined.map(|found| found.unwrap_or_else(|panic| std::panic::resume_unwind(panic))).collect()
+        joined.map(|share| share.unwrap_or_else(|panic| std::panic::resume_unwind(panic))).collect()
     });
-    for (name, header) in found?.into_iter().flatten() {
+    for (name, header) in headers_by_share?.into_iter().flatten() {
         catalog.change_line(&name, |line| {
             line.is_open = false;
             line.is_damaged |= header.is_err();
@@ -222,6 +252,8 @@ fn last_header(
 ) -> Result<Option<Header>, BackupError> {
     let directory = line.directory(name);
     let target = &target.for_line(&directory)?;
-    let last = files_of(target, &directory, 0, line.position.txid)?.pop();
+    // Level 0 has one file for each upload, so it reaches furthest.
+    let level = 0;
+    let last = files_of(target, &directory, level, line.position.txid)?.pop();
     last.map(|file| header_of(target, &file.path(target, &directory))).transpose()
 }

@@ -1,15 +1,22 @@
-//! The background jobs that write and remove the copies of *kept states*, the daily, weekly, monthly and named restore
+//! The background jobs that write and remove the data of *kept states*, the daily, weekly, monthly and named restore
 //! points.
 //!
-//! A kept state has to outlive the *lines*, the continuous series of each database's backup files. So each database has
-//! a *chain* of copies: a full one, and then the pages that differ in each later state. The *catalog*, the index of the
-//! backup, lists them. The jobs read only the backup, so they hold back no writer, and each state has been restored
-//! once before it is kept.
+//! The continuous backup expires after `backup.keep`, so a kept state needs its own *copy* of each database. The copies
+//! of one database form a *chain*, which the *catalog*, the index of the backup, lists:
+//!
+//! ```text
+//! state:  Monday      Tuesday, Wednesday          Thursday
+//! copy:   all pages   pages changed since Monday  pages changed since Tuesday
+//! ```
+//!
+//! Here the database did not change on Wednesday, so one copy serves two states. [`Copying`] appends the copies for new
+//! states, and takes those of expired states out of the chains. [`sweep`] removes their files later. The jobs read only
+//! the backup, so they hold back no writer, and each state has been restored once before it is kept.
 //!
 //! # Rules
 //!
-//! - **An expiring copy is merged.** Before a copy leaves its chain, the next one gets the pages that it has from it.
-//!   Without this, the expiry of a daily state would break all later ones.
+//! - **An expiring copy is merged.** When Monday's copy leaves the chain, Tuesday's copy first gets the pages that only
+//!   Monday's has. Without this, the expiry of a daily state would break all later ones.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -31,15 +38,16 @@ use litefs_py_base::{Checksum, DatabaseName, Position, Txid};
 use litefs_py_logic::cluster::BackupClaim;
 use litefs_py_logic::ltx::{Header, WalSpan, lock_page, page_checksum};
 
-/// The job that brings the chains in line with the kept states. Its fields are what it has done so far, which the
-/// leader enters into the catalog afterwards.
+/// The job that makes the chains match the kept states. Its fields are what it has done so far, which the leader enters
+/// into the catalog afterwards.
 #[derive(Default)]
 pub struct Copying {
     /// The chains that have changed.
     pub chains: BTreeMap<DatabaseName, Vec<KeptCopy>>,
-    /// The new stages of states, by their times.
+    /// The outcome for each pending state, `Copied` or `Lost`, by the state's time.
     pub stages: BTreeMap<i64, Stage>,
-    /// The damage that it has met.
+    /// The damage that the job has found in the backup, in the same form in which a test restore (a *drill*) reports
+    /// it.
     pub findings: DrillFindings,
 }
 
@@ -53,9 +61,10 @@ impl Copying {
             self.stages.insert(state.time_ms, stage);
         }
         for name in catalog.databases().keys() {
-            while let Some(at) = find_unneeded(self.chain(&catalog, name), states) {
+            // A failed merge marks the next copy as damaged. `find_unneeded` then skips this copy, so the loop ends.
+            while let Some(index) = find_unneeded(self.chain(&catalog, name), states) {
                 let chain = self.chain_mut(&catalog, name);
-                if let Err(error) = drop_copy(context, chain, at) {
+                if let Err(error) = drop_copy(context, chain, index) {
                     self.note_damage(error)?;
                 }
             }
@@ -89,7 +98,9 @@ impl Copying {
         time_ms: i64,
     ) -> Result<Stage, BackupError> {
         let target = &context.target;
-        let search = MomentSearch::until(target, catalog, time_ms, &|_| true)?;
+        // The backup's record of the positions that all databases had in this state is called a moment.
+        let needs_every_database = &|_: &DatabaseName| true;
+        let search = MomentSearch::until(target, catalog, time_ms, needs_every_database)?;
         let Some(moment) = search.moment.filter(|moment| moment.time_ms == time_ms) else {
             let why = format!("the restore point of {} cannot be read", utc(time_ms));
             return self.note_damage(target.damaged("", why)).map(|()| Stage::Lost);
@@ -98,20 +109,12 @@ impl Copying {
             catalog.databases().keys().chain(moment.positions.keys()).collect::<BTreeSet<_>>()
         {
             let last = self.chain(catalog, name).last().cloned();
-            let open = last.as_ref().filter(|last| last.until_ms.is_none());
+            // `None` means that the database does not exist in this state.
             let position = moment.positions.get(name).copied();
-            // The chain needs nothing if its last copy is still current and intact, or if this very state has tried it
-            // already.
-            let is_there = match open {
-                Some(open) => {
-                    Some(open.position) == position
-                        && (open.intact_content().is_some() || open.from_ms == time_ms)
-                }
-                None => position.is_none(),
-            };
-            if is_there {
+            if is_up_to_date(last.as_ref(), position, time_ms) {
                 continue;
             }
+            // If the backup is too damaged for a copy, the chain gets an entry without content, which records the loss.
             let mut copy = None;
             if let Some(position) = position {
                 let content = match write_copy(context, catalog, name, position, last.as_ref()) {
@@ -124,6 +127,7 @@ impl Copying {
                 };
                 copy = Some(KeptCopy { from_ms: time_ms, until_ms: None, position, content });
             }
+            // The copy before serves no state from this time on.
             let chain = self.chain_mut(catalog, name);
             if let Some(last) = chain.last_mut() {
                 last.until_ms.get_or_insert(time_ms);
@@ -134,7 +138,20 @@ impl Copying {
     }
 }
 
-/// Restores a state of a database from its lines, and stores the pages that differ from the last copy.
+/// Whether a chain whose last copy is `last` needs no change for the state of `time_ms`, in which the database has this
+/// `position`.
+fn is_up_to_date(last: Option<&KeptCopy>, position: Option<Position>, time_ms: i64) -> bool {
+    // The last copy has an end time if the database has been deleted since.
+    let Some(current) = last.filter(|last| last.until_ms.is_none()) else {
+        return position.is_none();
+    };
+    // A damaged copy is replaced for each new state. But if an earlier run of the job has made it for this same state,
+    // the state has had its attempt.
+    let is_for_this_state = current.from_ms == time_ms;
+    Some(current.position) == position && (current.intact_content().is_some() || is_for_this_state)
+}
+
+/// Restores a state of a database from the continuous backup, and uploads the pages that differ from the `last` copy.
 fn write_copy(
     context: &UploadContext,
     catalog: &Catalog,
@@ -142,6 +159,7 @@ fn write_copy(
     position: Position,
     last: Option<&KeptCopy>,
 ) -> Result<CopyContent, BackupError> {
+    // Restore the database into a temporary file, and compute the checksum of each page.
     let target = &context.target;
     let plan = Plan::for_moment(target, catalog, name, position)?;
     let Plan { page_size, pages, .. } = plan;
@@ -149,19 +167,23 @@ fn write_copy(
     let reading = io_at("reading", restored.path());
     let file = File::open(restored.path()).map_err(&reading)?;
     let sums = sums_of(&file, &plan).map_err(&reading)?;
-    // The checksums of the last copy's pages. Without them, this becomes a full copy.
-    let mut before = None;
-    // A file that begins with the first transaction has all pages (LTX spec: `IsSnapshot`).
+
+    // Get the checksums of the last copy's pages. Without them, this becomes a full copy. A state at transaction 1
+    // always does, because an LTX file that begins there must have all pages (LTX spec: `IsSnapshot`).
+    let mut last_sums = None;
     if let Some(last) = last
         && let Some(content) = last.intact_content()
         && content.page_size == page_size
         && position.txid > Txid(1)
     {
-        before = read_sums(target, &content.sums_path(), content.pages, last.position.checksum)?;
+        last_sums = read_sums(target, &content.sums_path(), content.pages, last.position.checksum)?;
     }
     let time_ms = context.cluster.now_ms();
+    // A name of the time and a random number, as the directories of the continuous backup have too. `id` names the
+    // files with the copy's checksums and blocks for good. `file` names the one with its pages, which each merge
+    // replaces.
     let id = new_line_name(time_ms);
-    let is_whole = before.is_none();
+    let is_whole = last_sums.is_none();
     let content = CopyContent {
         file: id.clone(),
         id,
@@ -172,17 +194,22 @@ fn write_copy(
         lacks_blocks: false,
         is_damaged: false,
     };
-    // The tree, the database of ordinary files, also gets a list of the blocks of its large files, so that those stay.
+    // The *tree*, the database that stores the ordinary files, refers to *blocks*, the pieces of large files. Its copy
+    // gets a list of those blocks, which keeps them from being removed.
     if let Some(path) = content.blocks_path() {
         let stored = stored_blocks(target)?;
         let used = context.cluster.blocks_of(restored.path()).map_err(&reading)?;
-        // A block that the cluster had lost is reported by the cluster, and never reached the target.
+        // A block that no node could provide never reached the target. The cluster reports that loss itself.
         let used = used.iter().filter(|(_, block)| stored.contains(&block_name(target, block)));
         let ids: BTreeSet<_> = used.map(|(_, block)| block.id).collect();
+        // A manifest also protects all blocks with ids above `last_number`. A copy never gains blocks, so that is the
+        // maximum.
         BlockManifest { last_number: i64::MAX, ids: ids.into_iter().collect() }
             .put(target, &path, time_ms)?;
     }
-    let changed = differing_pages(&before.unwrap_or_default(), &sums);
+
+    // Upload the pages that differ, and then the checksums, with which the next copy will compare.
+    let changed = differing_pages(&last_sums.unwrap_or_default(), &sums);
     let mut numbers = changed.iter().filter(|pgno| *pgno != lock_page(page_size));
     let mut next_page = |page: &mut Vec<u8>| {
         let Some(pgno) = numbers.next() else { return Ok(None) };
@@ -209,7 +236,7 @@ fn sums_of(file: &File, plan: &Plan) -> std::io::Result<Vec<u64>> {
     (1..=plan.pages).map(sum).collect()
 }
 
-/// The LTX header of a copy. Only a full one may begin at transaction 1. The node id holds the database's checksum.
+/// The LTX header of a copy. Only a full copy may begin at transaction 1, so all others claim to begin at 2.
 fn header_for(content: &CopyContent, position: Position, time_ms: i64) -> Header {
     Header {
         page_size: content.page_size,
@@ -217,21 +244,23 @@ fn header_for(content: &CopyContent, position: Position, time_ms: i64) -> Header
         min_txid: Txid(if content.is_whole { 1 } else { 2 }),
         max_txid: position.txid,
         timestamp_ms: time_ms,
+        // Litestream restores only files without checksums of the database. So those fields stay 0, and the checksum
+        // goes into the node id, which Litestream ignores.
         pre_apply: Checksum(0),
         node_id: position.checksum.0,
         wal: WalSpan::default(),
     }
 }
 
-/// Takes a copy out of its chain, after merging it into the next one if that builds on it. If either is damaged, both
-/// stay, and the next one is marked.
+/// Takes the copy at `index` out of its chain, after merging it into the next copy if that has only differences. If
+/// either copy turns out to be damaged, both stay, and the next one is marked as damaged.
 fn drop_copy(
     context: &UploadContext,
     chain: &mut Vec<KeptCopy>,
-    at: usize,
+    index: usize,
 ) -> Result<(), BackupError> {
     if let Some([KeptCopy { content: Some(older), .. }, KeptCopy { position, content: next, .. }]) =
-        chain.get_mut(at..at + 2)
+        chain.get_mut(index..index + 2)
         && let Some(newer) = next.as_mut().filter(|newer| !newer.is_whole)
     {
         cov_mark::hit!(expiring_copy_is_merged);
@@ -246,7 +275,7 @@ fn drop_copy(
             }
         }
     }
-    chain.remove(at);
+    chain.remove(index);
     Ok(())
 }
 
@@ -265,15 +294,18 @@ fn merge(
     let mut new = PageReader::open(target, &newer.pages_path())?;
     let (mut old_page, mut new_page) = (Vec::new(), Vec::new());
     let (mut old_pgno, mut new_pgno) = (old.next(&mut old_page)?, new.next(&mut new_page)?);
-    // This merges two sorted streams, and skips the old pages that were replaced or truncated. Both files are read to
-    // their ends, where their checksums are, before the result is sent.
+    // This merges two streams that are sorted by page number. A number of `None` means that its stream has ended. Both
+    // files are read to their ends, where their checksums are, before the result is sent.
     let mut next_page = |page: &mut Vec<u8>| loop {
         if old_pgno.is_some_and(|pgno| pgno > content.pages || Some(pgno) == new_pgno) {
+            // The old page was truncated or replaced. Skip it.
             old_pgno = old.next(&mut old_page)?;
         } else if old_pgno.is_some_and(|old| new_pgno.is_none_or(|new| old < new)) {
+            // The old page comes first. Return it, and read the next old one.
             std::mem::swap(page, &mut old_page);
             return Ok(std::mem::replace(&mut old_pgno, old.next(&mut old_page)?));
         } else {
+            // The new page comes first, or both streams have ended.
             std::mem::swap(page, &mut new_page);
             return Ok(std::mem::replace(&mut new_pgno, new.next(&mut new_page)?));
         }
@@ -286,13 +318,20 @@ fn merge(
         content.pages.into(),
         &mut next_page,
     );
-    // A damaged page number can fail the encoder before the file's checksum is reached, so the inputs are checked first.
-    merged.or_else(|error| old.finish().and(new.finish()).and(Err(error)))?.send(target)?;
+    if merged.is_err() {
+        // A damaged page number can fail the encoder before an input's checksum is reached. So both inputs are read to
+        // their ends, and an error there is returned in place of the encoder's.
+        let (old_check, new_check) = (old.finish(), new.finish());
+        old_check?;
+        new_check?;
+    }
+    merged?.send(target)?;
     Ok(content)
 }
 
-/// Removes the files and blocks of the copies that the catalog has dropped, provided that it still has this leader's
-/// `claim`. The catalog is read after the files are listed, so that no file of a later leader is among them.
+/// Removes the files and blocks of the copies that the catalog has dropped. It does nothing unless the catalog still
+/// has `claim`, the token of this leader. The catalog is read after the files are listed, so that no file of a later
+/// leader is among them.
 pub fn sweep(context: &UploadContext, claim: BackupClaim) -> Result<(), BackupError> {
     let target = &context.target;
     let directory = kept_directory();

@@ -1,9 +1,11 @@
-//! The slow parts of the backup, which the leader runs concurrently on threads of their own. No job changes the
-//! *catalog*, the index of the backup. The [session](super::session) does that when a job returns.
+//! The slow parts of the backup, which the leader runs concurrently on threads of their own.
 //!
-//! Most jobs upload a database's changes to its *line*, the directory in the *target* (a bucket or a directory) that
-//! has its full copy and the later LTX files. The others remove what has expired, or copy the states that are kept for
-//! longer. A job's `claim` is the token of its leader, by which it checks that this one still owns the backup.
+//! The *target*, a bucket or a directory, stores each database in *lines*. A line is a directory with one full copy,
+//! and LTX files with the later changes. Most jobs upload a database's changes to its newest line. The others remove
+//! what has expired, or copy the restore points that are kept for longer.
+//!
+//! The [session](super::session) creates a [`Job`], a thread calls [`Job::run`], and the job goes back to the session
+//! with its results in its fields. Only the session enters those into the *catalog*, the index of the backup.
 //!
 //! # Rules
 //!
@@ -18,7 +20,7 @@ use std::sync::Arc;
 
 use super::blocks::remove_unneeded;
 use super::copying::{Copying, sweep};
-use super::line::Line;
+use super::line::LineWriter;
 use crate::cluster::{Cluster, DatabaseVersion, Pause, ReadTransaction};
 use crate::error::{BackupError, io_at};
 use crate::layout::{FileName, LineInfo, began_ms_of, remove_moments};
@@ -30,7 +32,8 @@ use litefs_py_logic::cluster::BackupClaim;
 use litefs_py_logic::ltx::{Header, LitestreamEncoder, WalSpan, lock_page};
 use litefs_py_store::PageSet;
 
-/// One piece of work for one thread.
+/// One piece of work for one thread. A `claim` is the token of the job's leader. The job compares it with the catalog's
+/// before it removes files that a later leader might need.
 pub enum Job {
     Upload(Box<Upload>),
     /// Removes the lines that began before a time, including those that never came into the catalog. The blocks of large
@@ -46,7 +49,7 @@ pub enum Job {
     },
     /// Writes and merges the copies of the daily, weekly, monthly and named states.
     Copying(Box<Copying>),
-    /// Removes the files of such copies that the catalog has dropped.
+    /// Removes the files of the copies that `Copying` has dropped from the catalog.
     Sweep {
         claim: BackupClaim,
     },
@@ -57,27 +60,30 @@ pub struct Upload {
     pub database: DatabaseName,
     /// The state that the target has to reach at least.
     pub wanted: DatabaseVersion,
-    /// The line to extend. After the job, it is the line that has the database.
-    pub line: Option<Line>,
-    /// The database's last line in the catalog, if a new line may reuse its full copy.
-    pub before: Option<LineInfo>,
-    /// Whether the last leader has handed `before` over, so that the job may continue that line.
+    /// The state for extending the database's open line, if this leader has that. After the job, it is the writer of
+    /// the line that has received the upload.
+    pub writer: Option<LineWriter>,
+    /// The database's newest line in the catalog, if a new line may reuse its full copy.
+    pub previous_line: Option<LineInfo>,
+    /// Whether the last leader has handed `previous_line` over, so that the job may continue that line itself.
     pub is_handed_over: bool,
     /// The latest time in the catalog. New files get a later one.
-    pub floor_ms: i64,
-    /// The blocks of large files that have to be sent again, although the target has them.
+    pub latest_catalog_ms: i64,
+    /// The blocks (pieces of large files) that are damaged in the target, and have to be sent again.
     pub damaged_blocks: BTreeSet<BlockId>,
-    /// If this is set, the job also tries the blocks that the cluster had lost, and so answers the request with this
-    /// number.
+    /// If this is set, the job also retries the blocks that were skipped because no node could provide them. The number
+    /// only tells the session which of its requests for a retry has been served.
     pub block_retry: Option<u64>,
-    /// Holds back new commits. It is dropped as soon as the read transaction has begun.
+    /// Holds back the cluster's commits, so that all uploads read their databases as of one log entry. It is dropped as
+    /// soon as the read transaction has begun.
     pub pause: Option<Pause>,
-    /// After the job, the catalog's entry for the line that it has begun, if any.
-    pub begun: Option<LineInfo>,
+    /// A result: the catalog's entry for the line that the job has begun, if any.
+    pub new_line: Option<LineInfo>,
 }
 
 impl Job {
-    /// Whether the job belongs to a round of uploads. Those for kept states can take hours, and no round waits for them.
+    /// Whether the leader waits for this job before it completes a round of uploads. It does not wait for the jobs on
+    /// long-term restore points, which can take hours.
     pub fn belongs_to_round(&self) -> bool {
         !matches!(self, Self::Copying(_) | Self::Sweep { .. })
     }
@@ -95,6 +101,7 @@ impl Job {
                 let mut old =
                     lines.iter().filter(|line| began_ms_of(line).is_some_and(|ms| ms < *before_ms));
                 old.try_for_each(|line| storage.remove_directory(&format!("{database}/{line}")))?;
+                // Blocks belong to the tree, the database that stores the ordinary files.
                 if database.is_tree() { remove_unneeded(context, *claim) } else { Ok(()) }
             }
         }
@@ -105,35 +112,42 @@ impl Upload {
     /// Continues the database's line if that is possible, and otherwise begins a new one.
     fn run(&mut self, context: &UploadContext) -> Result<(), BackupError> {
         let mut pause = self.pause.take();
-        if self.line.is_none() {
-            // A new line asks the target before it reads, and writers must not wait for that.
+        if self.writer.is_none() {
+            // Without a writer, the job makes requests to the target before it reads the database. Commits must not
+            // wait for those.
             pause = None;
         }
-        if let Some(before) = &self.before
+        if let Some(previous_line) = &self.previous_line
             && self.is_handed_over
         {
-            self.line = Line::resume(context, &self.database, before, self.floor_ms)?;
+            self.writer =
+                LineWriter::resume(context, &self.database, previous_line, self.latest_catalog_ms)?;
         }
-        if let Some(line) = &mut self.line
-            && line.extend(context, pause)?
-        {
-            if self.block_retry.is_some() {
-                line.retry_skipped(context)?;
+        if let Some(writer) = &mut self.writer {
+            let has_extended = writer.extend(context, pause)?;
+            if has_extended {
+                if self.block_retry.is_some() {
+                    writer.retry_skipped(context)?;
+                }
+                if !writer.stored.covers(&self.wanted) {
+                    // This node's files do not have the wanted state yet, so the session tries again.
+                    return Err(BackupError::Busy(self.database.clone()));
+                }
+                return Ok(());
             }
-            let is_there = line.stored.covers(&self.wanted);
-            return if is_there { Ok(()) } else { Err(BackupError::Busy(self.database.clone())) };
         }
-        self.line = None;
-        let (line, info) = Line::begin(
+        // There is no line to extend, or the database no longer fits its line.
+        self.writer = None;
+        let (writer, info) = LineWriter::begin(
             context,
             &self.database,
             &self.wanted,
-            self.before.as_ref(),
-            self.floor_ms,
+            self.previous_line.as_ref(),
+            self.latest_catalog_ms,
             &self.damaged_blocks,
         )?;
-        self.line = Some(line);
-        self.begun = Some(info);
+        self.writer = Some(writer);
+        self.new_line = Some(info);
         Ok(())
     }
 }
@@ -158,31 +172,34 @@ impl LocalFile {
     /// Makes a file for the line in `directory`, with the `changed` pages of a read transaction, or with all for `None`.
     pub fn make(
         context: &UploadContext,
-        image: &dyn ReadTransaction,
+        transaction: &dyn ReadTransaction,
         directory: &str,
         name: FileName,
         changed: Option<&PageSet>,
         time_ms: i64,
     ) -> Result<Self, BackupError> {
-        let DatabaseVersion { position, page_size, pages, .. } = image.version();
+        let DatabaseVersion { position, page_size, pages, .. } = transaction.version();
         let header = Header {
             page_size,
             commit: pages,
             min_txid: name.first,
             max_txid: name.last,
             timestamp_ms: time_ms,
+            // Litestream restores only files without checksums of the database. So those fields stay 0, and the
+            // checksum goes into the node id, which Litestream ignores.
             pre_apply: Checksum(0),
             node_id: position.checksum.0,
             wal: WalSpan::default(),
         };
         let count = changed.map_or(u64::from(pages), |changed| changed.iter().count() as u64);
-        let all: Box<dyn Iterator<Item = u32>> = match changed {
+        let candidates: Box<dyn Iterator<Item = u32>> = match changed {
             Some(changed) => Box::new(changed.iter()),
             None => Box::new(1..=pages),
         };
-        let mut numbers = all.filter(|pgno| *pgno <= pages && *pgno != lock_page(page_size));
+        // A changed page may have been truncated since, and LTX files never have SQLite's lock page.
+        let mut numbers = candidates.filter(|pgno| *pgno <= pages && *pgno != lock_page(page_size));
         let mut next_page = |page: &mut Vec<u8>| {
-            numbers.next().map(|pgno| image.page(pgno, page).map(|()| pgno)).transpose()
+            numbers.next().map(|pgno| transaction.page(pgno, page).map(|()| pgno)).transpose()
         };
         Self::encode(context, name.path(&context.target, directory), header, count, &mut next_page)
     }
@@ -199,6 +216,7 @@ impl LocalFile {
         let file = unnamed_file(&context.scratch, count * u64::from(header.page_size))?;
         let writing = io_at("writing a file in", &context.scratch);
         let encoding = |error| writing(io::Error::other(error));
+        // The pages go through the LTX encoder, and then through the sealer, which encrypts if the target has a key.
         let sealer = context.target.sealer(&path, file).map_err(&writing)?;
         let mut encoder = LitestreamEncoder::new(sealer, header).map_err(encoding)?;
         let mut page = Vec::new();

@@ -1,10 +1,21 @@
-//! Uploads one database to its *line*: a directory in the backup *target* with a full ("whole") copy, and LTX files
-//! with the later changes. The target's *catalog* has a [`LineInfo`] for each line.
+//! Uploads one database to its *line*: a directory in the backup *target* (a bucket or a directory) with a full copy,
+//! and LTX files with the later changes. The target's index, the *catalog*, has a [`LineInfo`] for each line. In names,
+//! "whole" means the full copy, and "sums" are the checksums of all pages.
 //!
-//! The changes are in *levels*. Level 0 gets a file at each upload. Levels 1 to 3 repeat the same changes in one file
-//! for a longer period, so that a restore needs few files. The *tree*, the database with the cluster's ordinary files,
-//! also refers to *blocks*, the pieces of large files. Those are numbered as files *publish* them, and are uploaded
-//! before the tree.
+//! A leader gets a [`LineWriter`] by [beginning](LineWriter::begin) a line, or by [resuming](LineWriter::resume) the
+//! last leader's. It then calls [`LineWriter::extend`] whenever the database has changed.
+//!
+//! The changes are stored in *levels*. Level 0 gets a file at each upload. Levels 1, 2 and 3 repeat the same changes in
+//! one file for each 30 seconds, 5 minutes and hour, so that a restore needs few files:
+//!
+//! ```text
+//! level 0:  [2] [3-5] [6] [7-9] [10]      the transactions in each file
+//! level 1:  [2---------6]                 a restore of 10 reads the full copy, 2-6, 7-9 and 10
+//! ```
+//!
+//! One database is special: the *tree* stores the cluster's ordinary files, and refers to *blocks*, the pieces of large
+//! files. A block gets a rising number when a file first uses it. Blocks are uploaded before the state of the tree that
+//! refers to them.
 //!
 //! # Rules
 //!
@@ -16,10 +27,11 @@
 //!   or a new leader would cost a full copy of every database.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use super::blocks::{self, Skipped};
 use super::job::{LocalFile, UploadContext};
-use crate::cluster::{ChangeTracker, DatabaseVersion, Pause};
+use crate::cluster::{BlockList, ChangeTracker, DatabaseVersion, Pause, ReadTransaction};
 use crate::error::BackupError;
 use crate::layout::{
     FileName, LEVELS, LineInfo, differing_pages, header_of, new_line_name, position_after,
@@ -37,11 +49,12 @@ use litefs_py_store::PageSet;
 const PERIODS_MS: [i64; LEVELS as usize] = [1, 30_000, 5 * 60_000, 3_600_000];
 
 /// Before the hour is over, a file of a higher level is written only if it is worth its space. For each file of level 0
-/// that it *spares* a restore, it may have this many bytes, plus that file's size divided by `SPARED_SHARE`.
-const SPARED_FILE_BYTES: u64 = 64 << 10;
-const SPARED_SHARE: u64 = 16;
-/// For each level, the number of spared files from which its file is written whatever its size.
-const SPARED_FILES_MAX: [u64; LEVELS as usize] = [0, 900, u64::MAX, 0];
+/// that it replaces in a restore, it may have `REPLACED_FILE_BYTES`, plus that file's size divided by `REPLACED_SHARE`.
+const REPLACED_FILE_BYTES: u64 = 64 << 10;
+const REPLACED_SHARE: u64 = 16;
+/// For each level, the number of replaced files from which its file is written whatever its size. So levels 0 and 3 are
+/// never postponed, and level 2 can be until the hour is over.
+const REPLACED_FILES_MAX: [u64; LEVELS as usize] = [0, 900, u64::MAX, 0];
 
 /// To continue a line, a leader downloads at most the size of the database, or this many bytes if that is more.
 const RESUMING_BYTES_MIN: u64 = 16 << 20;
@@ -55,14 +68,14 @@ struct Level {
     changed: PageSet,
     /// When its last file was made.
     made_ms: i64,
-    /// The files of level 0 since then, and the size of their pages.
-    spared_files: u64,
-    spared_bytes: u64,
+    /// The files of level 0 since then, which this level's next file will replace, and the size of their pages.
+    replaced_files: u64,
+    replaced_bytes: u64,
 }
 
 impl Level {
     fn new(after: Txid, made_ms: i64) -> Self {
-        Self { after, changed: PageSet::default(), made_ms, spared_files: 0, spared_bytes: 0 }
+        Self { after, changed: PageSet::default(), made_ms, replaced_files: 0, replaced_bytes: 0 }
     }
 
     /// The size of the changed pages.
@@ -75,9 +88,11 @@ impl Level {
         self.made_ms / period_ms != now_ms / period_ms
     }
 
+    /// Whether the next file of this level, whose `number` is given, replaces enough files to justify its size.
     fn is_worth_a_file(&self, number: u8, page_size: u32) -> bool {
-        let bytes_max = self.spared_files * SPARED_FILE_BYTES + self.spared_bytes / SPARED_SHARE;
-        self.spared_files >= SPARED_FILES_MAX[usize::from(number)]
+        let bytes_max =
+            self.replaced_files * REPLACED_FILE_BYTES + self.replaced_bytes / REPLACED_SHARE;
+        self.replaced_files >= REPLACED_FILES_MAX[usize::from(number)]
             || self.bytes(page_size) <= bytes_max
     }
 }
@@ -91,8 +106,8 @@ struct LineEnd {
 }
 
 impl LineEnd {
-    /// Reads the changes since the line's full copy. Returns `None` if they are larger than that copy, or do not lead
-    /// to the position in the catalog.
+    /// Reconstructs the checksums and the levels at the end of a line, by reading the changes since its full copy.
+    /// Returns `None` if they are too large to download, or do not lead to the position in the catalog.
     fn read(
         target: &Target,
         database: &DatabaseName,
@@ -107,6 +122,8 @@ impl LineEnd {
         let mut bytes_left =
             (u64::from(header.commit) * u64::from(header.page_size)).max(RESUMING_BYTES_MIN);
         let mut page = Vec::new();
+        // `chain` lists the files that a restore would apply. The first is the full copy, whose checksums are known
+        // already.
         for file in &chain(target, &directory, info, Wanted::Newest)?[1..] {
             let mut pages = PageReader::open(target, &file.path(target, &directory))?;
             header = pages.header;
@@ -123,13 +140,15 @@ impl LineEnd {
             for (pgno, sum) in file_sums {
                 sums[pgno as usize - 1] = sum;
             }
+            // This file's level and the lower ones are up to date with it. The higher ones have yet to get its pages.
             let (covered, above) = levels.split_at_mut(usize::from(file.level) + 1);
             covered.fill(Level::new(file.last, header.timestamp_ms));
             for level in above {
                 level.changed.add(&changed);
-                level.spared_files += 1;
+                level.replaced_files += 1;
             }
         }
+        // A database's checksum is the XOR of those of its pages.
         let total = sums.iter().fold(Checksum(0), |total, sum| total.toggle(Checksum(*sum)));
         if position_after(&header) != info.position || total != info.position.checksum {
             return Ok(None);
@@ -144,21 +163,21 @@ impl LineEnd {
     }
 }
 
-/// The line that this leader extends for one database.
-pub struct Line {
+/// What this leader has to know in order to extend the line of one database.
+pub struct LineWriter {
     database: DatabaseName,
     directory: String,
-    /// The target has the blocks that were published up to this number. It is `None` if the database has no blocks.
+    /// The target has the blocks up to this number. It is `None` if the database has no blocks.
     blocks_sent: Option<i64>,
-    /// The exceptions to that: the blocks that no node could provide.
+    /// The exceptions to that: the blocks that were skipped because no node could provide them.
     skipped: Skipped,
     /// Whether the last attempt to send blocks has failed, perhaps after many of them.
-    has_failed: bool,
+    has_failed_blocks: bool,
     /// Whether the upload of a file has failed. That file may still arrive at any time, so no other leader may continue
     /// the line.
     pub has_unconfirmed_file: bool,
     /// Reports the pages that change.
-    watch: Box<dyn ChangeTracker>,
+    tracker: Box<dyn ChangeTracker>,
     levels: Vec<Level>,
     /// The newest state that the target has.
     pub stored: DatabaseVersion,
@@ -166,95 +185,116 @@ pub struct Line {
     pub time_ms: i64,
 }
 
-impl Line {
-    /// Uploads the first files of a new line, and returns it with its entry for the catalog. It has at least the state
-    /// `wanted`, and a time after `floor_ms`. The full copy of the line `before` is reused if it still fits. The
-    /// `damaged` blocks are sent even if the target has them.
+impl LineWriter {
+    /// Uploads the first files of a new line, and returns its writer with its entry for the catalog. The line has at
+    /// least the state `wanted`, and a time after `after_ms`. The `damaged` blocks are sent even if the target has
+    /// them.
+    ///
+    /// If the full copy of `previous_line` is still close to the database, the storage duplicates it, and only the
+    /// pages that differ are uploaded.
     pub fn begin(
         context: &UploadContext,
         database: &DatabaseName,
         wanted: &DatabaseVersion,
-        before: Option<&LineInfo>,
-        floor_ms: i64,
+        previous_line: Option<&LineInfo>,
+        after_ms: i64,
         damaged: &BTreeSet<BlockId>,
     ) -> Result<(Self, LineInfo), BackupError> {
         let target = &context.target;
-        let base = before.map(|line| BaseCopy::read(target, database, line)).transpose()?.flatten();
-        let watch = context.cluster.watch(database)?;
+        let base = match previous_line {
+            Some(line) => BaseCopy::read(target, database, line)?,
+            None => None,
+        };
+
+        // Begin a read transaction, and get the checksums of all pages, and the tree's blocks.
+        let tracker = context.cluster.watch(database)?;
         let mut sums = Vec::new();
         let read_at = since_boot();
-        let image = watch.read(&mut PageSet::default(), Some(&mut sums))?;
+        let transaction = tracker.read(&mut PageSet::default(), Some(&mut sums))?;
         // A new leader may not have applied yet all that the last leader has uploaded.
-        let image = image.filter(|image| image.version().covers(wanted));
-        let image = image.ok_or_else(|| BackupError::Busy(database.clone()))?;
-        let stored = image.version();
-        let list =
-            if database.is_tree() { context.cluster.list_blocks(None, read_at)? } else { None };
-        let time_ms = context.cluster.now_ms().max(floor_ms + 1);
+        let transaction = transaction.filter(|transaction| transaction.version().covers(wanted));
+        let transaction = transaction.ok_or_else(|| BackupError::Busy(database.clone()))?;
+        let stored = transaction.version();
+        let block_list = all_blocks(context, database, read_at)?;
+        let time_ms = context.cluster.now_ms().max(after_ms + 1);
         let txid = stored.position.txid;
-        let base = base.and_then(|base| Some((base.changes(&stored, &sums)?, base)));
-        let (whole, whole_ms) = base
-            .as_ref()
-            .map_or((txid, time_ms), |(_, base)| (base.header.max_txid, base.header.timestamp_ms));
+
+        // Decide on the full copy. `reused` has the pages that differ from the earlier copy, and that copy.
+        let reused = base.and_then(|base| Some((base.changes(&stored, &sums)?, base)));
+        let (full_txid, full_ms) = match &reused {
+            Some((_, base)) => (base.header.max_txid, base.header.timestamp_ms),
+            None => (txid, time_ms),
+        };
         let info = LineInfo {
             name: new_line_name(time_ms),
             incarnation: stored.incarnation,
             began_ms: time_ms,
             first: txid,
-            whole,
-            whole_ms,
+            whole: full_txid,
+            whole_ms: full_ms,
             position: stored.position,
             is_open: true,
             is_stale: false,
             is_damaged: false,
             ended_ms: None,
-            has_blocks: list.is_some(),
+            has_blocks: block_list.is_some(),
             lacks_blocks: false,
         };
         let directory = info.directory(database);
-        let make =
-            |name, changed| LocalFile::make(context, &*image, &directory, name, changed, time_ms);
-        let file = match &base {
-            None => Some(make(FileName::whole(txid), None)?),
-            Some(_) if whole == txid => None,
-            Some((changed, _)) => Some(make(FileName::changes(0, whole, txid), Some(changed))?),
+
+        // Write the first file to the local disk, and end the read transaction before anything is uploaded.
+        let make = |name, changed| {
+            LocalFile::make(context, &*transaction, &directory, name, changed, time_ms)
         };
-        drop(image);
+        let file = match &reused {
+            None => Some(make(FileName::whole(txid), None)?),
+            // The database has not changed since the reused copy.
+            Some(_) if full_txid == txid => None,
+            Some((changed, _)) => Some(make(FileName::changes(0, full_txid, txid), Some(changed))?),
+        };
+        drop(transaction);
+
+        // Upload the blocks and the file, and complete the full copy. After a failure, the directory is discarded.
         let discard = |_: &BackupError| {
             // Best effort: retention removes what is left.
             let _ = target.storage.remove_directory(&directory);
         };
         let mut skipped = Skipped::new();
-        if let Some(list) = &list {
+        if let Some(list) = &block_list {
             skipped = blocks::begin_line(context, &info, list, damaged).inspect_err(discard)?;
         }
-        file.map_or(Ok(()), |file| file.send(target)).inspect_err(discard)?;
-        match &base {
+        if let Some(file) = file {
+            file.send(target).inspect_err(discard)?;
+        }
+        match &reused {
             None => {
                 put_sums(target, &sums_path(&directory), &sums, time_ms).inspect_err(discard)?;
             }
             Some((_, base)) => {
                 if let Err(error) = base.copy_to(target, &directory).inspect_err(discard) {
                     tracing::warn!(%database, %error, "the target does not copy files; uploading the whole database");
+                    // Begin again without a previous line. Of the damaged blocks, only skipped ones are left to send.
                     return Self::begin(context, database, wanted, None, time_ms, &skipped);
                 }
             }
         }
-        // The higher levels continue from the full copy.
-        let changed = base.map_or_default(|(changed, _)| changed);
-        let mut levels = vec![Level { changed, ..Level::new(whole, time_ms) }; PERIODS_MS.len()];
+
+        // Level 0 is up to date. The higher levels continue from the full copy.
+        let changed = reused.map_or_default(|(changed, _)| changed);
+        let mut levels =
+            vec![Level { changed, ..Level::new(full_txid, time_ms) }; PERIODS_MS.len()];
         levels[0] = Level::new(txid, time_ms);
         let database = database.clone();
-        let blocks_sent = list.map(|list| list.last_number);
+        let blocks_sent = block_list.map(|list| list.last_number);
         Ok((
             Self {
                 database,
                 directory,
                 blocks_sent,
                 skipped,
-                has_failed: false,
+                has_failed_blocks: false,
                 has_unconfirmed_file: false,
-                watch,
+                tracker,
                 levels,
                 stored,
                 time_ms,
@@ -263,13 +303,13 @@ impl Line {
         ))
     }
 
-    /// Takes over a line that the last leader has handed over, without adding a file to it. Returns `None` if the
-    /// database needs a new line.
+    /// Takes over a line that the last leader has handed over, without adding a file to it. Its next files get times
+    /// after `after_ms`. Returns `None` if the database needs a new line.
     pub fn resume(
         context: &UploadContext,
         database: &DatabaseName,
         info: &LineInfo,
-        floor_ms: i64,
+        after_ms: i64,
     ) -> Result<Option<Self>, BackupError> {
         let end = match LineEnd::read(&context.target, database, info) {
             Err(error) if error.is_damage() => None,
@@ -278,43 +318,47 @@ impl Line {
         let Some(LineEnd { version: stored, sums: stored_sums, mut levels }) = end else {
             return Ok(None);
         };
-        let watch = context.cluster.watch(database)?;
+        // Check that the database, as this node has it, continues from the end of the line.
+        let tracker = context.cluster.watch(database)?;
         let mut sums = Vec::new();
         let read_at = since_boot();
-        let now = watch.read(&mut PageSet::default(), Some(&mut sums))?.map(|it| it.version());
-        let now = now.ok_or_else(|| BackupError::Busy(database.clone()))?;
-        if now.incarnation == stored.incarnation && !now.covers(&stored) {
+        let present = tracker
+            .read(&mut PageSet::default(), Some(&mut sums))?
+            .map(|transaction| transaction.version());
+        let present = present.ok_or_else(|| BackupError::Busy(database.clone()))?;
+        if present.incarnation == stored.incarnation && !present.covers(&stored) {
             // A new leader may not have applied yet all that the last leader has uploaded.
             return Err(BackupError::Busy(database.clone()));
         }
-        let list =
-            if database.is_tree() { context.cluster.list_blocks(None, read_at)? } else { None };
-        let is_continuation = now.incarnation == stored.incarnation
-            && now.page_size == stored.page_size
-            && (now.position.txid > stored.position.txid || now.position == stored.position)
-            && list.is_some() == info.has_blocks;
+        let block_list = all_blocks(context, database, read_at)?;
+        let is_continuation = present.incarnation == stored.incarnation
+            && present.page_size == stored.page_size
+            && (present.position.txid > stored.position.txid
+                || present.position == stored.position)
+            && block_list.is_some() == info.has_blocks;
         if !is_continuation {
             return Ok(None);
         }
+        // The pages that differ from the end of the line go into the next file of each level.
         let changed = differing_pages(&stored_sums, &sums);
         for level in &mut levels {
             level.changed.add(&changed);
         }
-        let skipped = match &list {
+        let skipped = match &block_list {
             Some(list) => blocks::send_missing(context, list, &BTreeSet::new())?,
             None => Skipped::new(),
         };
         Ok(Some(Self {
             database: database.clone(),
             directory: info.directory(database),
-            blocks_sent: list.map(|list| list.last_number),
+            blocks_sent: block_list.map(|list| list.last_number),
             skipped,
-            has_failed: false,
+            has_failed_blocks: false,
             has_unconfirmed_file: false,
-            watch,
+            tracker,
             levels,
             stored,
-            time_ms: floor_ms,
+            time_ms: after_ms,
         }))
     }
 
@@ -322,7 +366,7 @@ impl Line {
         !self.skipped.is_empty()
     }
 
-    /// Sends the lost blocks of which a copy has turned up, and forgets those that have expired.
+    /// Tries the skipped blocks again. One that the tree no longer has is forgotten.
     pub fn retry_skipped(&mut self, context: &UploadContext) -> Result<(), BackupError> {
         let list = context.cluster.list_blocks(None, since_boot())?;
         let all = list.iter().flat_map(|list| &list.blocks).map(|(_, block)| block);
@@ -338,66 +382,50 @@ impl Line {
         context: &UploadContext,
         pause: Option<Pause>,
     ) -> Result<bool, BackupError> {
+        // Begin a read transaction. The tracker reports each changed page only once, even if the read fails, so the
+        // levels get the pages before the result is looked at.
         let mut changed = PageSet::default();
         let read_at = since_boot();
-        let image = self.watch.read(&mut changed, None);
+        let transaction = self.tracker.read(&mut changed, None);
         drop(pause);
         for level in &mut self.levels {
             level.changed.add(&changed);
         }
-        let Some(image) = image? else { return Ok(false) };
-        let now = image.version();
-        if !now.covers(&self.stored) || now.page_size != self.stored.page_size {
+        let Some(transaction) = transaction? else { return Ok(false) };
+        let present = transaction.version();
+        if !present.covers(&self.stored) || present.page_size != self.stored.page_size {
             cov_mark::hit!(line_ends_with_its_database);
             return Ok(false);
         }
-        let list = if self.database.is_tree() {
+        let new_blocks = if self.database.is_tree() {
+            // For a line without blocks, `i64::MAX` lists none, and the call only tells the tree's format.
             context.cluster.list_blocks(Some(self.blocks_sent.unwrap_or(i64::MAX)), read_at)?
         } else {
             None
         };
         // The tree has been upgraded to the format with blocks.
-        if list.is_some() != self.blocks_sent.is_some() {
+        if new_blocks.is_some() != self.blocks_sent.is_some() {
             return Ok(false);
         }
-        let txid = now.position.txid;
+
+        // Write the files to the local disk. The read transaction ends before anything is uploaded.
+        let txid = present.position.txid;
         self.time_ms = context.cluster.now_ms().max(self.time_ms + 1);
-        let mut files = Vec::new();
-        let mut below = txid;
-        let new_bytes = self.levels[0].bytes(now.page_size);
-        if now.position != self.stored.position {
+        let new_bytes = self.levels[0].bytes(present.page_size);
+        if present.position != self.stored.position {
             for level in &mut self.levels {
-                level.spared_files += 1;
-                level.spared_bytes += new_bytes;
+                level.replaced_files += 1;
+                level.replaced_bytes += new_bytes;
             }
         }
-        let top = PERIODS_MS.len() - 1;
-        let is_hour_over = self.levels[top].is_due(PERIODS_MS[top], self.time_ms);
-        // Each level that is due gets a local file, from the lowest up. `below` is where the last of those files begins.
-        for ((number, level), period_ms) in (0..).zip(&self.levels).zip(PERIODS_MS) {
-            // A file would be empty, or the same as that of the level below.
-            if level.after == below || !level.is_due(period_ms, self.time_ms) {
-                break;
-            }
-            if !is_hour_over && !level.is_worth_a_file(number, now.page_size) {
-                break;
-            }
-            below = level.after;
-            let name = FileName::changes(number, level.after, txid);
-            files.push(LocalFile::make(
-                context,
-                &*image,
-                &self.directory,
-                name,
-                Some(&level.changed),
-                self.time_ms,
-            )?);
-        }
-        // The read transaction ends before anything is uploaded.
-        drop(image);
-        if let Some(list) = list {
+        let files = self.make_due_files(context, &*transaction, &present)?;
+        drop(transaction);
+
+        // Upload the blocks, and then the files.
+        if let Some(list) = new_blocks {
             cov_mark::hit!(blocks_are_sent_before_the_tree);
-            let is_retry = std::mem::replace(&mut self.has_failed, true);
+            // The flag stays set if `?` returns below. The next attempt then asks the target which blocks have arrived.
+            let is_retry = std::mem::replace(&mut self.has_failed_blocks, true);
             self.skipped.extend(if is_retry && !list.blocks.is_empty() {
                 blocks::send_missing(context, &list, &BTreeSet::new())?
             } else {
@@ -405,15 +433,62 @@ impl Line {
                 blocks::send_blocks(context, &all)?
             });
             self.blocks_sent = Some(list.last_number);
-            self.has_failed = false;
+            self.has_failed_blocks = false;
         }
         for (file, level) in files.into_iter().zip(&mut self.levels) {
             file.send(&context.target).inspect_err(|_| self.has_unconfirmed_file = true)?;
             *level = Level::new(txid, self.time_ms);
-            self.stored = now;
+            self.stored = present;
         }
         Ok(true)
     }
+
+    /// Writes a local file for each level, from 0 up to the first level that needs none. So the index of a file in the
+    /// result is its level. `present` is the state that `transaction` reads.
+    fn make_due_files(
+        &self,
+        context: &UploadContext,
+        transaction: &dyn ReadTransaction,
+        present: &DatabaseVersion,
+    ) -> Result<Vec<LocalFile>, BackupError> {
+        let txid = present.position.txid;
+        let top = PERIODS_MS.len() - 1;
+        let is_hour_over = self.levels[top].is_due(PERIODS_MS[top], self.time_ms);
+        let mut files = Vec::new();
+        // The files so far have the transactions after this one.
+        let mut covered_after = txid;
+        for ((number, level), period_ms) in (0..).zip(&self.levels).zip(PERIODS_MS) {
+            // Such a file would be empty, or the same as that of the level below.
+            let adds_nothing = level.after == covered_after;
+            if adds_nothing || !level.is_due(period_ms, self.time_ms) {
+                break;
+            }
+            if !is_hour_over && !level.is_worth_a_file(number, present.page_size) {
+                break;
+            }
+            covered_after = level.after;
+            let name = FileName::changes(number, level.after, txid);
+            files.push(LocalFile::make(
+                context,
+                transaction,
+                &self.directory,
+                name,
+                Some(&level.changed),
+                self.time_ms,
+            )?);
+        }
+        Ok(files)
+    }
+}
+
+/// Lists all blocks of the tree, for a read transaction that began at `read_at`. Returns `None` for any other database,
+/// and for a tree in the format without blocks.
+fn all_blocks(
+    context: &UploadContext,
+    database: &DatabaseName,
+    read_at: Duration,
+) -> Result<Option<BlockList>, BackupError> {
+    if database.is_tree() { context.cluster.list_blocks(None, read_at) } else { Ok(None) }
 }
 
 /// The full copy of an earlier line, which a new line can reuse.
@@ -479,9 +554,9 @@ mod tests {
 
     #[test]
     fn a_large_file_of_a_higher_level_waits_until_it_spares_a_restore_enough() {
-        let is_worth = |mib: u32, spared_files, spared_mib: u64| {
-            let spared_bytes = spared_mib << 20;
-            let mut level = Level { spared_files, spared_bytes, ..Level::new(Txid(1), 0) };
+        let is_worth = |mib: u32, replaced_files, replaced_mib: u64| {
+            let replaced_bytes = replaced_mib << 20;
+            let mut level = Level { replaced_files, replaced_bytes, ..Level::new(Txid(1), 0) };
             (1..=mib * 256).for_each(|pgno| level.changed.insert(pgno));
             [1, 2].map(|number| level.is_worth_a_file(number, 4096))
         };

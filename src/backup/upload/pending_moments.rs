@@ -1,11 +1,17 @@
-//! Holds the leader's *moments* back until the backup *target* has the data that they refer to, and then writes them.
+//! Holds the leader's restore points back until the backup *target* (a bucket or a directory) has the data that they
+//! refer to, and then writes them.
 //!
-//! A moment is a restore point: the positions of all databases at one entry of the Raft log. The leader takes one in
-//! each *round* of uploads. It is *complete* if each database arrives at exactly that position, and *partial*
-//! otherwise.
+//! A restore point is called a *moment*, and lists the positions of all databases at one entry of the Raft log:
 //!
-//! Each moment names the one before it, and says until when the cluster had that state. The *head*, a separate object,
-//! says so for the newest. A restore can thus tell a time without changes from an outage of the backup.
+//! 1. About every second, the leader *takes* a moment, which [`PendingMoments::add`] queues, and starts the uploads.
+//! 2. [`PendingMoments::note_stored`] learns where each upload has ended. The moment is *complete* if every database
+//!    arrives at exactly the moment's position. Otherwise it is *partial*, and lists the databases that are missing.
+//! 3. [`PendingMoments::write`] *writes* the moment to the target. If an upload is slow, the moment is written twice:
+//!    as a partial one after two seconds, and again when the upload has ended.
+//!
+//! Each moment also names the one before it, and says until when the cluster had that earlier state. The *head*, a
+//! separate object, says the same of the newest moment. A restore can thus tell a time without changes from an outage
+//! of the backup.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -18,13 +24,13 @@ use litefs_py_logic::cluster::BackupClaim;
 /// A moment that has waited for this long is written as a partial one, for restores that do not need the slow databases.
 const PARTIAL_AFTER_MS: i64 = 2000;
 
-/// At most this many moments wait. The oldest one always stays, because the longest upload has its state.
+/// At most this many moments wait. The oldest one is never dropped, because the longest upload is sending its state.
 const WAITING_MAX: usize = 16;
 
 /// A moment whose uploads have not all ended.
 struct Waiting {
-    /// Its `missing` has the databases that were already past its position when they were read. It also has the tree,
-    /// the database of ordinary files, if that lacked changes from the log.
+    /// Its `missing` has the databases that are known not to arrive at their position, for example because they had
+    /// changed again before the upload read them.
     moment: Moment,
     /// The databases whose upload has not ended.
     uploads: BTreeSet<DatabaseName>,
@@ -37,15 +43,15 @@ struct Waiting {
 pub struct PendingMoments {
     /// The oldest comes first.
     waiting: VecDeque<Waiting>,
-    /// The last moment that was taken, unless it is known to be partial.
-    last: Option<Moment>,
-    /// The time of the last moment that was taken.
+    /// The last moment that was taken, unless it is known to be partial. It may still be waiting.
+    last_unless_partial: Option<Moment>,
+    /// The time of the last moment that was taken, complete or not.
     last_ms: i64,
     writer: MomentWriter,
-    /// When the cluster was last seen in the state of the last moment.
+    /// When the cluster was last seen in the state of the last moment that was taken.
     seen_ms: Option<i64>,
-    /// The path of the newest moment in the target.
-    newest: Option<String>,
+    /// The path of the newest moment that was written, by this leader or an earlier one.
+    newest_path: Option<String>,
     /// What this leader has last written as the head.
     head: Option<Head>,
     /// Whether this leader has written a moment.
@@ -55,13 +61,14 @@ pub struct PendingMoments {
 impl PendingMoments {
     /// Continues after the moments of the last leader.
     pub fn new(target: &Target) -> Result<Self, BackupError> {
-        let newest = newest_moment(target)?;
+        let newest_path = newest_moment(target)?;
         let head = match Head::read(target) {
             Err(error) if error.is_damage() => None,
             head => head?,
         };
-        let seen_ms = newest.as_deref().and_then(time_of).max(head.map(|head| head.time_ms));
-        Ok(Self { seen_ms, newest, ..Self::default() })
+        // The last leader saw that state at the time of the moment itself, or later if the head says so.
+        let seen_ms = newest_path.as_deref().and_then(time_of).max(head.map(|head| head.time_ms));
+        Ok(Self { seen_ms, newest_path, ..Self::default() })
     }
 
     pub fn has_written(&self) -> bool {
@@ -72,7 +79,7 @@ impl PendingMoments {
     pub fn current(&self) -> Option<&Moment> {
         let is_waiting =
             |last: &Moment| self.waiting.iter().any(|one| one.moment.time_ms == last.time_ms);
-        self.last.as_ref().filter(|last| !is_waiting(last))
+        self.last_unless_partial.as_ref().filter(|last| !is_waiting(last))
     }
 
     /// Records that the cluster still has the state of the last moment.
@@ -80,14 +87,17 @@ impl PendingMoments {
         self.seen_ms = Some(now_ms);
     }
 
-    /// Makes the next round write a moment that builds on no earlier object, and the head, because those may be damaged.
-    pub fn renew(&mut self) {
-        (self.last, self.head, self.writer) = (None, None, MomentWriter::default());
+    /// After damage in the target: makes the next round write a moment and the head, even if nothing has changed. That
+    /// moment is not stored as a difference to any earlier object.
+    pub fn rewrite_in_next_round(&mut self) {
+        self.last_unless_partial = None;
+        self.head = None;
+        self.writer = MomentWriter::default();
     }
 
     /// Whether the head does not name the newest moment.
     pub fn is_head_behind(&self) -> bool {
-        self.has_written && self.head.as_ref().map(|head| &head.moment) != self.newest.as_ref()
+        self.has_written && self.head.as_ref().map(|head| &head.moment) != self.newest_path.as_ref()
     }
 
     /// Whether the head is due for its periodic update.
@@ -101,12 +111,17 @@ impl PendingMoments {
         if !self.has_written {
             return None;
         }
-        let unwritten = self.waiting.iter().find(|waiting| !waiting.is_written);
-        unwritten.map_or(self.seen_ms, |waiting| waiting.moment.previous_until_ms.min(self.seen_ms))
+        match self.waiting.iter().find(|waiting| !waiting.is_written) {
+            // The written state ended where the first unwritten moment says so.
+            Some(unwritten) => unwritten.moment.previous_until_ms.min(self.seen_ms),
+            None => self.seen_ms,
+        }
     }
 
+    /// Writes the head, unless this leader has written no moment yet. `claim` is the token that identifies this leader.
     pub fn write_head(&mut self, target: &Target, claim: BackupClaim) -> Result<(), BackupError> {
-        if let Some((moment, time_ms)) = self.newest.clone().zip(self.unchanged_until_ms()) {
+        if let (Some(moment), Some(time_ms)) = (self.newest_path.clone(), self.unchanged_until_ms())
+        {
             let head = Head { claim, moment, time_ms };
             head.put(target)?;
             self.head = Some(head);
@@ -115,8 +130,8 @@ impl PendingMoments {
     }
 
     /// Whether nothing is left to write, and the newest moment is complete.
-    pub fn is_settled(&self) -> bool {
-        self.waiting.is_empty() && self.last.is_some()
+    pub fn is_all_written(&self) -> bool {
+        self.waiting.is_empty() && self.last_unless_partial.is_some()
     }
 
     /// The time of the last moment that was taken.
@@ -125,18 +140,26 @@ impl PendingMoments {
     }
 
     /// Queues a moment, unless it is complete and has the same positions as the last. `uploads` are the databases whose
-    /// position the target may lack, and `interval_ms` is the time between two rounds.
+    /// position the target may lack, and `interval_ms` is the time between two moments (`backup.interval`).
     pub fn add(&mut self, mut moment: Moment, uploads: BTreeSet<DatabaseName>, interval_ms: i64) {
-        let seen_ms = self.seen_ms.replace(moment.time_ms);
-        moment.previous_until_ms = seen_ms.map(|ms| ms.saturating_add(interval_ms));
-        let is_whole = moment.missing.is_empty();
-        if is_whole && self.last.as_ref().is_some_and(|last| last.positions == moment.positions) {
+        // The leader looks only once in each interval, so the previous state counts as lasting for one interval after
+        // it was last seen. Any gap from there to this moment is an outage of the backup.
+        let previous_seen_ms = self.seen_ms.replace(moment.time_ms);
+        moment.previous_until_ms = previous_seen_ms.map(|ms| ms.saturating_add(interval_ms));
+        let may_be_complete = moment.missing.is_empty();
+        let is_unchanged = self
+            .last_unless_partial
+            .as_ref()
+            .is_some_and(|last| last.positions == moment.positions);
+        if may_be_complete && is_unchanged {
             return;
         }
+        // Times identify moments, so they have to rise strictly.
         moment.time_ms = moment.time_ms.max(self.last_ms + 1);
-        self.last = is_whole.then(|| moment.clone());
+        self.last_unless_partial = may_be_complete.then(|| moment.clone());
         self.last_ms = moment.time_ms;
-        // A full queue loses its second moment. The next one then links to the same predecessor as that did.
+        // A full queue drops its second moment. If that was never written, the third one takes over what it said about
+        // the end of the first one's state.
         if self.waiting.len() >= WAITING_MAX
             && let Some(dropped) = self.waiting.remove(1).filter(|dropped| !dropped.is_written)
             && let Some(next) = self.waiting.get_mut(1)
@@ -146,22 +169,27 @@ impl PendingMoments {
         self.waiting.push_back(Waiting { moment, uploads, is_written: false });
     }
 
-    /// Records that the target has a database at this position, or for `None` that it will not be sent. Moments with an
-    /// earlier position become partial, and those with a later one keep waiting.
+    /// Records that an upload has left a database at the position `stored`, or for `None` that none is coming.
     pub fn note_stored(&mut self, name: &DatabaseName, stored: Option<Position>) {
         for Waiting { moment, uploads, .. } in &mut self.waiting {
             let wanted = moment.positions.get(name).copied();
-            let is_earlier =
-                matches!((stored, wanted), (Some(has), Some(needs)) if has.txid < needs.txid);
-            if !is_earlier && uploads.remove(name) && stored != wanted {
+            if let (Some(stored), Some(wanted)) = (stored, wanted)
+                && stored.txid < wanted.txid
+            {
+                // A later upload may still bring this moment's position.
+                continue;
+            }
+            let was_waiting = uploads.remove(name);
+            if was_waiting && stored != wanted {
+                // The target will never have this position, so the moment is partial.
                 moment.missing.insert(name.clone());
-                self.last.take_if(|last| last.time_ms == moment.time_ms);
+                self.last_unless_partial.take_if(|last| last.time_ms == moment.time_ms);
             }
         }
     }
 
-    /// Stops waiting for the databases that have no upload pending.
-    pub fn keep_uploads(&mut self, is_pending: impl Fn(&DatabaseName) -> bool) {
+    /// Stops waiting for the databases that have no upload pending. The moments that waited for them become partial.
+    pub fn stop_waiting_unless(&mut self, is_pending: impl Fn(&DatabaseName) -> bool) {
         let uploads = self.waiting.iter().flat_map(|waiting| &waiting.uploads);
         let ended: BTreeSet<_> = uploads.filter(|name| !is_pending(name)).cloned().collect();
         for name in &ended {
@@ -172,24 +200,27 @@ impl PendingMoments {
     /// Writes the moments whose uploads have ended, or that have waited for long enough, and returns whether there were
     /// any. The backup's catalog has to list their data already.
     pub fn write(&mut self, target: &Target, now_ms: i64) -> Result<bool, BackupError> {
-        let mut has_any = false;
+        let mut has_written_any = false;
         for Waiting { moment, uploads, is_written } in &mut self.waiting {
             let is_late = !*is_written && now_ms - moment.time_ms >= PARTIAL_AFTER_MS;
             if uploads.is_empty() || is_late {
                 let missing = moment.missing.union(uploads).cloned().collect();
-                let newest_ms = self.newest.as_deref().and_then(time_of);
-                // A moment that is written again, after later ones, keeps its link, and does not become the newest.
+                let newest_ms = self.newest_path.as_deref().and_then(time_of);
+                // A moment may be written after later ones, or for the second time. It then keeps the `previous` that
+                // it has, and replaces `newest_path` only if that names its own partial version.
                 if newest_ms.is_none_or(|ms| ms < moment.time_ms) {
-                    moment.previous.clone_from(&self.newest);
+                    moment.previous.clone_from(&self.newest_path);
                 }
                 let path = self.writer.write(target, Moment { missing, ..moment.clone() })?;
                 if newest_ms.is_none_or(|ms| ms <= moment.time_ms) {
-                    self.newest = Some(path);
+                    self.newest_path = Some(path);
                 }
-                (*is_written, self.has_written, has_any) = (true, true, true);
+                *is_written = true;
+                self.has_written = true;
+                has_written_any = true;
             }
         }
         self.waiting.retain(|waiting| !waiting.uploads.is_empty());
-        Ok(has_any)
+        Ok(has_written_any)
     }
 }

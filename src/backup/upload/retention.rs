@@ -1,18 +1,25 @@
 //! Decides which *kept states* the backup has: the daily, weekly, monthly and named restore points.
 //!
-//! The continuous backup consists of *lines*, each a full copy of a database with its later changes, and of *moments*,
-//! the restore points of about every second. Both expire after `backup.keep`. After each midnight, [`Retention`] enters
-//! the last moment before it into the *catalog*, the backup's index, as a pending state. A [`Copying`] job then copies
-//! that out of the lines, and a *sweep* job later removes the files of expired states. One of these jobs runs at a
-//! time.
+//! The continuous backup has a restore point, called a *moment*, for about every second. Its data are in *lines*, each
+//! a full copy of a database with the later changes. Moments and lines expire after `backup.keep`. A kept state is a
+//! moment whose data are copied, so that it lasts longer:
+//!
+//! 1. After a midnight, [`Retention::note_midnight`] enters the last moment before it into the *catalog*, the backup's
+//!    index, as a *pending* state. [`Retention::name`] does the same for `litefs-py backup keep`.
+//! 2. A [`Copying`] job copies the state's data out of the lines.
+//! 3. When the settings no longer ask for the state's midnight, [`Retention::plan`] drops it from the catalog, and a
+//!    [`Copying`] job drops the copies that only it needed.
+//! 4. An hour later, a *sweep* job removes the files of those copies.
+//!
+//! Only one of these jobs runs at a time.
 //!
 //! # Rules
 //!
 //! - **A pending state holds its source.** No line or moment expires while a kept state is still to be copied from it.
 //!   Without this, a full disk on the leader would cost a named restore point.
-//! - **Expiry advances slowly.** At each midnight, the time by which kept states expire advances by at most a day more
-//!   than the period of the states. Without this, one start with clocks that are years ahead would remove a year of
-//!   backups.
+//! - **Expiry advances slowly.** States do not expire by the clock, but as of the catalog's `expiry_ms`. That is
+//!   normally the last midnight. From one midnight to the next, it advances by at most one day more than it should.
+//!   Without this, one start with clocks that are years ahead would remove a year of backups.
 
 use std::collections::BTreeSet;
 
@@ -35,7 +42,7 @@ const DAY_MS: i64 = 24 * HOUR_MS;
 /// The state of a midnight is looked for after this delay, when its uploads have ended.
 const MIDNIGHT_DELAY_MS: i64 = 60_000;
 
-/// With daily states, the time by which they expire advances by at most this much for each midnight.
+/// With daily states, the catalog's `expiry_ms` advances by at most this much for each midnight.
 const EXPIRY_STEP_MAX_MS: i64 = 2 * DAY_MS;
 
 /// Files that the catalog has dropped stay for this long, for the restores that are reading them.
@@ -43,7 +50,8 @@ const SWEEP_DELAY_MS: i64 = HOUR_MS;
 
 const RETRY_DELAY_MS: i64 = 10 * 60_000;
 
-/// The midnights in UTC whose states the settings keep at this time. A week begins on Monday.
+/// The midnights in UTC whose states the settings keep at this time: those that began the last `keep_daily` days, the
+/// last `keep_weekly` weeks and the last `keep_monthly` months. A week begins on Monday.
 fn midnights(settings: &BackupSettings, now_ms: i64) -> BTreeSet<i64> {
     let today = civil_time_at(now_ms, Offset::UTC).start_of_day();
     let monday = today.saturating_sub(i64::from(today.weekday().to_monday_zero_offset()).days());
@@ -63,12 +71,13 @@ fn midnights(settings: &BackupSettings, now_ms: i64) -> BTreeSet<i64> {
 pub struct Retention {
     /// This is `None` until the first call of [`Self::plan`].
     settings: Option<BackupSettings>,
-    /// The last midnight whose state is wanted.
-    midnight_ms: Option<i64>,
-    /// When the next [`Copying`] job is due, if one is needed.
-    copying_ms: Option<i64>,
+    /// The latest midnight whose state the settings ask for. The catalog's `midnight_ms` is the latest that was
+    /// handled.
+    wanted_midnight_ms: Option<i64>,
+    /// When the next [`Copying`] job is due, if one is needed. 0 means at once.
+    copying_due_ms: Option<i64>,
     /// When the next sweep is due, if one is needed.
-    sweep_ms: Option<i64>,
+    sweep_due_ms: Option<i64>,
     /// Whether one of the two jobs is running.
     is_running: bool,
     /// Why the last [`Copying`] job has failed.
@@ -83,13 +92,15 @@ impl Retention {
         let has_work = states.iter().any(|state| state.stage == Stage::Pending)
             || histories.any(|history| find_unneeded(&history.copies, states).is_some());
         Self {
-            copying_ms: has_work.then_some(0),
-            sweep_ms: catalog.summary.expiry_ms.map(|_| now_ms + SWEEP_DELAY_MS),
+            copying_due_ms: has_work.then_some(0),
+            // If states have ever been kept, the last leader may have left files to remove.
+            sweep_due_ms: catalog.summary.expiry_ms.map(|_| now_ms + SWEEP_DELAY_MS),
             ..Self::default()
         }
     }
 
-    /// Takes the present settings and time, drops the states that have expired, and returns whether there were any.
+    /// Stores the present settings and the latest wanted midnight, and drops the states that have expired. Returns
+    /// whether the catalog has changed.
     pub fn plan(
         &mut self,
         context: &UploadContext,
@@ -97,7 +108,7 @@ impl Retention {
         settings: &BackupSettings,
     ) -> bool {
         self.settings = Some(settings.clone());
-        self.midnight_ms =
+        self.wanted_midnight_ms =
             midnights(settings, context.cluster.now_ms() - MIDNIGHT_DELAY_MS).pop_last();
         self.expire(catalog)
     }
@@ -108,24 +119,31 @@ impl Retention {
         let Some(settings) = &self.settings else { return false };
         let expiry_ms = catalog.summary.expiry_ms.unwrap_or_default();
         let states = &mut catalog.summary.kept;
-        let sound =
+        // A state is lost if its moment could not be read for copying. It then serves no midnight.
+        let usable_times =
             || states.iter().filter(|state| state.stage != Stage::Lost).map(|state| state.time_ms);
-        let wanted = midnights(settings, expiry_ms.max(0));
-        let mut kept: BTreeSet<_> =
-            wanted.iter().filter_map(|ms| sound().rfind(|time_ms| time_ms <= ms)).collect();
-        // While the expiry catches up, the states of later midnights stay.
-        let ahead = expiry_ms..=catalog.summary.midnight_ms.unwrap_or_default();
-        kept.extend(sound().filter(|ms| !wanted.is_empty() && ahead.contains(ms)));
-        let before = states.len();
-        states.retain(|state| !state.names.is_empty() || kept.contains(&state.time_ms));
-        let has_dropped = states.len() < before;
+        let wanted_midnights = midnights(settings, expiry_ms.max(0));
+        let mut times_to_keep: BTreeSet<_> = wanted_midnights
+            .iter()
+            .filter_map(|midnight_ms| usable_times().rfind(|time_ms| time_ms <= midnight_ms))
+            .collect();
+        // After a jump of the clocks, `expiry_ms` lags behind the last midnight. The states in between stay, unless the
+        // settings keep none at all.
+        let not_reached = expiry_ms..=catalog.summary.midnight_ms.unwrap_or_default();
+        if !wanted_midnights.is_empty() {
+            times_to_keep.extend(usable_times().filter(|ms| not_reached.contains(ms)));
+        }
+        let count_before = states.len();
+        states.retain(|state| !state.names.is_empty() || times_to_keep.contains(&state.time_ms));
+        let has_dropped = states.len() < count_before;
         if has_dropped {
-            self.copying_ms.get_or_insert(0);
+            self.copying_due_ms.get_or_insert(0);
         }
         has_dropped
     }
 
-    /// No line or moment of this time or later may expire, because a state is still to be copied from it.
+    /// The time of the oldest state that is still to be copied, if any. No line or moment of that time or later may
+    /// expire.
     pub fn oldest_needed_ms(&self, catalog: &Catalog) -> Option<i64> {
         let pending = catalog.summary.kept.iter().filter(|state| state.stage == Stage::Pending);
         pending.map(|state| state.time_ms).chain(self.new_midnight_ms(catalog)).min()
@@ -133,7 +151,8 @@ impl Retention {
 
     /// The wanted midnight, unless its state has been looked for already.
     fn new_midnight_ms(&self, catalog: &Catalog) -> Option<i64> {
-        self.midnight_ms.filter(|ms| catalog.summary.midnight_ms.is_none_or(|last| *ms > last))
+        self.wanted_midnight_ms
+            .filter(|ms| catalog.summary.midnight_ms.is_none_or(|last| *ms > last))
     }
 
     /// Adds the state of a midnight that has passed. Returns whether the catalog has changed.
@@ -144,34 +163,39 @@ impl Retention {
     ) -> Result<bool, BackupError> {
         let Some(midnight_ms) = self.new_midnight_ms(catalog) else { return Ok(false) };
         let target = &context.target;
+        // Find the last moment before midnight that has all databases.
         let is_needed = &|_: &_| true;
         let search = MomentSearch::until(target, catalog, midnight_ms, is_needed)?;
         if let Some(moment) = &search.moment {
             let Moment { time_ms, positions, .. } = moment.clone();
             let candidate =
                 Candidate { target, catalog, search: &search, is_needed, positions, time_ms };
-            // The state counts for the time up to midnight only if the cluster is not known to have had a later one by
-            // then.
+            // The state counts for the time up to midnight, unless the backup shows that the cluster had, or may have
+            // had, a later state by then, as during an outage of the target.
             let is_older =
                 matches!(candidate.check_freshness(Some(midnight_ms))?, Freshness::Older(_));
             self.add(catalog, moment, if is_older { time_ms } else { midnight_ms });
         }
+        // Move `expiry_ms` towards this midnight, by at most the distance from the previous wanted midnight, plus a
+        // day.
         let summary = &mut catalog.summary;
-        // With only weekly or monthly states, more than a day passes between two midnights.
-        let period_ms = self.settings.as_ref().map_or(0, |settings| {
-            let before = midnights(settings, midnight_ms - 1).pop_last();
-            midnight_ms - before.unwrap_or(midnight_ms) - DAY_MS
+        // With only weekly or monthly states, that distance is more than the one day that `EXPIRY_STEP_MAX_MS` allows
+        // for.
+        let beyond_one_day_ms = self.settings.as_ref().map_or(0, |settings| {
+            let previous_midnight_ms = midnights(settings, midnight_ms - 1).pop_last();
+            midnight_ms - previous_midnight_ms.unwrap_or(midnight_ms) - DAY_MS
         });
         let reachable_ms =
-            summary.expiry_ms.map_or(i64::MAX, |ms| ms + period_ms + EXPIRY_STEP_MAX_MS);
+            summary.expiry_ms.map_or(i64::MAX, |ms| ms + beyond_one_day_ms + EXPIRY_STEP_MAX_MS);
         summary.expiry_ms = Some(midnight_ms.min(reachable_ms));
         summary.midnight_ms = Some(midnight_ms);
         self.expire(catalog);
         Ok(true)
     }
 
-    /// Makes this moment a kept state that lasted until `until_ms`, or extends the one that it is. Returns `None` if a
-    /// later state is kept already, because states can only be added at the end.
+    /// Makes this moment a kept state, which the cluster had until `until_ms`. If the moment is kept already, only that
+    /// time is extended. New states can only be appended, so this returns `None` for a new moment that is older than
+    /// the last kept state.
     fn add<'a>(
         &mut self,
         catalog: &'a mut Catalog,
@@ -191,14 +215,14 @@ impl Retention {
                 names,
                 stage: Stage::Pending,
             });
-            self.copying_ms = Some(0);
+            self.copying_due_ms = Some(0);
         }
         let state = states.iter_mut().find(|state| state.time_ms == time_ms)?;
         state.until_ms = state.until_ms.max(until_ms);
         Some(state)
     }
 
-    /// Keeps the newest moment under a name.
+    /// Keeps `moment`, which has to be the newest one, under a name.
     pub fn name(
         &mut self,
         context: &UploadContext,
@@ -209,8 +233,11 @@ impl Retention {
         if catalog.named(name).is_some() {
             return Err(BackupError::NameTaken(name.to_owned()));
         }
+        // States can only be appended, so that of a midnight that has just passed goes in first.
         self.note_midnight(context, catalog)?;
+        // Restores to times before `horizon_ms` rely on kept states. The moment is still current, so it covers them.
         let until_ms = moment.time_ms.max(catalog.summary.horizon_ms);
+        // The newest moment can be older than a kept state only if the clocks have gone back.
         let state = self.add(catalog, moment, until_ms).ok_or(BackupError::ClocksApart)?;
         state.names.insert(name.to_owned());
         Ok(())
@@ -227,24 +254,27 @@ impl Retention {
 
     /// Whether [`Self::next_job`] has a job.
     pub fn is_due(&self, now_ms: i64) -> bool {
-        let is_due = self.copying_ms.into_iter().chain(self.sweep_ms).any(|ms| ms <= now_ms);
+        let is_due =
+            self.copying_due_ms.into_iter().chain(self.sweep_due_ms).any(|ms| ms <= now_ms);
         is_due && !self.is_running && self.settings.is_some()
     }
 
-    /// Returns the job that is due, if any. Both read the catalog from the target, so that must have been written first.
+    /// Returns the job that is due, if any. Both kinds of job read the catalog from the target, so the caller has to
+    /// write its changes first.
     pub fn next_job(&mut self, catalog: &Catalog, now_ms: i64) -> Option<Job> {
         if !self.is_due(now_ms) {
             return None;
         }
         self.is_running = true;
-        if self.sweep_ms.take_if(|ms| *ms <= now_ms).is_some() {
+        if self.sweep_due_ms.take_if(|ms| *ms <= now_ms).is_some() {
             return Some(Job::Sweep { claim: catalog.summary.claim });
         }
-        self.copying_ms = None;
+        self.copying_due_ms = None;
         Some(Job::Copying(Box::default()))
     }
 
-    /// Records what the job has done, also if it has failed halfway. Returns the damage that it has met.
+    /// Enters into the catalog what a [`Copying`] job has done, also if it has failed halfway. Returns the damage that
+    /// the job has found in the backup.
     pub fn finish_copying(
         &mut self,
         catalog: &mut Catalog,
@@ -252,9 +282,10 @@ impl Retention {
         outcome: Result<(), BackupError>,
         now_ms: i64,
     ) -> DrillFindings {
+        // A chain is the list of one database's copies.
         for (name, mut chain) in chains {
             let copies = &mut catalog.change(&name).copies;
-            // A drill may have marked a copy meanwhile.
+            // A test restore may have marked a copy as damaged while the job ran. That mark must not be overwritten.
             for content in copies.iter().filter_map(|copy| copy.content.as_ref()) {
                 if content.is_damaged {
                     mark_damaged(&mut chain, &content.file);
@@ -266,10 +297,10 @@ impl Retention {
             state.stage = stages.get(&state.time_ms).copied().unwrap_or(state.stage);
         }
         self.is_running = false;
-        self.sweep_ms.get_or_insert(now_ms + SWEEP_DELAY_MS);
+        self.sweep_due_ms.get_or_insert(now_ms + SWEEP_DELAY_MS);
         self.failure = outcome.err();
         if self.failure.is_some() {
-            self.copying_ms = Some(now_ms + RETRY_DELAY_MS);
+            self.copying_due_ms = Some(now_ms + RETRY_DELAY_MS);
         }
         findings
     }
@@ -278,7 +309,7 @@ impl Retention {
         self.is_running = false;
         if let Err(error) = outcome {
             tracing::warn!(%error, "cannot remove expired states from the backup; retrying later");
-            self.sweep_ms = Some(now_ms + RETRY_DELAY_MS);
+            self.sweep_due_ms = Some(now_ms + RETRY_DELAY_MS);
         }
     }
 }

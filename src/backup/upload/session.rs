@@ -1,25 +1,36 @@
-//! Decides what the Raft leader uploads to one backup *target* (a bucket or a directory), and keeps the target's
-//! *catalog*.
+//! Decides what the Raft leader uploads to one backup *target* (a bucket or a directory), and keeps the target's index,
+//! the *catalog*, up to date.
 //!
-//! The catalog is the backup's index. It lists the *lines* of each database, each a full copy with the later changes. An
-//! [`UploadSession`] lasts while this leader has the *claim* on it, which makes it the only writer. It works in *rounds*:
+//! The target stores a database in *lines*. A line is a directory with one full copy and the later changes, such as
+//! `app.db/2026-11-29T12-00-00.000Z-5f3a9c01/`. An upload usually extends the database's newest line. About once a day,
+//! it begins a new one. Ordinary files are stored in a database too, the *tree*, and the content of large files in
+//! separate *blocks*.
 //!
-//! 1. [`UploadSession::plan`] compares the databases with the catalog, and lets old lines expire.
-//! 2. [`UploadSession::take_moment`] notes the positions of all databases as a *moment*, which is a restore point.
+//! A leader first makes itself the catalog's only writer ([`UploadSession::begin`]). It then runs a *round* about every
+//! second. This file makes the decisions, and the caller has the timer and the threads:
+//!
+//! 1. [`UploadSession::plan`] finds the databases that the target lacks, and drops old lines from the catalog.
+//! 2. [`UploadSession::take_moment`] notes the positions of all databases as a restore point, called a *moment*.
 //! 3. The caller runs the jobs from [`UploadSession::next_job`], and returns each to [`UploadSession::finish`]. A long
 //!    job runs through many rounds, and keeps no other database waiting.
 //! 4. [`UploadSession::commit`] writes the catalog, and then the moments whose data have arrived.
 //!
-//! The *tree* is the database with the cluster's ordinary files, and *blocks* are the pieces of its large files. A
-//! *drill* is a test restore. There is no thread here, so the simulation in the tests takes the same steps.
+//! # The life of a line
+//!
+//! 1. It is *open* while a leader may add files to it. A leader that stops in order passes its open lines to the next
+//!    leader ([`UploadSession::hand_over`]).
+//! 2. It is *closed* when its full copy is a day old, or when a test restore (a *drill*) has found it damaged. The
+//!    database's next upload then begins a new line. The newest line, open or closed, is the *live* one, unless the
+//!    database was deleted.
+//! 3. It *expires* when no restore within `backup.keep` needs it. The catalog drops it, and a job removes its files.
 //!
 //! # Rules
 //!
 //! - **The catalog lists only complete lines.** It lists a line only when its first state is complete. Files are
 //!   uploaded in order, and a missing one is an error. Without this, a leader could die between two files, and leave a
 //!   newest line that cannot be restored, so that the newest state is a day old.
-//! - **The catalog drops a line before it is removed.** Only whole lines are removed, and only after that. Without
-//!   this, a delayed removal could delete a part of the next leader's line.
+//! - **The catalog drops a line before its files are removed.** Lines are only ever removed as a whole. Without this, a
+//!   delayed removal could delete a part of the next leader's line.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::mem::{Discriminant, discriminant};
@@ -27,7 +38,7 @@ use std::time::{Duration, Instant};
 
 use super::claim::{ClaimState, Claimed, check_clock, claim};
 use super::job::{Job, Upload, UploadContext};
-use super::line::Line;
+use super::line::LineWriter;
 use super::pending_moments::PendingMoments;
 use super::retention::Retention;
 use crate::cluster::{Committed, DatabaseVersion, Pause};
@@ -42,16 +53,16 @@ use litefs_py_logic::cluster::BackupClaim;
 use litefs_py_supervision as supervision;
 
 /// A database that changes gets a new full copy, and so a new line, when its last one is this old.
-const WHOLE_PERIOD_MS: i64 = 24 * 3_600_000;
+const FULL_COPY_PERIOD_MS: i64 = 24 * 3_600_000;
 
-/// How often the catalog is written while the lines only grow.
+/// How often the catalog is written while uploads only extend lines. Restores find such files without the catalog.
 const REVISION_PERIOD_MS: i64 = 60_000;
 
 /// The longest delay before an upload is retried, and the delay before a removal is.
 const UPLOAD_DELAY_MAX_MS: i64 = 30_000;
 const REMOVAL_DELAY_MS: i64 = 10 * 60_000;
 
-/// How often the blocks that were lost are tried again.
+/// If no node could provide a block for its upload, the block is *lost*. Lost blocks are looked for again this often.
 const BLOCK_RETRY_PERIOD_MS: i64 = 60_000;
 
 /// A database that cannot be read is reported as a failure after this long.
@@ -64,10 +75,11 @@ pub struct Backlog {
     pub since: Instant,
 }
 
-/// A database of which the target lacks something.
+/// A database whose present state the target does not have yet.
 struct Pending {
     backlog: Backlog,
-    /// This is set while an upload runs, to what the backlog will be if that succeeds.
+    /// `None` unless an upload runs. It then has the backlog that will be left if the upload succeeds, because the
+    /// database may change again meanwhile.
     running: Option<Backlog>,
     failure: Option<Failure>,
 }
@@ -79,12 +91,16 @@ struct Failure {
     retry_ms: i64,
 }
 
-/// Counts the requests to try the blocks again that the cluster had lost. A job answers only those from before it began.
+/// Tracks the retries of lost blocks. A retry is outstanding while `answered < requested`, and the next upload of the
+/// tree carries it out. These are counters and not a flag, so that a request that arrives during an upload gets a retry
+/// of its own.
 #[derive(Default)]
 struct BlockRetries {
+    /// The number of the last request, from the timer or from [`UploadSession::expedite`].
     requested: u64,
+    /// The value that `requested` had when the last successful retry began.
     answered: u64,
-    /// When the next request is made automatically.
+    /// When the timer makes the next request.
     due_ms: i64,
 }
 
@@ -98,48 +114,53 @@ struct ExpiredLines {
 pub struct UploadSession {
     pub context: UploadContext,
     pub catalog: Catalog,
-    /// The lines that this leader extends. A running upload has taken its line out.
-    lines: BTreeMap<DatabaseName, Line>,
-    /// The claim of the last leader, until its handover has been found, which names the lines that this one may continue.
+    /// The upload state of each line that this leader extends. A running upload takes its writer out of this map, and
+    /// returns it at its end.
+    writers: BTreeMap<DatabaseName, LineWriter>,
+    /// The last leader's *claim*, the token by which it had marked the catalog as its own. This becomes `None` once
+    /// that leader's handover has been read.
     predecessor: Option<BackupClaim>,
-    /// The databases whose lines that leader has handed over, and to which this one has added nothing yet.
+    /// The databases whose lines the last leader has handed over, and for which this leader has no writer yet.
     handed_over: BTreeSet<DatabaseName>,
-    /// The states that the target should have, as the last comparison has found them, and the time of that comparison.
+    /// The states that the target should have: the cluster's committed ones, as [`Self::find_pending`] last read them.
     wanted: Committed,
-    planned: Instant,
+    /// When `wanted` was read.
+    wanted_at: Instant,
+    /// The moments that wait for their uploads.
     moments: PendingMoments,
-    /// Schedules the daily, weekly, monthly and named states.
+    /// Schedules the daily, weekly, monthly and named restore points, which are copied so that they outlive the lines.
     retention: Retention,
     /// The entry of the log at which the last moment was taken.
     moment_index: u64,
-    /// The time before which moments were last removed, and the next such time if a removal is due.
-    moments_removed_ms: i64,
-    moment_removal_ms: Option<i64>,
+    /// The last removal of moments was for those before this time.
+    moments_removed_before_ms: i64,
+    /// If a removal of moments is due, it is for those before this time.
+    remove_moments_before_ms: Option<i64>,
     pending: BTreeMap<DatabaseName, Pending>,
     /// The pending databases whose upload can begin, in order.
     queue: VecDeque<DatabaseName>,
     /// The lines that the written catalog has dropped, and whose files are still to be removed.
     removals: Vec<ExpiredLines>,
-    /// When the next of those removals may begin. It is `None` while one runs.
-    removal_ms: Option<i64>,
-    /// The outcomes of the jobs that remove something, by their kind.
+    /// When the next of those removals may begin, where 0 means at once. It is `None` while one runs.
+    next_removal_ms: Option<i64>,
+    /// Reports the successes and failures of each kind of removing job to the node's supervision of background work.
     removal_statuses: HashMap<Discriminant<Job>, supervision::Job>,
     /// The blocks that a drill could not read. The next line of the tree sends them again.
     damaged_blocks: BTreeSet<BlockId>,
     block_retries: BlockRetries,
-    /// Whether the catalog has a change without which a restore or a job would be wrong.
-    must_write: bool,
-    /// Whether the next commit has to check that this leader still has the claim, as after sending files.
-    must_check: bool,
-    /// Whether somebody waits for the backup, and may copy it or rely on it next. The next commits then write the head,
-    /// the object that names the newest moment.
+    /// Whether the catalog in memory has a change that the next [`Self::commit`] has to write, such as a new line.
+    must_write_catalog: bool,
+    /// Whether the next [`Self::commit`] has to check that no other leader has taken the catalog. Uploads set this,
+    /// because their files count only if this leader still owns the backup.
+    must_check_claim: bool,
+    /// Whether somebody waits for the backup, as `litefs-py backup now` does.
     is_awaited: bool,
     /// When the catalog was last written.
-    written_ms: i64,
+    catalog_written_ms: i64,
 }
 
 impl UploadSession {
-    /// Claims the target's catalog.
+    /// Makes this leader the only writer of the target's catalog, and starts with nothing pending.
     pub fn begin(
         context: UploadContext,
         claim_state: &mut ClaimState,
@@ -147,34 +168,34 @@ impl UploadSession {
         let moments = PendingMoments::new(&context.target)?;
         let Claimed { catalog, predecessor } = claim(&context, claim_state)?;
         Ok(Self {
-            lines: BTreeMap::new(),
+            writers: BTreeMap::new(),
             predecessor,
             handed_over: BTreeSet::new(),
             removal_statuses: HashMap::new(),
             wanted: Committed::default(),
-            planned: Instant::now(),
+            wanted_at: Instant::now(),
             moments,
             retention: Retention::new(&catalog, context.cluster.now_ms()),
             moment_index: 0,
-            moments_removed_ms: 0,
-            moment_removal_ms: None,
+            moments_removed_before_ms: 0,
+            remove_moments_before_ms: None,
             pending: BTreeMap::new(),
             queue: VecDeque::new(),
             removals: expired_lines(&catalog),
-            removal_ms: Some(0),
+            next_removal_ms: Some(0),
             damaged_blocks: BTreeSet::new(),
             block_retries: BlockRetries::default(),
-            must_write: false,
-            must_check: false,
+            must_write_catalog: false,
+            must_check_claim: false,
             is_awaited: false,
-            written_ms: context.cluster.now_ms(),
+            catalog_written_ms: context.cluster.now_ms(),
             context,
             catalog,
         })
     }
 
-    /// Looks for the last leader's handover, and reopens the lines that it names. Returns false if one may still arrive.
-    /// Call it only before the first round.
+    /// Looks in the target for the last leader's handover, and reopens the lines that it names. Returns false if the
+    /// handover is not there yet, so that the caller may try again. Call this only before the first round.
     pub fn accept_handover(&mut self) -> Result<bool, BackupError> {
         let Some(claim) = self.predecessor else { return Ok(true) };
         let Some(handover) = Handover::read(&self.context.target, claim)? else { return Ok(false) };
@@ -182,34 +203,34 @@ impl UploadSession {
         if let Some(until_ms) = handover.unchanged_until_ms {
             self.moments.note_unchanged(until_ms);
         }
-        let sound = self.catalog.live().filter(|(_, line)| !line.is_stale && !line.is_damaged);
-        let ends: BTreeMap<_, _> = sound
+        // A line is stale if it may hold the history of another cluster, from which this one has taken the backup.
+        let usable = self.catalog.live().filter(|(_, line)| !line.is_stale && !line.is_damaged);
+        let end_positions: BTreeMap<_, _> = usable
             .filter_map(|(name, line)| {
                 Some((name.clone(), *handover.lines.get(&line.directory(name))?))
             })
             .collect();
-        for (name, position) in &ends {
+        for (name, position) in &end_positions {
             self.catalog
                 .change_line(name, |line| (line.is_open, line.position) = (true, *position));
         }
         self.catalog.summary.time_ms = self.catalog.summary.time_ms.max(handover.time_ms);
         // The next leader looks for further files only in open lines, so the catalog is written before any is added.
         self.catalog.write(&self.context.target)?;
-        self.handed_over = ends.into_keys().collect();
+        self.handed_over = end_positions.into_keys().collect();
         Ok(true)
     }
 
     /// Ends the session, and tells the next leader which lines it may continue. A line with a running or a failed
-    /// upload is not among them.
+    /// upload is not among them, because a file of this leader could still arrive there.
     pub fn hand_over(self) -> Result<(), BackupError> {
-        let is_complete = |name: &DatabaseName| match self.lines.get(name) {
-            Some(line) => !line.has_unconfirmed_file,
-            None => {
-                self.handed_over.contains(name)
-                    && self.pending.get(name).is_none_or(|pending| pending.running.is_none())
-            }
+        let has_no_file_in_flight = |name: &DatabaseName| match self.writers.get(name) {
+            Some(writer) => !writer.has_unconfirmed_file,
+            // Either an upload has the writer, or this leader has not touched a line that it has inherited.
+            None => self.handed_over.contains(name) && !self.is_uploading(name),
         };
-        let open = self.catalog.live().filter(|(name, line)| line.is_open && is_complete(name));
+        let open =
+            self.catalog.live().filter(|(name, line)| line.is_open && has_no_file_in_flight(name));
         let lines: BTreeMap<_, _> =
             open.map(|(name, line)| (line.directory(name), line.position)).collect();
         let summary = &self.catalog.summary;
@@ -218,27 +239,34 @@ impl UploadSession {
             .put(&self.context.target)
     }
 
-    /// Whether a round would find nothing to do, apart from what comes with time.
+    /// Whether a round would find nothing to upload or write. Lines expire all the same, so the caller still has to run
+    /// a round now and then.
     pub fn is_idle(&self) -> bool {
-        let is_committed = !self.must_write && !self.must_check && self.moments.is_settled();
+        let is_all_written =
+            !self.must_write_catalog && !self.must_check_claim && self.moments.is_all_written();
         let has_maintenance =
             self.moments.is_head_behind() || self.retention.is_due(self.context.cluster.now_ms());
-        is_committed
+        is_all_written
             && !has_maintenance
             && self.pending.is_empty()
             && self.moment_index == self.context.cluster.index()
     }
 
-    /// Takes the place of a round while the session is idle.
+    /// Takes the place of a round while the session is idle. It only notes that the last moment is still current.
     pub fn skip_round(&mut self) {
         self.moments.note_unchanged(self.context.cluster.now_ms());
     }
 
-    /// Whether a job runs without which the target does not have this entry of the log.
+    /// Whether an upload is running for a database that the target does not have yet as of the log entry `index`.
     pub fn is_sending(&self, index: u64) -> bool {
         self.pending
             .values()
             .any(|pending| pending.running.is_some() && pending.backlog.index < index)
+    }
+
+    /// Whether an upload of this database is running.
+    fn is_uploading(&self, name: &DatabaseName) -> bool {
+        self.pending.get(name).is_some_and(|pending| pending.running.is_some())
     }
 
     /// Compares the cluster with the catalog, and drops what has expired. It makes no request to the target.
@@ -248,30 +276,39 @@ impl UploadSession {
         if retries.answered == retries.requested && retries.due_ms <= now_ms {
             retries.requested += 1;
         }
-        self.compare(settings, now_ms);
-        self.must_write |= self.retention.plan(&self.context, &mut self.catalog, settings);
+        self.find_pending(settings, now_ms);
+        self.must_write_catalog |= self.retention.plan(&self.context, &mut self.catalog, settings);
+        // Lines stay for `backup.keep`, and longer if a long-term restore point still has to be copied from them.
         let needed_ms = self.retention.oldest_needed_ms(&self.catalog).unwrap_or(i64::MAX);
-        self.expire(now_ms.saturating_sub(millis(settings.keep)).min(needed_ms));
+        let horizon_ms = now_ms.saturating_sub(millis(settings.keep)).min(needed_ms);
+        self.expire(horizon_ms);
         Ok(())
     }
 
-    /// Notes the present positions of all databases as a moment. If lines are to be extended, or the tree lags, it
-    /// first pauses new commits, and returns that pause. The jobs that get it read their databases at these positions,
-    /// so that a restore does not mix states of different times.
+    /// Notes the present positions of all databases as a moment.
+    ///
+    /// The moment can be restored only if the uploads read the databases at exactly these positions. So this may first
+    /// pause the cluster's commits, and return the guard of that pause, which the caller passes to [`Self::next_job`].
     pub fn take_moment(&mut self, settings: &BackupSettings) -> Option<Pause> {
-        let extends = self.queue.iter().any(|name| self.lines.contains_key(name));
-        let pause = (extends || self.wanted.lacks_records).then(|| self.context.cluster.pause());
+        let extends_lines = self.queue.iter().any(|name| self.writers.contains_key(name));
+        // `lacks_records` means that the Raft log has changes of files that are not in the tree yet. A pause also waits
+        // until they are.
+        let needs_pause = extends_lines || self.wanted.lacks_records;
+        let pause = needs_pause.then(|| self.context.cluster.pause());
         let now_ms = self.context.cluster.now_ms();
-        self.compare(settings, now_ms);
+        self.find_pending(settings, now_ms);
         self.moment_index = self.wanted.index;
         let wanted = &self.wanted.databases;
         let summary = &self.catalog.summary;
         let moment = Moment {
+            // A moment is never dated before what the catalog has, even if the clock is behind.
             time_ms: now_ms.max(summary.time_ms).max(summary.moments_since_ms.unwrap_or_default()),
             index: self.wanted.index,
-            positions: wanted.iter().map(|(name, at)| (name.clone(), at.position)).collect(),
+            positions: wanted.iter().map(|(name, state)| (name.clone(), state.position)).collect(),
+            // If the tree still lacks changes, the moment must not be used to restore files.
             missing: self.wanted.lacks_records.then(DatabaseName::tree).into_iter().collect(),
             exclude: settings.exclude.clone(),
+            // `PendingMoments` fills in these links to the moment before.
             previous: None,
             previous_until_ms: None,
         };
@@ -281,22 +318,24 @@ impl UploadSession {
     }
 
     /// Reads the committed states into `wanted`, and rebuilds `pending` and `queue` from them.
-    fn compare(&mut self, settings: &BackupSettings, now_ms: i64) {
-        self.planned = Instant::now();
-        let backlog = Backlog { index: self.moment_index, since: self.planned };
+    fn find_pending(&mut self, settings: &BackupSettings, now_ms: i64) {
+        self.wanted_at = Instant::now();
+        // A database that becomes pending now was still up to date at the last moment.
+        let backlog = Backlog { index: self.moment_index, since: self.wanted_at };
         self.wanted = self.context.cluster.committed();
         self.wanted.databases.retain(|name, _| !settings.excludes(name));
         let wanted = &self.wanted.databases;
         self.pending.retain(|name, pending| pending.running.is_some() || wanted.contains_key(name));
         self.close_lines(now_ms);
         for (name, version) in &self.wanted.databases {
-            if !self.has(name, version) {
+            if !self.is_backed_up(name, version) {
                 let pending = Pending { backlog, running: None, failure: None };
                 self.pending.entry(name.clone()).or_insert(pending);
             } else if self.pending.get(name).is_some_and(|pending| pending.running.is_none()) {
                 self.pending.remove(name);
             }
         }
+        // Queue the pending databases that have no running upload, and do not wait for a retry.
         let is_due = |pending: &Pending| {
             pending.running.is_none()
                 && pending.failure.as_ref().is_none_or(|failure| failure.retry_ms <= now_ms)
@@ -307,110 +346,130 @@ impl UploadSession {
             (pending.failure.as_ref().map(|failure| failure.retry_ms), pending.backlog)
         });
         self.queue = due.into_iter().map(|(name, _)| name.clone()).collect();
-        // Those that only extend their line go first, so that their read transactions begin while the pause lasts.
-        self.queue.make_contiguous().sort_by_key(|name| !self.lines.contains_key(name));
+        // A second, stable sort puts the databases that only extend their line in front, so that their read
+        // transactions begin while commits are still paused.
+        self.queue.make_contiguous().sort_by_key(|name| !self.writers.contains_key(name));
     }
 
-    /// Whether the next job only adds to a line.
+    /// Whether the next upload only extends a line, and so needs no full copy.
     pub fn extends_next(&self) -> bool {
-        self.queue.front().is_some_and(|name| self.lines.contains_key(name))
+        self.queue.front().is_some_and(|name| self.writers.contains_key(name))
     }
 
-    /// Whether a job of the last round still runs.
+    /// Whether an upload that the last round has started still runs.
     pub fn is_round_running(&self) -> bool {
+        // `next_job` stamps each upload with `wanted_at`, so an equal time identifies the uploads of the last round.
         let mut running = self.pending.values().filter_map(|pending| pending.running);
-        running.any(|backlog| backlog.since == self.planned)
+        running.any(|backlog| backlog.since == self.wanted_at)
     }
 
-    /// Whether the target has this state, or a later one. An unchanged database is never sent again.
-    fn has(&self, name: &DatabaseName, version: &DatabaseVersion) -> bool {
-        !self.must_retry_blocks(name)
-            && self.catalog.live_line(name).is_some_and(|line| {
-                let is_further =
-                    self.lines.get(name).is_some_and(|line| line.stored.covers(version));
-                !line.is_stale
-                    && !line.is_damaged
-                    && (line.position == version.position || is_further)
-            })
+    /// Whether the target has this state of the database, or a later one, in a line that can be trusted.
+    fn is_backed_up(&self, name: &DatabaseName, version: &DatabaseVersion) -> bool {
+        if self.must_retry_blocks(name) {
+            return false;
+        }
+        let Some(line) = self.catalog.live_line(name) else { return false };
+        // An upload reads the database as it is by then, so it may have sent a later state than was asked for.
+        let has_sent_this_or_later =
+            self.writers.get(name).is_some_and(|writer| writer.stored.covers(version));
+        !line.is_stale
+            && !line.is_damaged
+            && (line.position == version.position || has_sent_this_or_later)
     }
 
+    /// Whether this database's line lacks lost blocks, and a retry for those is outstanding. Only the tree has blocks.
     fn must_retry_blocks(&self, name: &DatabaseName) -> bool {
         self.block_retries.answered < self.block_retries.requested
             && self.catalog.live_line(name).is_some_and(|line| line.lacks_blocks)
     }
 
-    /// Ends the lines of databases that are gone, and closes those that are old or damaged.
+    /// Closes the lines that are a day old or damaged, and those whose database was deleted or excluded. A line with a
+    /// running upload is left for a later round.
     fn close_lines(&mut self, now_ms: i64) {
         let mut closing = Vec::new();
         for (name, line) in self.catalog.live() {
             let is_gone = !self.wanted.databases.contains_key(name);
-            let is_over =
-                line.is_open && (line.is_damaged || now_ms - line.whole_ms >= WHOLE_PERIOD_MS);
-            if (is_gone || is_over)
-                && self.pending.get(name).is_none_or(|pending| pending.running.is_none())
-            {
+            let needs_new_line =
+                line.is_open && (line.is_damaged || now_ms - line.whole_ms >= FULL_COPY_PERIOD_MS);
+            if (is_gone || needs_new_line) && !self.is_uploading(name) {
                 closing.push((name.clone(), is_gone));
             }
         }
         let ended_ms = self.context.cluster.now_ms().max(self.catalog.summary.time_ms + 1);
         for (name, is_gone) in closing {
-            self.lines.remove(&name);
+            self.writers.remove(&name);
             self.handed_over.remove(&name);
             self.catalog.change_line(&name, |line| {
                 line.is_open = false;
                 line.ended_ms = is_gone.then_some(ended_ms);
             });
             self.catalog.summary.time_ms = ended_ms;
-            self.must_write |= is_gone;
+            // Until the catalog records the deletion, a restore would bring the database back.
+            self.must_write_catalog |= is_gone;
         }
     }
 
     /// Drops from the catalog the lines that no restore to `horizon_ms` or later needs, and schedules the removal of
-    /// old moments once for each hour.
+    /// old moments.
     fn expire(&mut self, horizon_ms: i64) {
-        let removed_hour = self.moments_removed_ms / HOUR_MS;
+        // Moments are stored in one directory for each hour. So a removal is of use only when the horizon has reached
+        // another hour, and not if even the last moment is from before the hour of the last removal.
+        let removed_hour = self.moments_removed_before_ms / HOUR_MS;
         if horizon_ms / HOUR_MS > removed_hour && self.moments.last_ms() / HOUR_MS >= removed_hour {
-            self.moment_removal_ms = Some(horizon_ms);
+            self.remove_moments_before_ms = Some(horizon_ms);
         }
         let all = self.catalog.databases().iter();
         let expired = all.filter(|(_, history)| history.has_expired(horizon_ms));
         for name in expired.map(|(name, _)| name.clone()).collect::<Vec<_>>() {
             self.catalog.change(&name).expire(horizon_ms);
             self.catalog.summary.horizon_ms = self.catalog.summary.horizon_ms.max(horizon_ms);
-            self.must_write = true;
+            self.must_write_catalog = true;
         }
     }
 
-    /// Returns the next job that can begin: a removal, an upload, or else one for the kept states. An upload gets a
-    /// clone of `pause`.
+    /// Returns the next job that can begin: a removal, an upload, or else one for the long-term restore points. An
+    /// upload gets a clone of `pause`.
     pub fn next_job(&mut self, pause: Option<&Pause>) -> Option<Job> {
         let now_ms = self.context.cluster.now_ms();
-        if self.removal_ms.is_some_and(|ms| ms <= now_ms)
+        if self.next_removal_ms.is_some_and(|ms| ms <= now_ms)
             && let Some(ExpiredLines { database, before_ms }) = self.removals.pop()
         {
-            self.removal_ms = None;
+            self.next_removal_ms = None;
             return Some(Job::Removal { database, before_ms, claim: self.catalog.summary.claim });
         }
-        if let Some(horizon_ms) = self.moment_removal_ms.take() {
-            self.moments_removed_ms = horizon_ms;
+        if let Some(horizon_ms) = self.remove_moments_before_ms.take() {
+            self.moments_removed_before_ms = horizon_ms;
             return Some(Job::MomentRemoval { horizon_ms });
         }
         let Some(database) = self.queue.pop_front() else {
-            return if self.must_write {
+            // The jobs for long-term restore points read the catalog from the target, so they wait until it is written.
+            return if self.must_write_catalog {
                 None
             } else {
                 self.retention.next_job(&self.catalog, now_ms)
             };
         };
+        self.start_upload(database, pause, now_ms)
+    }
+
+    /// Marks a pending database as being uploaded, and returns the job for that.
+    fn start_upload(
+        &mut self,
+        database: DatabaseName,
+        pause: Option<&Pause>,
+        now_ms: i64,
+    ) -> Option<Job> {
         let wanted = *self.wanted.databases.get(&database)?;
         self.pending.get_mut(&database)?.running =
-            Some(Backlog { index: self.wanted.index, since: self.planned });
-        let before = self.catalog.live_line(&database);
-        let before = before
-            .filter(|line| !line.is_damaged && now_ms - line.whole_ms < WHOLE_PERIOD_MS)
+            Some(Backlog { index: self.wanted.index, since: self.wanted_at });
+        // The job may build on the live line only if its full copy is intact, and less than a day old.
+        let previous_line = self
+            .catalog
+            .live_line(&database)
+            .filter(|line| !line.is_damaged && now_ms - line.whole_ms < FULL_COPY_PERIOD_MS)
             .cloned();
-        let line = self.lines.remove(&database);
-        let floor_ms = self.catalog.summary.time_ms;
+        let writer = self.writers.remove(&database);
+        let latest_catalog_ms = self.catalog.summary.time_ms;
         let damaged_blocks =
             if database.is_tree() { self.damaged_blocks.clone() } else { BTreeSet::new() };
         Some(Job::Upload(Box::new(Upload {
@@ -419,15 +478,16 @@ impl UploadSession {
             block_retry: self.must_retry_blocks(&database).then_some(self.block_retries.requested),
             database,
             wanted,
-            line,
-            before,
-            floor_ms,
+            writer,
+            previous_line,
+            latest_catalog_ms,
             pause: pause.cloned(),
-            begun: None,
+            new_line: None,
         })))
     }
 
-    /// Records the result of a job in the catalog in memory.
+    /// Records the result of a job in the catalog in memory. `Copying` and `Sweep` are the jobs that write and remove
+    /// the files of long-term restore points.
     pub fn finish(&mut self, job: Job, outcome: Result<(), BackupError>) {
         if matches!(job, Job::Sweep { .. } | Job::MomentRemoval { .. } | Job::Removal { .. }) {
             let name = "removing what has expired from the backup";
@@ -442,8 +502,9 @@ impl UploadSession {
             (Job::Copying(copying), outcome) => {
                 let findings =
                     self.retention.finish_copying(&mut self.catalog, *copying, outcome, now_ms);
-                self.must_write = true;
-                // Copying restores a state, so damage that it meets is reported like that of a drill.
+                self.must_write_catalog = true;
+                // Copying restores a state, so damage that it meets is reported like that of a drill, with 0 as its log
+                // entry.
                 if let Some(why) = &findings.failure {
                     tracing::error!(
                         url = self.context.target.url_of(""),
@@ -459,19 +520,21 @@ impl UploadSession {
                 tracing::warn!(%error, "cannot remove old restore points from the backup; retrying in an hour");
             }
             (Job::Removal { database, before_ms, .. }, Ok(())) => {
+                // Clear the catalog's note that files are left to remove, unless more lines have expired meanwhile.
                 self.catalog.change(&database).given_up_ms.take_if(|ms| *ms == before_ms);
-                self.removal_ms = Some(0);
+                self.next_removal_ms = Some(0);
             }
             (Job::Removal { database, before_ms, .. }, Err(error)) => {
                 tracing::warn!(%database, %error, "cannot remove old lines from the backup; retrying later");
                 self.removals.insert(0, ExpiredLines { database, before_ms });
-                self.removal_ms = Some(now_ms + REMOVAL_DELAY_MS);
+                self.next_removal_ms = Some(now_ms + REMOVAL_DELAY_MS);
             }
         }
     }
 
+    /// Records how far an upload has come, which may be part of the way even if it has failed.
     fn finish_upload(&mut self, upload: Upload, outcome: Result<(), BackupError>, now_ms: i64) {
-        let Upload { database, line, begun, damaged_blocks, block_retry, .. } = upload;
+        let Upload { database, writer, new_line, damaged_blocks, block_retry, .. } = upload;
         if let Some(request) = block_retry
             && outcome.is_ok()
         {
@@ -479,35 +542,40 @@ impl UploadSession {
             self.block_retries.due_ms = now_ms + BLOCK_RETRY_PERIOD_MS;
         }
         // Only now does the target have all of a new line's first state, so that the catalog may list it.
-        if let Some(info) = begun {
+        if let Some(info) = new_line {
             self.catalog.change(&database).lines.push(info);
             self.damaged_blocks.retain(|id| !damaged_blocks.contains(id));
-            self.must_write = true;
+            self.must_write_catalog = true;
         }
-        if let Some(line) = line {
+        // Take the writer back, and copy its progress into the catalog.
+        if let Some(writer) = writer {
             self.handed_over.remove(&database);
-            self.catalog.change_line(&database, |info| {
-                self.must_write |= info.lacks_blocks != line.lacks_blocks();
-                (info.position, info.lacks_blocks) = (line.stored.position, line.lacks_blocks());
+            self.catalog.change_line(&database, |line| {
+                self.must_write_catalog |= line.lacks_blocks != writer.lacks_blocks();
+                line.position = writer.stored.position;
+                line.lacks_blocks = writer.lacks_blocks();
             });
-            self.catalog.summary.time_ms = self.catalog.summary.time_ms.max(line.time_ms);
-            let arrived_ms = outcome.is_ok().then_some(line.time_ms);
+            self.catalog.summary.time_ms = self.catalog.summary.time_ms.max(writer.time_ms);
+            let arrived_ms = outcome.is_ok().then_some(writer.time_ms);
             self.catalog.summary.stored_ms = self.catalog.summary.stored_ms.max(arrived_ms);
-            self.moments.note_stored(&database, Some(line.stored.position));
-            self.lines.insert(database.clone(), line);
+            self.moments.note_stored(&database, Some(writer.stored.position));
+            self.writers.insert(database.clone(), writer);
         }
+        // `Busy` means that the database could not be read on this node, which is no failure of the target.
         let is_busy = matches!(outcome, Err(BackupError::Busy(_)));
-        self.must_check |= !is_busy;
-        let is_complete =
-            self.wanted.databases.get(&database).is_some_and(|wanted| self.has(&database, wanted));
+        self.must_check_claim |= !is_busy;
+        // The database stays pending if the upload has failed, or if a later round wants a newer state by now.
+        let wanted = self.wanted.databases.get(&database);
+        let is_complete = wanted.is_some_and(|version| self.is_backed_up(&database, version));
         let Some(pending) = self.pending.get_mut(&database) else { return };
-        let reached = pending.running.take();
+        let remaining_backlog = pending.running.take();
         let failure = pending.failure.take();
         match outcome {
             Ok(()) if is_complete => _ = self.pending.remove(&database),
-            Ok(()) => pending.backlog = reached.unwrap_or(pending.backlog),
+            Ok(()) => pending.backlog = remaining_backlog.unwrap_or(pending.backlog),
             Err(error) => {
                 let first_ms = failure.map_or(now_ms, |failure| failure.first_ms);
+                // Exponential back-off: the delay is as long as the uploads have been failing, so it doubles each time.
                 let delay_ms =
                     if is_busy { 0 } else { (now_ms - first_ms).min(UPLOAD_DELAY_MAX_MS) };
                 pending.failure = Some(Failure { error, first_ms, retry_ms: now_ms + delay_ms });
@@ -515,9 +583,10 @@ impl UploadSession {
         }
     }
 
-    /// Makes the next round try everything that has failed, and look at the target even if nothing is new.
+    /// For somebody who waits for the backup: makes the next round retry everything that has failed, and contact the
+    /// target even if nothing is new.
     pub fn expedite(&mut self) {
-        self.must_check = true;
+        self.must_check_claim = true;
         self.is_awaited = true;
         self.block_retries.requested += 1;
         for failure in self.pending.values_mut().filter_map(|pending| pending.failure.as_mut()) {
@@ -525,48 +594,74 @@ impl UploadSession {
         }
     }
 
-    /// Writes the catalog and the moments as needed, so that restores find what the jobs have sent. Returns the entry
-    /// of the Raft log up to which a restore now finds everything, and since when the target has lacked something, if
-    /// it does.
+    /// Writes the catalog and the moments as needed, so that restores find what the jobs have sent. Returns two things:
+    ///
+    /// 1. The entry of the Raft log up to which a restore now finds everything.
+    /// 2. Since when the target has lacked something, or `None` if it lacks nothing.
     pub fn commit(&mut self) -> Result<(u64, Option<Instant>), BackupError> {
         let now_ms = self.context.cluster.now_ms();
+        // The catalog comes first, because the moments refer to its lines.
+        let is_claim_checked = self.write_or_check_catalog(now_ms)?;
+        self.write_moments(now_ms, is_claim_checked)?;
+        if self.moments.has_written() {
+            // After midnight, this adds the daily restore point to the catalog, which the next commit then writes.
+            self.must_write_catalog =
+                self.retention.note_midnight(&self.context, &mut self.catalog)?;
+        }
+        let oldest_backlog = self.pending.values().map(|pending| pending.backlog).min();
+        let mut complete_index = oldest_backlog.map_or(self.moment_index, |backlog| backlog.index);
+        // Somebody who waits for the backup waits until this index reaches the end of the log. A retry of lost blocks
+        // adds no entry to the log, so one entry less is reported until the retry is done.
+        if self.must_retry_blocks(&DatabaseName::tree()) {
+            complete_index = complete_index.saturating_sub(1);
+        }
+        Ok((complete_index, oldest_backlog.map(|backlog| backlog.since)))
+    }
+
+    /// Writes the catalog if that is necessary or periodically due, or else checks the claim if that is necessary.
+    /// Returns whether it has done either. Both prove that this leader still owns the backup.
+    fn write_or_check_catalog(&mut self, now_ms: i64) -> Result<bool, BackupError> {
         let addresses = self.context.cluster.addresses();
-        self.must_write |= addresses != self.catalog.summary.addresses;
+        self.must_write_catalog |= addresses != self.catalog.summary.addresses;
         self.catalog.summary.addresses = addresses;
-        if self.must_write || (self.must_check && now_ms - self.written_ms >= REVISION_PERIOD_MS) {
+        if !self.must_write_catalog && !self.must_check_claim {
+            return Ok(false);
+        }
+        if self.must_write_catalog || now_ms - self.catalog_written_ms >= REVISION_PERIOD_MS {
             self.catalog.summary.index = self.wanted.index.max(self.catalog.summary.index);
             self.catalog.write(&self.context.target)?;
-            self.written_ms = now_ms;
+            self.catalog_written_ms = now_ms;
             // Files are removed only after the written catalog has dropped them.
             self.removals = expired_lines(&self.catalog);
-        } else if self.must_check {
+        } else {
             self.catalog.check_claim(&self.context.target)?;
         }
-        let is_checked = self.must_write || self.must_check;
-        self.must_write = false;
-        self.must_check = false;
-        self.moments.keep_uploads(|name| self.pending.contains_key(name));
-        let is_busy = self.moments.write(&self.context.target, now_ms)? || !self.pending.is_empty();
-        // While changes keep coming, the head is written only periodically.
-        let is_head_wanted = self.is_awaited || (self.moments.is_head_behind() && !is_busy);
+        self.must_write_catalog = false;
+        self.must_check_claim = false;
+        Ok(true)
+    }
+
+    /// Writes the moments that are ready, and then the *head* if that is due. The head is a small object that names the
+    /// newest moment, so that a restore notices if that moment is missing.
+    fn write_moments(&mut self, now_ms: i64, is_claim_checked: bool) -> Result<(), BackupError> {
+        self.moments.stop_waiting_unless(|name| self.pending.contains_key(name));
+        let has_written_moment = self.moments.write(&self.context.target, now_ms)?;
+        // While changes keep coming, the head is written only periodically, or for somebody who waits.
+        let are_changes_coming = has_written_moment || !self.pending.is_empty();
+        let is_head_wanted =
+            self.is_awaited || (self.moments.is_head_behind() && !are_changes_coming);
         if is_head_wanted || self.moments.is_head_old(now_ms) {
-            if !is_checked {
+            // All leaders write the same object, so a deposed one must not overwrite its successor's.
+            if !is_claim_checked {
                 self.catalog.check_claim(&self.context.target)?;
             }
             self.moments.write_head(&self.context.target, self.catalog.summary.claim)?;
         }
-        self.is_awaited &= self.moments.current().is_none();
-        if self.moments.has_written() {
-            self.must_write = self.retention.note_midnight(&self.context, &mut self.catalog)?;
+        // The wait is over once the target has a complete moment of the present state.
+        if self.has_current_moment() {
+            self.is_awaited = false;
         }
-        let oldest = self.pending.values().map(|pending| pending.backlog).min();
-        let mut index = oldest.map_or(self.moment_index, |backlog| backlog.index);
-        // A lost block can turn up without a new entry in the log. Reporting one entry less makes callers wait for the
-        // retry.
-        if self.must_retry_blocks(&DatabaseName::tree()) {
-            index = index.saturating_sub(1);
-        }
-        Ok((index, oldest.map(|backlog| backlog.since)))
+        Ok(())
     }
 
     /// Whether the target has a complete moment of what the cluster had at the last round.
@@ -584,7 +679,7 @@ impl UploadSession {
             }
             Naming::Forget(name) => self.retention.forget(&mut self.catalog, name.as_str())?,
         }
-        self.must_write = true;
+        self.must_write_catalog = true;
         self.commit().map(drop)
     }
 
@@ -603,6 +698,8 @@ impl UploadSession {
     /// could not restore are uploaded again.
     pub fn note_drill(&mut self, node: String, index: u64, findings: DrillFindings) {
         let ended_ms = self.context.cluster.now_ms();
+        // Mark what is damaged. A database with a damaged line becomes pending in the next round. The "copies" are the
+        // files of long-term restore points, which cannot be uploaded again.
         for name in &findings.damaged {
             self.catalog.change_line(name, |line| line.is_damaged = true);
         }
@@ -616,18 +713,21 @@ impl UploadSession {
             }
         }
         if findings.failure.is_some() {
-            self.moments.renew();
+            // The damage may be in a moment or in the head.
+            self.moments.rewrite_in_next_round();
         }
         self.damaged_blocks.extend(findings.damaged_blocks);
+        // Record where the next drill continues to read blocks, and the result for the backup's status.
         if let Some(cursor) = findings.cursor {
             self.catalog.summary.drill_cursor = cursor;
         }
+        // `proven_ms` is when a drill of all databases last succeeded.
         if findings.failure.is_none() && findings.is_of_all {
             self.catalog.summary.proven_ms = Some(ended_ms);
         }
         self.catalog.summary.drill =
             Some(DrillResult { ended_ms, index, node, failure: findings.failure });
-        self.must_write = true;
+        self.must_write_catalog = true;
     }
 }
 
@@ -637,8 +737,9 @@ fn millis(duration: Duration) -> i64 {
 
 /// The expired lines whose files may still be in the target.
 fn expired_lines(catalog: &Catalog) -> Vec<ExpiredLines> {
-    let one = |(name, history): (&DatabaseName, &History)| {
+    let expired_of = |(name, history): (&DatabaseName, &History)| {
+        // `given_up_ms` is the catalog's note that the lines from before that time have expired.
         Some(ExpiredLines { database: name.clone(), before_ms: history.given_up_ms? })
     };
-    catalog.databases().iter().filter_map(one).collect()
+    catalog.databases().iter().filter_map(expired_of).collect()
 }
