@@ -2,8 +2,8 @@
 //!
 //! A service's account can have another number on each machine of a cluster, so the description of an application
 //! refers to it by name. The accounts are read from the system's own files, because a static program has no NSS
-//! modules. An account that only a directory service knows has the same number on all machines, and has to be
-//! configured as that number.
+//! modules. So the name of an account that only a directory service such as LDAP knows is not found. Such an account
+//! has the same number on all machines, and the user configures that number instead.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -13,7 +13,7 @@ use std::path::PathBuf;
 const USERS_FILE: &str = "/etc/passwd";
 const GROUPS_FILE: &str = "/etc/group";
 
-/// systemd gives these to dynamic users, and changes the owners of their files itself.
+/// The numbers that systemd gives to services with `DynamicUser=`. It changes the owners of their files itself.
 const DYNAMIC_NUMBERS: RangeInclusive<u32> = 61_184..=65_519;
 const NOBODY: u32 = 65_534;
 
@@ -45,10 +45,11 @@ impl Accounts {
         Self::read(GROUPS_FILE)
     }
 
-    /// Parses a file in the format of passwd(5) or group(5). Invalid lines are skipped, and an unreadable file has
-    /// none.
+    /// Parses a file in the format of passwd(5) or group(5). Invalid lines are skipped, and an unreadable file gives no
+    /// accounts.
     fn read(file: &str) -> Self {
         let parse = |line: &str| {
+            // The fields are `name:password:number:...`. Only passwd has a sixth one, the home directory.
             let fields: Vec<_> = line.split(':').collect();
             let home = fields.get(5).copied().unwrap_or_default().into();
             Some(Account {
@@ -118,6 +119,7 @@ pub fn group(name: Option<&str>) -> Result<Option<u32>, UnknownAccount> {
     name.map(|name| find("group", name, GROUPS_FILE)).transpose()
 }
 
+/// Parses `name` as a number, or else looks it up in `file`. `kind` is "user" or "group", for the error message.
 fn find(kind: &'static str, name: &str, file: &'static str) -> Result<u32, UnknownAccount> {
     let number = name.parse().ok().or_else(|| Some(Accounts::read(file).named(name)?.number));
     number.ok_or_else(|| UnknownAccount { kind, name: name.to_owned(), file })

@@ -120,6 +120,7 @@ fn without_z(text: &str) -> &str {
 
 fn parse_signed_offset(text: &str) -> Option<Offset> {
     let unsigned = text.strip_prefix(['+', '-']).filter(|rest| rest.len() >= 2)?;
+    // Without its colon and padded with zeros on the right, each form is `HHMM`: `02` and `02:00` both give `0200`.
     let digits = format!("{:0<4}", unsigned.replace(':', ""));
     if digits.len() != 4 || !digits.bytes().all(|byte| byte.is_ascii_digit()) {
         return None;
@@ -141,11 +142,12 @@ fn parse_civil_time(text: &str) -> Option<DateTime> {
     let [year, month, day, time @ ..] = &parts[..] else { return None };
     let year = year.parse().ok().filter(|year| *year >= EPOCH.year())?;
     let date = Date::new(year, month.parse().ok()?, day.parse().ok()?).ok()?;
-    // An hour alone could be a zone.
+    // A time has two to four parts. A single number after the date is refused, because it could be an hour or an offset.
     if time.len() == 1 || time.len() > 4 {
         return None;
     }
-    let number = |at: usize| time.get(at).map_or(Some(0), |part| part.parse().ok());
+    // A missing hour, minute or second is 0. A fraction is padded or cut to three digits, which are milliseconds.
+    let number = |index: usize| time.get(index).map_or(Some(0), |part| part.parse().ok());
     let ms: i32 = match time.get(3) {
         Some(fraction) => format!("{fraction:0<3}").get(..3)?.parse().ok()?,
         None => 0,

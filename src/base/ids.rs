@@ -56,9 +56,11 @@ pub struct Boot(pub u64);
 pub struct Incarnation(pub u64);
 
 impl Incarnation {
-    /// Marks files that `litefs-py convert` has made, which no log entry has created. The database of that name in the
-    /// log replaces them, and keeps equal pages. No database has this incarnation, because entry 0 begins the Raft
-    /// group.
+    /// Stands for "no incarnation yet". `litefs-py convert` copies a node's databases from LiteFS before the node has a
+    /// Raft log, so no entry has created these files. When the node then receives the cluster's database of the same
+    /// name, that replaces them, and the pages that are equal are not transferred again.
+    ///
+    /// No real database has the incarnation 0, because entry 0 is the one that founds the Raft group.
     pub const UNNAMED: Self = Self(0);
 
     /// Whether local files of this incarnation belong to another database than that of `current`. They must then be
@@ -75,8 +77,10 @@ impl fmt::Display for Incarnation {
     }
 }
 
-/// Identifies a transaction by the node that proposed it, the run of that node's process, and a counter. Its number and
-/// checksum would not do, because two nodes can make equal transactions, and both would report success.
+/// Identifies a transaction by the node that proposed it, the run of that node's process, and a counter.
+///
+/// The database's transaction number and checksum would not do as an id. Two nodes can propose transactions that are
+/// equal in both. Only one is committed, but both nodes would take it for their own, and report success.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct TransactionId {
     pub node: NodeId,
@@ -133,7 +137,7 @@ impl DatabaseName {
     /// `NAME_MAX` less the length of `-journal`.
     pub const MAX_LEN: usize = 255 - 8;
 
-    /// Suffixes of files that accompany a database.
+    /// Suffixes of files that accompany a database. The first three are SQLite's, and the last two LiteFS's.
     pub const SUFFIXES: [&'static str; 5] = ["-journal", "-wal", "-shm", "-pos", "-lock"];
 
     /// The name of the *tree*, the internal database that stores the mount's directories and ordinary files.
@@ -157,13 +161,13 @@ impl DatabaseName {
     /// Checks a name that may be a path with directories.
     pub fn from_path(path: impl Into<String>) -> Result<Self, NameError> {
         let name = Self(path.into());
-        let len = name.split().1.len();
+        let file_name_len = name.split().1.len();
         let Self(name) = name;
         if name.is_empty() {
             return Err(NameError::Empty);
         }
-        if len > Self::MAX_LEN {
-            return Err(NameError::TooLong(len));
+        if file_name_len > Self::MAX_LEN {
+            return Err(NameError::TooLong(file_name_len));
         }
         if name.chars().any(char::is_control) {
             return Err(NameError::Character(name));
@@ -173,8 +177,9 @@ impl DatabaseName {
         {
             return Err(NameError::Path(name));
         }
-        // The mount has these names itself, except `.catalog`, which the backup keeps beside the directories of the
-        // databases.
+        // These names are reserved in the top directory. `.primary` and `.lag` are the mount's status files, as in LiteFS.
+        // `.catalog` is the backup's index, which lies beside one directory for each database. `TREE` is allowed as the
+        // name of the tree itself, but not as a directory.
         if matches!(name.split('/').next(), Some(".primary" | ".lag" | ".catalog" | Self::TREE))
             && name != Self::TREE
         {

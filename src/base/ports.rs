@@ -1,4 +1,5 @@
-//! Traits through which the crate `store`, which owns the database files, calls crates that it cannot depend on.
+//! Traits through which the crate `store`, which owns the database files, calls crates that it cannot depend on. They
+//! are "ports" as in "ports and adapters", and have nothing to do with the network.
 //!
 //! Applications reach those files through a FUSE mount, and their commits go through the Raft log. So when the daemon
 //! works on a file, it has to take the same locks as they do ([`DaemonLocks`]), keep the kernel's cache of the mount
@@ -68,17 +69,19 @@ pub trait KernelCache: Send + Sync {
     /// Call this before readers can reach the bytes, and before [`Self::invalidate`].
     fn announce_growth(&self, offset: u64, bytes: &[u8]);
 
-    /// Makes the kernel forget the names of a deleted database. Returns false if that is not possible at the moment.
+    /// Makes the kernel forget the file names of a database that was deleted. Returns false if that is not possible at
+    /// the moment, and the caller then tries again later.
+    // RENAME deleted -> invalidate_names
     fn deleted(&self) -> bool {
         true
     }
 }
 
-/// The committed mark of the Raft log: the last entry that is known to be committed, up to which a start replays the
-/// log.
+/// The commit index that the Raft log has stored on disk, called its *committed mark*. After a restart, the node
+/// replays the log up to this entry.
 ///
-/// The mark must be durable before the changes of an entry go into a database file. Otherwise the file could be ahead
-/// of the replayed log after a power loss.
+/// The mark must be synced before the changes of an entry go into a database file. Otherwise a power loss could leave
+/// a file with changes that the replay does not reach.
 ///
 /// Implemented by `commit`.
 pub trait CommittedMark: Send + Sync {
@@ -88,7 +91,7 @@ pub trait CommittedMark: Send + Sync {
     /// The log's disk failed, or the log is closed.
     fn sync(&self) -> io::Result<()>;
 
-    /// Whether the mark on disk is known to cover this entry.
+    /// Whether the mark on disk is known to be at this entry or later, so that no [`Self::sync`] is needed for it.
     fn covers(&self, _index: u64) -> bool {
         false
     }

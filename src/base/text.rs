@@ -77,7 +77,8 @@ pub fn lines(text: &str) -> impl Iterator<Item = &str> {
     trimmed.filter(|line| !line.is_empty() && !line.starts_with('#'))
 }
 
-/// Returns the value in a line, without quotes, and without a comment, which begins with white space and `#`.
+/// Returns the value in a line, as a shell would read it: without the quotes around it, and without a comment, which
+/// begins with white space and `#`. So `"a # b" # c` gives `a # b`, and `a#b # c` gives `a#b`.
 pub fn value(line: &str) -> &str {
     // Whether `rest` is only padding, or padding and then a comment.
     let is_end = |rest: &str| {
@@ -85,17 +86,18 @@ pub fn value(line: &str) -> &str {
         after_space.is_empty() || (after_space.starts_with('#') && after_space != rest)
     };
     let trimmed = line.trim_matches(is_padding);
-    // A quote closes the value only if nothing but the end follows it.
+    // The value is quoted if it begins with a quote, and the same quote occurs again at the end of the value.
     let quoted = ['"', '\''].into_iter().find_map(|quote| {
         let inner = trimmed.strip_prefix(quote)?;
         let (end, _) = inner.match_indices(quote).find(|(at, _)| is_end(&inner[at + 1..]))?;
         Some(&inner[..end])
     });
-    let bare = || {
+    // Otherwise the value reaches up to the first padding after which only a comment, or nothing, follows.
+    let unquoted = || {
         let end = line.match_indices(is_padding).find(|(at, _)| is_end(&line[*at..]));
         end.map_or(line, |(at, _)| &line[..at])
     };
-    quoted.unwrap_or_else(bare).trim_matches(is_padding)
+    quoted.unwrap_or_else(unquoted).trim_matches(is_padding)
 }
 
 /// The names and values of the lines `NAME=VALUE`, which may begin with `export`.
@@ -118,16 +120,14 @@ pub fn printable(line: &str) -> String {
 pub fn token(bytes: &[u8]) -> Result<String, TokenTextError> {
     let text = decode(bytes)?;
     let line = only_line(&text)?;
-    // A random secret may begin with `#`, so a file of one word has no comment.
-    validate_token(if line.starts_with('#') && line.contains(is_padding) {
-        ""
-    } else {
-        value(line)
-    })
+    // `line` begins with `#` only if the file has no other kind of line. A single word is then the token, because a
+    // random secret may begin with `#`. Several words are a comment, so the file has no token.
+    let is_only_comments = line.starts_with('#') && line.contains(is_padding);
+    validate_token(if is_only_comments { "" } else { value(line) })
 }
 
-/// Reads a file that holds the key of stored data. Its line has no comment, because a passphrase may have any characters,
-/// and the data open only with all of them.
+/// Reads a file that holds an encryption key. Unlike in [`token`], a `#` within the line begins no comment. A passphrase
+/// may contain ` #`, and without its end it would not decrypt the data.
 ///
 /// # Errors
 /// As for [`token`].
@@ -159,6 +159,7 @@ fn validate_token(token: &str) -> Result<String, TokenTextError> {
 
 /// Whether this is white space or an invisible character, which may be copied along from a mail or a web page.
 fn is_padding(character: char) -> bool {
+    // These are the zero-width space and joiners, the word joiner, the byte-order mark and the soft hyphen.
     character.is_whitespace()
         || matches!(character, '\u{200b}'..='\u{200d}' | '\u{2060}' | '\u{feff}' | '\u{ad}')
 }

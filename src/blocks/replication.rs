@@ -9,13 +9,14 @@
 //! - **A quorum has each published block.** A block is published only when a quorum of the voters has synced it, even
 //!   if the cluster already knows its hash. Without it, node A registers a block and dies before it sends it. B writes
 //!   the same bytes, finds the block registered and sends nothing, and no node has the content.
-//! - **A witness cannot declare a block lost.** Two nodes can have a *witness*, which stores no data, and lends its
-//!   vote to one of them. A block is then lost only if both nodes say that they lack it, or by the next rule. Without
-//!   it, B works alone, and reports A's blocks as lost, although A only has to be started.
-//! - **A missing block holds nothing up.** The backup skips a block that nobody provides, and tries it again later. A
-//!   change of the voters does not wait for a block that no node has, where a node that is being removed and cannot be
-//!   reached has none. Without it, one file that only a dead node has keeps all later files out of the backup, and that
-//!   node can never be replaced.
+//! - **A witness cannot declare a block lost.** A cluster of two nodes can have a *witness*, which stores no data, and
+//!   lends its vote to one node, so that this one can work alone. The lent vote does not count when [`Blocks::find`]
+//!   asks whether a quorum lacks a block. Without this, node B, working alone, would report the blocks of node A as lost,
+//!   although A only has to be started.
+//! - **A missing block holds nothing up.** If an operator is removing a node that cannot be reached, [`Blocks::find`]
+//!   treats it as a node that lacks the block. The block then counts as lost, and a change of the voters does not wait
+//!   for lost blocks. The backup skips any block that it cannot get, and tries it again later. Without this, one file
+//!   that only a dead node has would keep all later files out of the backup, and that node could never be replaced.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -35,7 +36,7 @@ use litefs_py_base::{NodeId, QuorumSet};
 /// The time between two attempts to send a node a block, and between two checks whether to give up.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// The nodes of a cluster, as far as blocks are concerned.
+/// The nodes that [`Blocks::fetch`] asks for a block, and the voters among which it needs a quorum to call it lost.
 #[derive(Debug, Clone)]
 pub struct Quorums {
     /// All members but this node.
@@ -48,7 +49,7 @@ pub struct Quorums {
 struct Offer {
     block: Block,
     content: Content,
-    /// No node can have it yet, so none is asked whether it does.
+    /// Whether the block has just been created, so that no node can have it yet, and none is asked whether it does.
     is_new: bool,
     /// No attempt begins after this time.
     deadline: Instant,
@@ -64,9 +65,12 @@ impl Blocks {
     /// Sends a block to all nodes, and returns when a quorum has synced it. The others get it too, unless they are
     /// slow.
     ///
-    /// `is_new` says that no node can have the block yet. Failed attempts are repeated for `retry_time`, and the call
-    /// ends as soon as `is_hopeless` returns true. `voters` is called again and again, because the quorum changes when
-    /// this node borrows a witness's vote.
+    /// - `is_new` says that no node can have the block yet. Otherwise each node is first asked whether it has it.
+    /// - `others` are all members but this node.
+    /// - `voters` returns the present voters. It is called again and again, because the quorum changes when this node
+    ///   borrows a witness's vote.
+    /// - Failed attempts are repeated for `retry_time`. The call fails earlier if `is_hopeless` returns true, as it does
+    ///   when the node has lost its quorum.
     pub async fn replicate(
         self: &Arc<Self>,
         (block, content, is_new): (Block, Content, bool),
@@ -77,6 +81,7 @@ impl Blocks {
     ) -> Result<(), BlockError> {
         let this = Arc::clone(self);
         self.on_runtime(async move {
+            // Offer the block to all nodes at once. The channel closes when the last of these tasks has ended.
             let offer =
                 Arc::new(Offer { block, content, is_new, deadline: Instant::now() + retry_time });
             let (results, mut answers) = mpsc::unbounded_channel();
@@ -84,17 +89,22 @@ impl Blocks {
                 tokio::spawn(Arc::clone(&this).offer_to(node, Arc::clone(&offer), results.clone()));
             }
             drop(results);
-            let mut stored = BTreeSet::new();
-            let mut full = BTreeSet::new();
-            while !voters().is_met(|node| stored.contains(&node)) {
+
+            // Collect the results until a quorum has the block.
+            let mut stored_on = BTreeSet::new();
+            let mut full_nodes = BTreeSet::new();
+            while !voters().is_met(|node| stored_on.contains(&node)) {
                 match timeout(RETRY_DELAY, answers.recv()).await {
-                    Ok(Some(OfferResult::Stored(node))) => stored.insert(node),
-                    Ok(Some(OfferResult::NoRoom(node))) => full.insert(node),
-                    Err(_) if !is_hopeless() => continue,
-                    Ok(None) if !full.is_empty() => return Err(BlockError::NoRoomOnQuorum),
-                    Ok(None) | Err(_) => return Err(BlockError::NoQuorum),
+                    Ok(Some(OfferResult::Stored(node))) => stored_on.insert(node),
+                    Ok(Some(OfferResult::NoRoom(node))) => full_nodes.insert(node),
+                    // All tasks have ended, so no further result will come.
+                    Ok(None) if !full_nodes.is_empty() => return Err(BlockError::NoRoomOnQuorum),
+                    Ok(None) => return Err(BlockError::NoQuorum),
+                    Err(_elapsed) if is_hopeless() => return Err(BlockError::NoQuorum),
+                    Err(_elapsed) => continue,
                 };
-                if !voters().is_met(|node| !full.contains(&node)) {
+                // Waiting is useless if even all nodes that may still have room would not form a quorum.
+                if !voters().is_met(|node| !full_nodes.contains(&node)) {
                     return Err(BlockError::NoRoomOnQuorum);
                 }
             }
@@ -103,8 +113,9 @@ impl Blocks {
         .await
     }
 
-    /// Offers the block to one node until that has stored it or has no room, and sends this to `results`. After other
-    /// failures it retries until the deadline, or until the caller has stopped listening, and sends nothing.
+    /// Offers the block to one node, and sends the result to `results` once the node has stored it or has no room. After
+    /// any other failure it retries. It gives up, and sends nothing, at the deadline or when [`Self::replicate`] has
+    /// returned.
     async fn offer_to(
         self: Arc<Self>,
         node: NodeId,
@@ -112,9 +123,11 @@ impl Blocks {
         results: mpsc::UnboundedSender<OfferResult>,
     ) {
         let peer = self.peer(node);
-        let _slot = tokio::select! {
+        // Only a few blocks may be on their way to one node. If `replicate` returns before it is this block's turn, the
+        // node is skipped, and fetches the block later.
+        let _permit = tokio::select! {
             biased;
-            slot = peer.puts.acquire() => slot,
+            permit = peer.puts.acquire() => permit,
             () = results.closed() => return,
         };
         loop {
@@ -126,12 +139,13 @@ impl Blocks {
                     Err(error) => Answer::Failed(error.to_string()),
                 };
                 let Offer { block, content, is_new, .. } = &*offer;
-                let known = if *is_new {
+                // The content is sent only if the node lacks the block.
+                let confirmation = if *is_new {
                     Answer::Missing
                 } else {
                     ask(Request::Confirm(*block), None).await
                 };
-                match known {
+                match confirmation {
                     Answer::Missing => {
                         ask(Request::Put(*block, content.sums.clone()), Some(content)).await
                     }
@@ -169,7 +183,8 @@ impl Blocks {
         }
     }
 
-    /// Gets a block that this node lacks, and stores it. If the disk does not take it, it stays in memory for a while.
+    /// Gets a block that this node lacks, and stores it. If that fails, for example on a full disk, the block is kept in
+    /// memory for a while, so that programs can still read it.
     pub async fn fetch(
         self: &Arc<Self>,
         block: Block,
@@ -177,11 +192,10 @@ impl Blocks {
     ) -> Result<Content, BlockError> {
         let this = Arc::clone(self);
         self.on_runtime(async move {
-            // The kernel reads ahead, so several requests need the same block at once.
-            let _turn = this.fetch_locks
-                [block.id.cast_unsigned() as usize % this.fetch_locks.len()]
-            .lock()
-            .await;
+            // The kernel reads ahead, so several requests need the same block at once. They take turns, and all but the
+            // first find the block on this node.
+            let lock_index = block.id.cast_unsigned() as usize % this.fetch_locks.len();
+            let _turn = this.fetch_locks[lock_index].lock().await;
             if let Ok(content) = this.on_disk(move |this| this.store.read(&block)).await {
                 return Ok(content);
             }
@@ -191,6 +205,7 @@ impl Blocks {
                 Some(content) => content,
                 None => this.find(block, quorums).await?,
             };
+            // A block from memory is stored too, because the disk may have room by now.
             this.on_disk(move |this| {
                 if let Err(error) = this.store.put(&block, &content)
                     && !was_in_memory
@@ -205,12 +220,17 @@ impl Blocks {
         .await
     }
 
-    /// Looks for a block in the data that this node has set aside from an earlier history, then on the other nodes, and
-    /// then in the backup. The error says whether the block is lost, or may be on a node that does not answer.
+    /// Looks for a block in three places: in the old data that this node has set aside after a recovery or a restore, on
+    /// the other nodes, and in the backup.
+    ///
+    /// If none has it, the error is `Unreachable` if a node that has not answered may still have it, and otherwise `Lost`
+    /// or the backup's own error.
     async fn find(self: &Arc<Self>, block: Block, quorums: Quorums) -> Result<Content, BlockError> {
         if let Some(content) = self.on_disk(move |this| Ok(this.store.read_aside(&block))).await? {
             return Ok(content);
         }
+
+        // Ask the nodes in a random order, and note those that say that they lack the block.
         let mut others = quorums.others.clone();
         let mut lacking = BTreeSet::from([self.own_id]);
         others.shuffle(&mut rand::rng());
@@ -221,14 +241,17 @@ impl Blocks {
                 Ok(_) | Err(_) => {}
             }
         }
+
         let from_backup =
             move |this: &Self| this.backup.get().map_or(Ok(None), |read| read(&block));
-        // A quorum had the block when it was published, and any two quorums have a node in common.
-        let is_on_no_node = quorums.voters.is_met(|node| lacking.contains(&node))
+        // A quorum had the block when it was published, and any two quorums have a node in common. So if a quorum lacks
+        // it now, a copy has been destroyed, and the block counts as lost. It does so too if the only nodes that have not
+        // answered are being removed.
+        let counts_as_lost = quorums.voters.is_met(|node| lacking.contains(&node))
             || quorums.others.iter().all(|node| lacking.contains(node) || self.is_given_up(*node));
         match self.on_disk(from_backup).await {
             Ok(Some(content)) => Ok(content),
-            Ok(None) | Err(BlockError::Backup { .. }) if !is_on_no_node => {
+            Ok(None) | Err(BlockError::Backup { .. }) if !counts_as_lost => {
                 Err(BlockError::Unreachable(block))
             }
             Ok(None) => Err(BlockError::Lost(block)),
@@ -236,7 +259,8 @@ impl Blocks {
         }
     }
 
-    /// Returns the [`Self::progress`] of any node, or `None` if it does not answer, or runs a version without blocks.
+    /// Returns the number up to which `node` has all blocks, which are numbered in the order of their first use. Returns
+    /// `None` if the node does not answer, or runs a version without blocks.
     pub async fn progress_of(self: &Arc<Self>, node: NodeId) -> Option<i64> {
         if node == self.own_id {
             return Some(self.progress.load(Ordering::Acquire));

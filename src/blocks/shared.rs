@@ -4,16 +4,20 @@
 //! share: the local store, the clients for the other nodes, and what must not be deleted yet. [`crate::replication`]
 //! and [`crate::wire`] add the methods for transfers.
 //!
-//! It also carries the reports by which content is deleted early. Content is *replaced* when no file uses it any more,
-//! and a node *releases* it when it does not need it either. The crate `files` decides that, and gives the numbers
-//! their meaning.
+//! # Deleting replaced content
+//!
+//! When a file is overwritten or removed, its old content stays for two minutes, because a program on some node may
+//! still be reading it. To free the space sooner, each node lists the old content that it does not need, and so
+//! *releases* it ([`Blocks::set_released`]). The leader deletes what all members have released
+//! ([`Blocks::released_by_all`]). The crate `files` makes these lists, whose items are rows of its replicated database.
+//! This module only stores and exchanges them.
 //!
 //! # Rules
 //!
-//! - **Early deletion needs every member.** Replaced content is deleted before its time only if every member has seen
-//!   it replaced, and needs it neither for an open file nor for a *hold*, which readers such as the backup take
-//!   ([decision](../../docs/internals/decisions/replaced-content.md)). Without it, a download on one node breaks off
-//!   when another node replaces the file.
+//! - **Early deletion needs every member.** Old content is deleted before the two minutes are over only if every member
+//!   has seen that no file uses it, and needs it neither for an open file nor for a reader such as the backup
+//!   ([decision](../../docs/internals/decisions/replaced-content.md)). Without this, a download on one node would break
+//!   off when another node replaces the file.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::path::PathBuf;
@@ -34,14 +38,14 @@ use litefs_py_raft::links::Links;
 /// A node whose disk is full keeps this many fetched blocks in memory, for the programs that read them.
 const UNSTORED_MAX: usize = 8;
 
-/// Fetches of blocks whose ids differ by a multiple of this take turns.
+/// The number of locks in `Blocks::fetch_locks`. A fetch takes the one at the block's id modulo this.
 const FETCH_LOCKS: usize = 61;
 
 /// A function that reads a block from the backup, and blocks its thread meanwhile. `Ok(None)` means that no target has
 /// it.
 pub type BackupReader = Box<dyn Fn(&Block) -> Result<Option<Content>, BlockError> + Send + Sync>;
 
-/// A sorted list of blocks that this node does not delete while the list lives.
+/// A sorted list of blocks that this node does not delete until the last clone of the list is dropped.
 pub type Pin = Arc<Vec<BlockId>>;
 
 /// The blocks of one node, with its connections to the other nodes and to the backup.
@@ -50,19 +54,23 @@ pub struct Blocks {
     /// Blocks are numbered in the order in which files first use them. This node has every block up to this number,
     /// except those that are lost.
     pub progress: AtomicI64,
+    /// Reads from the backup a block that no node can provide. It is set once, after this object is made.
     pub backup: OnceLock<BackupReader>,
     pub(super) own_id: NodeId,
     pub(super) runtime: Handle,
     /// These keep the same block from being fetched twice at once.
     pub(super) fetch_locks: [tokio::sync::Mutex<()>; FETCH_LOCKS],
-    /// What this node answers when it is asked what it has released.
+    /// The old content that this node does not need, with which it answers [`Request::Released`].
     pub(super) released: Mutex<Released>,
+    /// The connections to the other nodes.
     links: Arc<dyn Links>,
+    /// The client for each other node, which is made at its first use.
     peers: Mutex<BTreeMap<NodeId, Arc<Peer>>>,
     /// The members whose removal an operator has asked for.
     leaving: Mutex<BTreeSet<NodeId>>,
-    /// The fetched blocks that the disk did not take, the newest first.
+    /// The fetched blocks that could not be written to the disk, the newest first.
     unstored: Mutex<VecDeque<(BlockId, Content)>>,
+    /// The [`Pin`]s that were handed out. An entry is dead once its pin has been dropped.
     pins: Mutex<Vec<Weak<Vec<BlockId>>>>,
 }
 
@@ -89,9 +97,10 @@ impl Blocks {
         })
     }
 
+    /// Returns the client for another node.
     pub(super) fn peer(&self, node: NodeId) -> Arc<Peer> {
-        let new = || Arc::new(Peer::new(node, Arc::clone(&self.links)));
-        Arc::clone(self.peers.lock().entry(node).or_insert_with(new))
+        let new_peer = || Arc::new(Peer::new(node, Arc::clone(&self.links)));
+        Arc::clone(self.peers.lock().entry(node).or_insert_with(new_peer))
     }
 
     /// Sets the members whose removal an operator has asked for.
@@ -99,8 +108,8 @@ impl Blocks {
         *self.leaving.lock() = nodes;
     }
 
-    /// Whether an operator is removing this node and it cannot be reached. The blocks that only it has then count as
-    /// lost.
+    /// Whether an operator is removing `node`, and `node` cannot be reached. The blocks that only that node has then count
+    /// as lost.
     pub(super) fn is_given_up(&self, node: NodeId) -> bool {
         self.leaving.lock().contains(&node) && !self.links.reaches(node.0)
     }
@@ -122,12 +131,13 @@ impl Blocks {
         self.runtime.spawn(task).await.map_err(|_| BlockError::Stopping)?
     }
 
-    /// Returns a block that is kept in memory, because the disk did not take it.
+    /// Returns a fetched block that is kept in memory, because it could not be written to the disk.
     pub(super) fn unstored(&self, block: &Block) -> Option<Content> {
         let unstored = self.unstored.lock();
         unstored.iter().find(|(id, _)| *id == block.id).map(|(_, content)| content.clone())
     }
 
+    /// Keeps a fetched block in memory, and drops the oldest one if there are too many.
     pub(super) fn keep_unstored(&self, block: &Block, content: Content) {
         let mut unstored = self.unstored.lock();
         unstored.push_front((block.id, content));
@@ -157,17 +167,20 @@ impl Blocks {
     }
 }
 
-/// So many released rows fit into one frame. A node reports further ones when these are deleted.
+/// The most rows that a node reports as released, because the report has to fit into one network frame. Further rows
+/// follow in later reports, when the leader has deleted these.
 const ROWS_MAX: usize = 32_768;
 
 impl Blocks {
-    /// Sets what this node answers when it is asked what it has released.
+    /// Replaces the list of the old content that this node does not need.
+    // RENAME release -> set_released
     pub fn release(&self, rows: Released) {
         *self.released.lock() = rows.into_iter().take(ROWS_MAX).collect();
     }
 
-    /// Returns the rows that this node and each of `others` have released. A node that does not answer has released
-    /// nothing. Works with any executor.
+    /// Returns the rows that this node and all of `others` have released. The result is empty if any of them does not
+    /// answer. Works with any executor.
+    // RENAME released_by -> released_by_all
     pub async fn released_by(self: &Arc<Self>, others: Vec<NodeId>) -> Released {
         let ask = |node| {
             let peer = self.peer(node);

@@ -1,9 +1,9 @@
 //! The block files on this node's disk. All calls block the calling thread.
 //!
-//! A *block* is an immutable file with up to 4 MiB of a large file. It is read and checked in *pieces* of 64 KiB. The
-//! store writes blocks durably, and remembers which ones a read has found damaged, so that they are fetched again. It
-//! does not know which blocks are in use: the *tree*, the replicated database of all ordinary files, has a row for each
-//! of those.
+//! A *block* is an immutable file with up to 4 MiB of a large file. It is checksummed and read in *pieces* of 64 KiB,
+//! and is held in memory and written in *chunks* of 1 MiB. The store writes blocks durably, and remembers which ones a
+//! read has found damaged, so that they are fetched again. It does not know which blocks are in use: the *tree*, the
+//! replicated database of all ordinary files, has a row for each of those.
 //!
 //! The file of a block is `<group>/<id>-<hash>`, where a *group* is a directory for [`GROUP_IDS`] consecutive ids. It
 //! begins with a header of 4 KiB, which has the checksum of each piece (8 bytes, big-endian). The content follows, and
@@ -31,8 +31,8 @@ pub const GROUP_IDS: i64 = 1 << 16;
 /// multiples of the disk's sector (open(2)).
 const HEADER_BYTES: usize = 4096;
 
-/// No block is stored with less free space than this. It is more than the tree leaves free, so that a node without room
-/// for blocks can still apply the changes of the tree.
+/// No block is stored while the disk has less free space than this. The tree's own reserve is smaller, so a node that has
+/// no room for blocks can still apply the changes of the tree.
 pub const RESERVE_BYTES: u64 = 640 << 20;
 
 /// The name of a file that is being written begins with this.
@@ -45,17 +45,20 @@ const BUFFERS_MAX: usize = 4;
 pub struct BlockStore {
     directory: PathBuf,
     /// A random number that distinguishes the unfinished files of this process from those of earlier ones.
-    process: u64,
+    process_token: u64,
     /// The groups whose directories are known to be durable.
-    groups: Mutex<BTreeSet<i64>>,
+    durable_groups: Mutex<BTreeSet<i64>>,
     /// The blocks that were found damaged, and are not repaired yet.
     damaged: Mutex<BTreeSet<BlockId>>,
+    /// Spare buffers of [`Self::write_aligned`], which are reused.
     buffers: Mutex<Vec<Vec<u8>>>,
 }
 
 /// Returns how much of a reserve a disk of this size keeps free. A disk below 2 GiB keeps a proportional share.
 pub fn reserve_on(disk_bytes: u64, reserve_bytes: u64) -> u64 {
-    reserve_bytes * (disk_bytes >> 20).min(2048) / 2048
+    const FULL_RESERVE_FROM_MIB: u64 = 2048;
+    let disk_mib = disk_bytes >> 20;
+    reserve_bytes * disk_mib.min(FULL_RESERVE_FROM_MIB) / FULL_RESERVE_FROM_MIB
 }
 
 /// Returns a function that adds this path to an I/O error.
@@ -82,8 +85,8 @@ impl BlockStore {
     pub fn new(directory: PathBuf) -> Self {
         Self {
             directory,
-            process: rand::random(),
-            groups: Mutex::default(),
+            process_token: rand::random(),
+            durable_groups: Mutex::default(),
             damaged: Mutex::default(),
             buffers: Mutex::default(),
         }
@@ -111,9 +114,10 @@ impl BlockStore {
         self.damaged.lock().iter().copied().collect()
     }
 
-    /// Classifies the error of a read, and notes damage. A damaged file stays until a good copy replaces it, because
-    /// its other pieces may be the last copies.
-    fn unreadable(&self, block: &Block, error: io::Error) -> BlockError {
+    /// Converts the error of a read. A block that is absent or damaged gives [`BlockError::Missing`], and a damaged one is
+    /// also added to the list of those. Its file stays until a good copy replaces it, because its intact pieces may be
+    /// the last copies.
+    fn note_read_error(&self, block: &Block, error: io::Error) -> BlockError {
         let is_damage = error.raw_os_error() == Some(libc::EIO)
             || matches!(error.kind(), io::ErrorKind::UnexpectedEof | io::ErrorKind::InvalidData);
         if !is_damage && error.kind() != io::ErrorKind::NotFound {
@@ -141,10 +145,10 @@ impl BlockStore {
             let is_sound = u64::from_be_bytes(sum) == piece_checksum(&block.sha256, index, &piece);
             if is_sound { Ok(piece) } else { Err(wrong_checksum()) }
         };
-        read().map_err(|error| self.unreadable(block, error))
+        read().map_err(|error| self.note_read_error(block, error))
     }
 
-    /// Unlike [`Self::read`], it neither notes nor logs damage.
+    /// Reads a whole block, and verifies its checksums. Unlike [`Self::read`], it neither notes nor logs damage.
     pub(super) fn read_file(&self, block: &Block) -> io::Result<Content> {
         let file = File::open(self.path_of(block))?;
         let mut sums = vec![0; block.pieces() * 8];
@@ -158,15 +162,17 @@ impl BlockStore {
 
     /// Reads a whole block, and verifies its checksums. A damaged block counts as [`BlockError::Missing`].
     pub fn read(&self, block: &Block) -> Result<Content, BlockError> {
-        let content = self.read_file(block).map_err(|error| self.unreadable(block, error))?;
+        let content = self.read_file(block).map_err(|error| self.note_read_error(block, error))?;
         // An operator may have copied a good file into its place.
         self.forget_damage(block.id);
         Ok(content)
     }
 
-    /// Reads a block by its id alone, because its row in the tree, with the hash and the size, has expired. `None`
-    /// means that the file is missing or damaged, or that an earlier history of the cluster has left another block with
-    /// the same id.
+    /// Reads a block by its id alone. That is needed when no file uses the block any more, and the tree has deleted its
+    /// row with the hash and the size.
+    ///
+    /// Returns `None` if the file is missing or damaged, or if several files have this id. A restored or recovered cluster
+    /// gives out ids again, so that can happen.
     pub fn read_expired(&self, id: BlockId) -> Result<Option<Content>, BlockError> {
         let directory = self.directory_of(id / GROUP_IDS);
         let mut names = names_in(&directory)?;
@@ -175,12 +181,14 @@ impl BlockStore {
         let path = directory.join(name);
         let file = fs::read(&path).map_err(failed(&path))?;
         let content = unpadded(name, &file).map(|bytes| Content::from_bytes(bytes.to_vec()));
+        // The file's name has a part of the hash, so the content is intact if it gives the same name.
         Ok(content.filter(|content| {
             Block { id, sha256: content.sha256, bytes: content.bytes() }.file_name() == *name
         }))
     }
 
-    /// Reads a block that should be here. If it is damaged or gone, it is among the [`Self::damaged`] ones afterwards.
+    /// Verifies a block that should be here. If it is damaged or gone, it is added to the [`Self::damaged`] ones, which is
+    /// no error.
     pub fn scrub(&self, block: &Block) -> Result<(), BlockError> {
         match self.read(block) {
             Err(BlockError::Missing(_)) => _ = self.damaged.lock().insert(block.id),
@@ -194,8 +202,8 @@ impl BlockStore {
         self.damaged.lock().remove(&id);
     }
 
-    /// Succeeds only if this node has the block, undamaged and durably. It syncs the directory, because the process
-    /// that renamed the file may have been killed before it did that.
+    /// Succeeds only if this node has the block, undamaged and durably. It syncs the directory, because an earlier
+    /// process may have been killed in [`Self::put`] between the rename and the directory's sync.
     pub fn confirm(&self, block: &Block) -> Result<(), BlockError> {
         self.read(block)?;
         let directory = self.durable_directory_of(block)?;
@@ -206,33 +214,38 @@ impl BlockStore {
     pub(super) fn durable_directory_of(&self, block: &Block) -> Result<PathBuf, BlockError> {
         let group = block.id / GROUP_IDS;
         let directory = self.directory_of(block.id / GROUP_IDS);
-        if !self.groups.lock().contains(&group) || !directory.exists() {
+        if !self.durable_groups.lock().contains(&group) || !directory.exists() {
             durable::make_directory(&self.directory).map_err(failed(&self.directory))?;
             durable::make_directory(&directory).map_err(failed(&directory))?;
-            self.groups.lock().insert(group);
+            self.durable_groups.lock().insert(group);
         }
         Ok(directory)
     }
 
     /// Fails if the disk has less free space than its reserve.
     pub fn check_room(&self) -> Result<(), BlockError> {
-        let there =
+        // The store's own directory does not exist before the first block.
+        let existing =
             self.directory.ancestors().find(|path| path.exists()).unwrap_or(&self.directory);
-        let disk = rustix::fs::statvfs(there).map_err(|error| failed(there)(error.into()))?;
-        let [bytes, free] = [disk.f_blocks, disk.f_bavail].map(|n| n.saturating_mul(disk.f_frsize));
-        if free < reserve_on(bytes, RESERVE_BYTES) {
+        let disk = rustix::fs::statvfs(existing).map_err(|error| failed(existing)(error.into()))?;
+        let [disk_bytes, free_bytes] =
+            [disk.f_blocks, disk.f_bavail].map(|count| count.saturating_mul(disk.f_frsize));
+        if free_bytes < reserve_on(disk_bytes, RESERVE_BYTES) {
             return Err(BlockError::NoRoom(self.directory.clone()));
         }
         Ok(())
     }
 
-    /// Stores a block durably, in place of a damaged one. The caller has checked the content.
+    /// Stores a block durably, and replaces a damaged copy if there is one. The caller has checked the content.
     pub fn put(&self, block: &Block, content: &Content) -> Result<(), BlockError> {
         self.check_room()?;
         let directory = self.durable_directory_of(block)?;
         let path = self.path_of(block);
-        let unfinished =
-            directory.join(format!("{UNFINISHED}.{:x}.{:x}", self.process, rand::random::<u64>()));
+        let unfinished = directory.join(format!(
+            "{UNFINISHED}.{:x}.{:x}",
+            self.process_token,
+            rand::random::<u64>()
+        ));
         let write = || {
             let file = File::create_new(&unfinished)?;
             self.write(&file, content)?;
@@ -241,7 +254,7 @@ impl BlockStore {
             durable::sync_directory(&directory)
         };
         write().map_err(failed(&path)).inspect_err(|_| {
-            // Best effort: the next process removes it otherwise.
+            // If this fails too, `list_and_clean` removes the file after the next restart.
             let _ = fs::remove_file(&unfinished);
         })?;
         self.damaged.lock().remove(&block.id);
@@ -255,7 +268,7 @@ impl BlockStore {
         header.resize(HEADER_BYTES, 0);
         if content.bytes() >= CHUNK_BYTES && fcntl_setfl(file, OFlags::DIRECT).is_ok() {
             match self.write_aligned(file, &header, content) {
-                // The disk has larger sectors.
+                // `EINVAL`: the disk's sectors are larger than the alignment. The ordinary writes below are used instead.
                 Err(error) if error.kind() == io::ErrorKind::InvalidInput => {}
                 written => return written,
             }
@@ -269,20 +282,23 @@ impl BlockStore {
     /// Writes the block chunk by chunk through an aligned buffer, for `O_DIRECT`. The header goes with the first chunk.
     fn write_aligned(&self, file: &File, header: &[u8], content: &Content) -> io::Result<()> {
         let spare = self.buffers.lock().pop();
+        // The buffer has room for a chunk, for the header, and for moving its start up to an aligned address.
         let mut buffer = spare.unwrap_or_else(|| vec![0; CHUNK_BYTES as usize + 2 * HEADER_BYTES]);
         let start = buffer.as_ptr().align_offset(HEADER_BYTES);
         let aligned = &mut buffer[start..];
         let mut offset = 0;
-        let mut before = header;
+        // What precedes the chunk in the buffer: the header for the first chunk, and nothing for the others.
+        let mut prefix = header;
         for chunk in &content.chunks {
-            let end = before.len() + chunk.len();
+            // Only the last chunk can be short, and need padding.
+            let end = prefix.len() + chunk.len();
             let padded_end = end.next_multiple_of(HEADER_BYTES);
-            aligned[..before.len()].copy_from_slice(before);
-            aligned[before.len()..end].copy_from_slice(chunk);
+            aligned[..prefix.len()].copy_from_slice(prefix);
+            aligned[prefix.len()..end].copy_from_slice(chunk);
             aligned[end..padded_end].fill(0);
             file.write_all_at(&aligned[..padded_end], offset)?;
             offset += end as u64;
-            before = &[];
+            prefix = &[];
         }
         let mut buffers = self.buffers.lock();
         if buffers.len() < BUFFERS_MAX {
@@ -298,11 +314,12 @@ impl BlockStore {
     }
 
     /// Returns the file names of the blocks in a group. It also removes what earlier processes have left unfinished.
+    // RENAME list -> list_and_clean
     pub fn list(&self, group: i64) -> Result<Vec<String>, BlockError> {
         let mut names = names_in(&self.directory_of(group))?;
-        let own = format!("{UNFINISHED}.{:x}.", self.process);
+        let own_prefix = format!("{UNFINISHED}.{:x}.", self.process_token);
         for name in names.extract_if(.., |name| Block::id_in(name).is_none()) {
-            if name.starts_with(UNFINISHED) && !name.starts_with(&own) {
+            if name.starts_with(UNFINISHED) && !name.starts_with(&own_prefix) {
                 self.remove(group, &name)?;
             }
         }
@@ -315,19 +332,24 @@ impl BlockStore {
     }
 }
 
-/// Returns the content in a block's file, whose size is unknown. It tries each possible amount of padding until the
-/// checksum of the last piece matches, and returns `None` if none does.
+/// Returns the content in the file of a block whose size is unknown, without the header and the padding. `name` is the
+/// file's name, and `file` its bytes.
+///
+/// Zeros at the end may be padding or content. So this tries each possible amount of padding until the checksum of the
+/// last piece matches, and returns `None` if none does.
 fn unpadded<'a>(name: &str, file: &'a [u8]) -> Option<&'a [u8]> {
     let (header, padded) = file.split_at_checked(HEADER_BYTES)?;
-    let (index, last) = padded.chunks(PIECE_BYTES as usize).enumerate().next_back()?;
-    let sum = u64::from_be_bytes(*header.as_chunks().0.get(index)?);
-    // The checksums depend only on the first eight bytes of the hash.
+    let (index, last_piece) = padded.chunks(PIECE_BYTES as usize).enumerate().next_back()?;
+    let stored_sum = u64::from_be_bytes(*header.as_chunks().0.get(index)?);
+    // A piece's checksum is seeded with the first eight bytes of the block's hash, which the file's name has.
     let mut sha256 = [0; 32];
-    let digits = name.split_once('-')?.1.get(..16)?;
-    sha256[..8].copy_from_slice(&u64::from_str_radix(digits, 16).ok()?.to_be_bytes());
-    let zeros = last.iter().rev().take(HEADER_BYTES).take_while(|byte| **byte == 0).count();
-    let matches_sum =
-        |padding: &usize| piece_checksum(&sha256, index, &last[..last.len() - padding]) == sum;
+    let hash_digits = name.split_once('-')?.1.get(..16)?;
+    sha256[..8].copy_from_slice(&u64::from_str_radix(hash_digits, 16).ok()?.to_be_bytes());
+    let zeros = last_piece.iter().rev().take(HEADER_BYTES).take_while(|byte| **byte == 0).count();
+    let matches_sum = |padding: &usize| {
+        piece_checksum(&sha256, index, &last_piece[..last_piece.len() - padding]) == stored_sum
+    };
+    // The likeliest cases come first: no padding, and then all the zeros.
     let padding = [0].into_iter().chain((1..=zeros).rev()).find(matches_sum)?;
     Some(&padded[..padded.len() - padding])
 }
@@ -336,8 +358,9 @@ fn wrong_checksum() -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, "its checksum is wrong")
 }
 
-// After a recovery or a restore, the data of the node's earlier history is set aside in `aside/<id>`. Its blocks may be
-// the last copies. The name of a block includes its hash, so it does not matter which history a copy comes from.
+// When a recovery or a restore replaces a node's data, the old data is not deleted, but *set aside* in `aside/<id>`,
+// with its own store of blocks. Those may be the last copies of blocks that the cluster still uses. A block's file name
+// includes its hash, so a file of the right name has the right content, whichever store it comes from.
 impl BlockStore {
     /// Returns the stores that were set aside, each with the id that `litefs-py diverged list` shows.
     pub fn asides(&self) -> Result<Vec<(String, Self)>, BlockError> {
@@ -359,8 +382,10 @@ impl BlockStore {
         self.read(block).or_else(|error| self.read_aside(block).ok_or(error))
     }
 
-    /// Moves a block here from a store that was set aside, if the copy there is the better one. That needs no room on
-    /// the disk. Returns whether it was moved.
+    /// Moves a block here from the store `aside`, which is about to be deleted. A rename needs no room on the disk.
+    ///
+    /// An intact copy replaces a damaged one, and a damaged copy is taken only if this store has none. Returns whether the
+    /// block was moved.
     pub fn adopt(&self, aside: &Self, block: &Block) -> Result<bool, BlockError> {
         let from = aside.path_of(block);
         let to = self.path_of(block);
@@ -368,6 +393,7 @@ impl BlockStore {
             return Ok(false);
         }
         match aside.read(block) {
+            // `Missing` means "damaged" here, because the file exists.
             Err(BlockError::Missing(_)) if to.exists() => return Ok(false),
             // The undamaged pieces of a damaged copy are better than none.
             Ok(_) | Err(BlockError::Missing(_)) => {}
@@ -376,7 +402,9 @@ impl BlockStore {
         let directory = self.durable_directory_of(block)?;
         fs::rename(&from, &to).map_err(failed(&from))?;
         durable::sync_directory(&directory).map_err(failed(&from))?;
-        self.scrub(block).map(|()| true)
+        // If the moved copy is damaged, this notes that, so that the block is fetched again.
+        self.scrub(block)?;
+        Ok(true)
     }
 }
 

@@ -28,8 +28,10 @@ use litefs_py_raft::links::{LinkError, Links, Stream};
 /// How long the sender of a block may be silent.
 const SILENCE_MAX: Duration = Duration::from_secs(15);
 
-/// The content that a node has *released*: no file uses it, and the node does not need it either. Each item is the id
-/// of a row in the replicated database of files, and that row's stamp, which changes with each new use.
+/// A node's list of the old content that it has *released*: no file uses that content any more, and no reader on the
+/// node needs it. The leader deletes what all nodes have released. Each item is the id of the content's row in the
+/// replicated database of files, and that row's stamp. The stamp changes if a file uses the content again, so an
+/// outdated item matches no row.
 pub type Released = BTreeSet<(i64, i64)>;
 
 /// A request to another node.
@@ -43,7 +45,7 @@ pub enum Request {
     Get(Block),
     /// Up to which number do you have all blocks? They are numbered in the order in which files first use them.
     Progress,
-    /// Which content have you released?
+    /// Which old content do you not need any more? See [`Released`].
     Released,
 }
 
@@ -145,14 +147,15 @@ impl Peer {
         if !self.links.reaches(self.node.0) {
             return Err(LinkError::new("the node cannot be reached"));
         }
-        let idle = {
+        // Try the most recently used stream of the pool first, and otherwise open a new one.
+        let pooled = {
             let mut idle = self.idle.lock();
             idle.retain(|(_, since)| since.elapsed() < IDLE_TIMEOUT);
             idle.pop()
         };
-        if let Some((stream, _)) = idle {
+        if let Some((stream, _)) = pooled {
             match self.ask_on(stream, request, content).await {
-                // The node may have restarted since these streams were opened.
+                // The node may have restarted, which has broken all streams in the pool.
                 Err(_) => self.idle.lock().clear(),
                 answer => return answer,
             }
@@ -160,6 +163,7 @@ impl Peer {
         self.ask_on(self.links.stream(self.node.0, Purpose::Blocks).await?, request, content).await
     }
 
+    /// Sends a request on this stream, and receives the answer. Only after a success does the stream go into the pool.
     async fn ask_on(
         &self,
         mut stream: Stream,
@@ -209,8 +213,11 @@ impl Blocks {
         while self.answer_next(&mut stream).await.is_ok() {}
     }
 
+    /// Receives one request, and answers it.
     async fn answer_next(self: &Arc<Self>, stream: &mut Stream) -> Result<(), LinkError> {
-        let stored = match receive(stream, 2 * IDLE_TIMEOUT).await? {
+        // An arm whose answer carries data sends it itself, and returns. The other arms yield `Ok` for `Answer::Stored`,
+        // or the error with which the request is refused.
+        let outcome = match receive(stream, 2 * IDLE_TIMEOUT).await? {
             Request::Confirm(block) => self.on_disk(move |this| this.store.confirm(&block)).await,
             Request::Put(block, sums) => {
                 let content = receive_content(stream, &block, sums).await?;
@@ -241,6 +248,10 @@ impl Blocks {
                 return send(stream, &answer, None).await;
             }
         };
-        send(stream, &stored.map_or_else(refusal, |()| Answer::Stored), None).await
+        let answer = match outcome {
+            Ok(()) => Answer::Stored,
+            Err(error) => refusal(error),
+        };
+        send(stream, &answer, None).await
     }
 }

@@ -35,7 +35,8 @@ pub fn run(args: &Args) -> Result<(), Failure> {
     let names = args.names.iter().map(|path| mount_path::database(path, &args.target));
     let checked = block_on(check_all(args, names.collect::<Result<_, _>>()?))?;
     print(&if args.json { json(&checked)? } else { render(&checked) })?;
-    // A difference may concern a database that this node does not have, and that was therefore not read.
+    // The nodes also compare their data by themselves, and the status lists the differences. Such a difference may concern
+    // a database that this node does not have, and that was therefore not checked above.
     let status = args.target.send_blocking(&GetStatus {})?;
     if let Some(difference) = status.data_differences.first() {
         return Err(Failure::new(Exit::Software, difference.to_string()));
@@ -47,7 +48,8 @@ pub fn run(args: &Args) -> Result<(), Failure> {
 const RECONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Checks the named databases one after the other. Without names it checks all, including the internal one for files.
+/// Checks the named databases one after the other. Without names it checks all, including the *tree*, the internal
+/// database that stores the ordinary files.
 async fn check_all(
     args: &Args,
     mut names: Vec<DatabaseName>,
@@ -113,7 +115,8 @@ pub fn render(checked: &[CheckedDatabase]) -> String {
     table(["NAME", "NODE", "POSITION", "FOUND"], &rows)
 }
 
-/// Fails with the exit code 70 if a copy is damaged or differs, and with 75 if one could not be read.
+/// Fails with the exit code 70 (`Software`) if a copy is damaged or differs, and with 75 (`TryAgain`) if one could not be
+/// read.
 pub fn outcome(checked: &[CheckedDatabase]) -> Result<(), Failure> {
     let bad: Vec<_> = checked.iter().filter(|database| !database.is_sound()).collect();
     if let Some(first) = bad.first() {
@@ -126,8 +129,8 @@ pub fn outcome(checked: &[CheckedDatabase]) -> Result<(), Failure> {
     };
     match checked.iter().filter(unread).count() {
         0 => Ok(()),
-        some => {
-            let why = format!("{some} databases were not read on every node; try again");
+        count => {
+            let why = format!("{count} databases were not read on every node; try again");
             Err(Failure::new(Exit::TryAgain, why))
         }
     }

@@ -149,7 +149,7 @@ fn check(file: &Path, text_only: bool) -> Result<&'static str, Failure> {
     if text_only {
         return Ok("fine");
     }
-    let line = |check: &Check| {
+    let describe = |check: &Check| {
         format!(
             "{shown}: {}: {}; {}",
             check.name,
@@ -157,21 +157,22 @@ fn check(file: &Path, text_only: bool) -> Result<&'static str, Failure> {
             check.advice.as_deref().unwrap_or_default()
         )
     };
-    let files = [named_files::certificates(&config), named_files::secrets(&config)].concat();
+    let file_checks = [named_files::certificates(&config), named_files::secrets(&config)].concat();
     let wrong: Vec<_> =
-        files.iter().filter(|check| check.state == State::Wrong).map(line).collect();
+        file_checks.iter().filter(|check| check.state == State::Wrong).map(describe).collect();
     if !wrong.is_empty() {
         return Err(Failure::new(Exit::Config, wrong.join("\n")));
     }
-    // A problem that the running node reports is not the file's fault, so it does not change the exit code.
+    // If a node runs with this file, its problems with the backup and with settings are shown too. They need not be the
+    // file's fault, so they do not change the exit code.
     let status = Target::for_config(file).send_blocking(&GetStatus {}).ok();
-    let mut running = status.map_or_default(|status| doctor::cluster::inspect(&status));
-    running.retain(|check| matches!(&*check.name, "backup" | "settings"));
-    for check in files.iter().chain(&running).filter(|check| check.state != State::Fine) {
-        eprint_line(&format!("warning: {}", line(check)));
+    let mut node_checks = status.map_or_default(|status| doctor::cluster::inspect(&status));
+    node_checks.retain(|check| matches!(&*check.name, "backup" | "settings"));
+    for check in file_checks.iter().chain(&node_checks).filter(|check| check.state != State::Fine) {
+        eprint_line(&format!("warning: {}", describe(check)));
     }
-    let fails = running.iter().any(|check| check.state == State::Wrong);
-    Ok(if fails { "valid, but the backup fails" } else { "fine" })
+    let has_failure = node_checks.iter().any(|check| check.state == State::Wrong);
+    Ok(if has_failure { "valid, but the backup fails" } else { "fine" })
 }
 
 /// Converts a `litefs.yml`. Prints the configuration to standard output, and notes on the conversion to standard error.
@@ -183,21 +184,23 @@ fn import_litefs(args: &ImportLitefs) -> Result<(), Failure> {
     let is_root = rustix::process::geteuid().is_root();
     let options = ImportOptions { cluster, id: args.id, hostname, is_root, expand_env };
     let env = |name: &str| std::env::var(name).ok();
-    let made = import_config(&text, &options, &env).map_err(|error| {
+    let imported = import_config(&text, &options, &env).map_err(|error| {
         let lines: Vec<String> =
             error.0.iter().map(|problem| format!("{}: {problem}", args.file.display())).collect();
         Failure::new(Exit::Config, lines.join("\n"))
     })?;
-    let shown = config::show_changed(&made.config).map_err(|error| {
+    // Only the settings that differ from the defaults are printed.
+    let shown = config::show_changed(&imported.config).map_err(|error| {
         Failure::new(Exit::Software, format!("cannot write the configuration: {error}"))
     })?;
-    for (key, why) in &made.notes {
+    for (key, why) in &imported.notes {
         eprint_line(&format!("litefs-py: {key}: {why}"));
     }
     print(&shown)
 }
 
 /// Runs `config set` or `config diff`, which ask a running node, and returns the text to print.
+// RENAME ask -> set_or_diff
 pub async fn ask(args: &Args) -> Result<String, Failure> {
     match &args.command {
         Command::Set { target, key, value, local } => {
@@ -205,31 +208,39 @@ pub async fn ask(args: &Args) -> Result<String, Failure> {
         }
         Command::Diff { target, json: true } => json(&differences(target).await?),
         Command::Diff { target, json: false } => diff(target).await,
+        // `run` handles the other subcommands itself.
         _ => Ok(String::new()),
     }
 }
 
-/// Changes a setting, on all nodes if `everywhere`. Returns the table of what differs from the file afterwards.
-async fn set(target: &Target, key: &str, value: &str, everywhere: bool) -> Result<String, Failure> {
-    // The value is read as JSON, or as a YAML list or map. Anything else is a string, which the settings that take a list
-    // get as their only element.
-    let value = serde_json::from_str(value).unwrap_or_else(|_| match key {
-        _ if value.trim_start().starts_with(['[', '{']) => {
-            config::parse_value(value).unwrap_or_else(|_| value.into())
+/// Converts the text that the user has typed for the setting `key` into its JSON value.
+///
+/// The text is read as JSON, or as a YAML list or map. Anything else is a string. A setting that takes a list gets that
+/// string as its only element.
+fn parse_setting(key: &str, text: &str) -> Result<Value, Failure> {
+    let value = serde_json::from_str(text).unwrap_or_else(|_| match key {
+        _ if text.trim_start().starts_with(['[', '{']) => {
+            config::parse_value(text).unwrap_or_else(|_| text.into())
         }
-        "backup.targets" | "webhooks" => serde_json::json!([{ "url": value }]),
-        "backup.exclude" => serde_json::json!([value]),
-        _ => value.into(),
+        "backup.targets" | "webhooks" => serde_json::json!([{ "url": text }]),
+        "backup.exclude" => serde_json::json!([text]),
+        _ => text.into(),
     });
-    let value = match value {
-        Value::String(url) if key == "notify" => receiver_at(url)?,
-        value => value,
-    };
+    match value {
+        Value::String(url) if key == "notify" => receiver_at(url),
+        value => Ok(value),
+    }
+}
+
+/// Changes a setting, on all nodes if `everywhere`. Returns the table of what differs from the file afterwards.
+async fn set(target: &Target, key: &str, text: &str, everywhere: bool) -> Result<String, Failure> {
+    let value = parse_setting(key, text)?;
     let sets_heartbeat = key == "heartbeat" && !value.is_null();
     let client = target.client().await?;
     client
         .send(&ChangeConfig { everywhere, body: Json(ConfigPatch(patch_of(key, value))) })
         .await?;
+    // Warn of the members that do not have the new value.
     if everywhere {
         let status = client.send(&GetStatus {}).await?;
         for member in status.members.iter().filter(|member| !member.reachable) {
@@ -238,7 +249,9 @@ async fn set(target: &Target, key: &str, value: &str, everywhere: bool) -> Resul
                 member.name
             ));
         }
-        for difference in status.config_differences.iter().filter(|one| one.key == key) {
+        for difference in
+            status.config_differences.iter().filter(|difference| difference.key == key)
+        {
             eprint_line(&format!("warning: {difference}; see the log there"));
         }
     }
@@ -251,7 +264,7 @@ async fn set(target: &Target, key: &str, value: &str, everywhere: bool) -> Resul
 /// Builds the value of `notify`, the list of receivers of alerts, from a single URL. Fails unless the URL shows which
 /// service's message format it takes.
 fn receiver_at(url: String) -> Result<Value, Failure> {
-    // ntfy shows its topics without a scheme.
+    // The notification service ntfy shows its addresses without a scheme, as in `ntfy.sh/topic`, and users copy that.
     let url = SecretUrl(if url.starts_with("ntfy.") { format!("https://{url}") } else { url });
     let usage = |why: &dyn Display| Failure::new(Exit::Usage, format!("notify: {why}"));
     if let Some(why) = url.error() {
@@ -266,12 +279,15 @@ fn receiver_at(url: String) -> Result<Value, Failure> {
     Ok(serde_json::json!([{ format.key(): url }]))
 }
 
-/// Warns if the heartbeat URL is not being called yet. It is called only while the cluster is safe, and a monitor such as
-/// Healthchecks raises no alarm before its first call.
+/// Warns if the heartbeat URL is not being called yet.
+///
+/// The cluster calls that URL periodically, so that an outside monitor such as Healthchecks raises an alarm when the calls
+/// stop. It does so only while it is *safe*: able to survive the loss of any one machine, and backed up. The monitor may
+/// raise no alarm before the first call.
 fn warn_of_silent_heartbeat(status: &Status) {
     let safety = &status.safety;
     if safety.level != SafetyLevel::Safe {
-        let cause = safety.problems.first().map_or_default(|one| format!(" ({})", one.text));
+        let cause = safety.problems.first().map_or_default(|worst| format!(" ({})", worst.text));
         eprint_line(&format!(
             "warning: the heartbeat is not called yet, because the cluster's safety is \"{}\"{cause}. Your monitor may raise \
              no alarm before its first call, so solve the problems that litefs-py status lists.",
@@ -298,14 +314,15 @@ struct Difference {
     why: &'static str,
 }
 
-/// Compares the running configuration with the file. That is read again if it is on this machine. Otherwise it is the
-/// file as the node has read it.
+/// Compares the running configuration with the file. If the node is on this machine, the file is read again, so that
+/// edits since the node's start show up. Otherwise the node reports what it has read.
 async fn differences(target: &Target) -> Result<Vec<Difference>, Failure> {
     let view = target.send(&GetConfig {}).await?;
     let file = match target.file().await? {
         Some(path) => serde_json::to_value(load_config(&path)?).unwrap_or_default(),
         None => view.file.clone(),
     };
+    // `flat` maps each dotted key, such as `write.lock_wait`, to its value.
     let file = flat(&file);
     let running = flat(&view.running);
     let keys = file.keys().chain(running.keys()).collect::<BTreeSet<_>>();
@@ -323,12 +340,12 @@ async fn differences(target: &Target) -> Result<Vec<Difference>, Failure> {
                 "the file is newer: restart the node"
             },
         })
-        .filter(|one| one.file != one.running)
-        // `mount.files` has no effect.
-        .filter(|one| one.key != "mount.files")
-        .map(|mut one| {
-            hide_tokens([(&one.key, &mut one.file), (&one.key, &mut one.running)]);
-            one
+        .filter(|setting| setting.file != setting.running)
+        // `mount.files` is accepted but has no effect, so a difference in it does not matter.
+        .filter(|setting| setting.key != "mount.files")
+        .map(|mut setting| {
+            hide_tokens([(&setting.key, &mut setting.file), (&setting.key, &mut setting.running)]);
+            setting
         })
         .collect();
     Ok(differing)
@@ -342,12 +359,12 @@ async fn diff(target: &Target) -> Result<String, Failure> {
     }
     let rows: Vec<_> = differing
         .iter()
-        .map(|one| {
+        .map(|setting| {
             [
-                one.key.clone(),
-                render_value(&one.file),
-                render_value(&one.running),
-                one.why.to_owned(),
+                setting.key.clone(),
+                render_value(&setting.file),
+                render_value(&setting.running),
+                setting.why.to_owned(),
             ]
         })
         .collect();

@@ -47,18 +47,17 @@ pub fn run(args: &Args) -> Result<(), Failure> {
     let to = args.to;
     // The configuration names only one engine's directory: the destination if it was switched already, or else the
     // source.
-    let is_new = config.engine == to;
-    let from = directory("--from", args.from.as_deref(), !is_new, &config, &file)?;
-    let into = directory("--into", args.into.as_deref(), is_new, &config, &file)?;
+    let is_switched = config.engine == to;
+    let from = data_directory("--from", args.from.as_deref(), !is_switched, &config, &file)?;
+    let into = data_directory("--into", args.into.as_deref(), is_switched, &config, &file)?;
     let check = !args.no_quick_check;
     let conversion = Conversion { to, from, into, config: &config, check };
     let converted = while_showing("converting the databases", || convert(&conversion))
         .map_err(|error| failure(&error))?;
-    converted
-        .databases
-        .iter()
-        .filter(|one| one.cut)
-        .for_each(|one| warn_of_dropped_transaction(&one.name));
+    // `cut` says that an unfinished last transaction was left out, because LiteFS was stopped in the middle of it.
+    for database in converted.databases.iter().filter(|database| database.cut) {
+        warn_of_dropped_transaction(&database.name);
+    }
     if to == EngineKind::Litefs {
         eprint_line(
             "LiteFS holds only databases, so directories and ordinary files stay in the old data directory",
@@ -67,16 +66,18 @@ pub fn run(args: &Args) -> Result<(), Failure> {
     print(&if args.json { json(&converted)? } else { render(to, &converted) })
 }
 
-/// Returns the directory that was given with `option`. Without one, it returns the data directory of the configured
-/// engine if `configured` says that this is the one that is meant, and fails otherwise.
-fn directory(
+/// Returns the directory that was `given` with `option`, which is `--from` or `--into`.
+///
+/// `has_default` says that the configuration names the engine of this side of the conversion. Its data directory is then
+/// the default. Otherwise the option is required. `file` is the configuration's path, for the message.
+fn data_directory(
     option: &str,
     given: Option<&Path>,
-    configured: bool,
+    has_default: bool,
     config: &Config,
     file: &Path,
 ) -> Result<PathBuf, Failure> {
-    match (given, configured) {
+    match (given, has_default) {
         (Some(path), _) => std::path::absolute(path).map_err(|error| {
             Failure::new(Exit::Io, format!("cannot use {}: {error}", path.display()))
         }),
@@ -134,6 +135,7 @@ fn render(to: EngineKind, converted: &Converted) -> String {
             ]
         })
         .collect();
+    // A leading `>` aligns a column to the right. The last two columns are the checksums.
     let head = ["DATABASE", "POSITION", ">PAGES", ">SIZE", "BEFORE", "AFTER"];
     let from = converted.from.display();
     let into = converted.into.display();
@@ -141,6 +143,7 @@ fn render(to: EngineKind, converted: &Converted) -> String {
         EngineKind::Embedded => "data_dir",
         EngineKind::Litefs => "litefs.data_dir",
     };
+    // With the built-in engine, one node founds the new Raft group with its data, and the others join it.
     let next = match converted.part {
         Some(GroupRole::Founder) => {
             "The cluster begins with this node's data: start it first, or with the others.\n"

@@ -1,15 +1,15 @@
 //! `litefs-py diverged`: lists, exports and deletes the data that a node has set aside.
 //!
-//! A node never discards data silently (the promise `nothing-discarded`). Before it replaces a database, for example
-//! because that has transactions which are not part of the cluster's history, it moves the old copy aside under an id.
-//! These subcommands ask the running node for such copies, so that an operator can rescue what is in them and free the
-//! space.
+//! A node never discards data silently. It may have to replace a database, for example because its copy has *diverged*,
+//! which means that it has transactions that are not part of the cluster's history. It then first moves the old copy
+//! aside, under an id. These subcommands ask the running node for such copies, so that an operator can rescue what is in
+//! them and free the space.
 
 use std::path::PathBuf;
 
 use serde::Serialize;
 
-use super::export::{NewFile, fetch};
+use super::export::{NewFile, download};
 use super::output::{format_duration, json, print, size, table};
 use super::target::Target;
 use super::{Failure, block_on, mount_path};
@@ -110,20 +110,21 @@ async fn list(args: &ListArgs) -> Result<String, Failure> {
 fn render(diverged: &[Diverged], now: u64) -> String {
     let rows: Vec<_> = diverged
         .iter()
-        .map(|one| {
-            let names: Vec<String> = one
+        .map(|entry| {
+            let names: Vec<String> = entry
                 .databases
                 .iter()
                 .map(|database| {
                     database.name.as_ref().map_or_else(|| "unknown".to_owned(), ToString::to_string)
                 })
                 .collect();
-            let ago = format!("{} ago", format_duration(now.saturating_sub(one.set_aside)));
-            let mut why = one.why.replace('\n', " ");
-            if one.block_bytes > 0 {
-                why = format!("{why}; it has {} in blocks of large files", size(one.block_bytes));
+            // `set_aside` is the time at which that happened.
+            let ago = format!("{} ago", format_duration(now.saturating_sub(entry.set_aside)));
+            let mut why = entry.why.replace('\n', " ");
+            if entry.block_bytes > 0 {
+                why = format!("{why}; it has {} in blocks of large files", size(entry.block_bytes));
             }
-            [one.id.clone(), names.join(", "), ago, size(one.bytes), why]
+            [entry.id.clone(), names.join(", "), ago, size(entry.bytes), why]
         })
         .collect();
     table(["ID", "DATABASES", "SET ASIDE", ">SIZE", "WHY"], &rows)
@@ -134,8 +135,8 @@ async fn export(args: &ExportArgs, database: Option<DatabaseName>) -> Result<Str
     NewFile::check_name(&args.file, args.force)?;
     let client = args.target.client().await?;
     let request = ExportDiverged { id: args.id.clone(), database };
-    let (new, _) = fetch(&client, &request, &args.file, args.force).await?;
-    new.finish()?;
+    let (new_file, _position) = download(&client, &request, &args.file, args.force).await?;
+    new_file.finish()?;
     let why = quick_check(&args.file).err().map(|error| error.to_string());
     let id = args.id.clone();
     let file = args.file.clone();

@@ -43,6 +43,7 @@ pub struct Args {
     /// How long to wait for the latest commits, such as 5s. The maximum is 60s.
     #[arg(long, default_value = "30s", value_parser = parse_duration)]
     timeout: Duration,
+    // The node to ask.
     #[command(flatten)]
     target: Target,
     /// Print JSON.
@@ -61,7 +62,7 @@ struct Exported {
 
 pub fn run(args: &Args) -> Result<(), Failure> {
     let database = mount_path::database(&args.database, &args.target)?;
-    let exported = block_on(ask(args, database))?;
+    let exported = block_on(export(args, database))?;
     if args.json {
         return print(&json(&exported)?);
     }
@@ -70,7 +71,7 @@ pub fn run(args: &Args) -> Result<(), Failure> {
 }
 
 /// Downloads the database, and gives the file its name.
-async fn ask(args: &Args, database: DatabaseName) -> Result<Exported, Failure> {
+async fn export(args: &Args, database: DatabaseName) -> Result<Exported, Failure> {
     NewFile::check_name(&args.file, args.force)?;
     let client = args.target.client().await?;
     let request = ExportDatabase {
@@ -78,15 +79,15 @@ async fn ask(args: &Args, database: DatabaseName) -> Result<Exported, Failure> {
         timeout: Timeout(args.timeout),
         stale: args.stale,
     };
-    let (new, position) = fetch(&client, &request, &args.file, args.force).await?;
-    let bytes = new.bytes;
-    new.finish()?;
+    let (new_file, position) = download(&client, &request, &args.file, args.force).await?;
+    let bytes = new_file.bytes;
+    new_file.finish()?;
     Ok(Exported { database, position, bytes, file: args.file.clone() })
 }
 
 /// Downloads a database into a temporary file. Returns that file, which the caller has to [finish](NewFile::finish),
 /// and the database's position. Ctrl-C leaves nothing behind.
-pub async fn fetch(
+pub async fn download(
     client: &Client,
     request: &impl Request<Answer = SqliteFile>,
     file: &Path,
@@ -95,20 +96,20 @@ pub async fn fetch(
     // The handler must be there before the temporary file is. `tokio::signal::ctrl_c` would
     // install it only when it is first polled.
     let mut interrupt = listen_for(SignalKind::interrupt())?;
-    let mut new = NewFile::begin(file, force)?;
+    let mut new_file = NewFile::begin(file, force)?;
     let progress = Progress::start("waiting for the database");
-    let fetched = client.download(request, |bytes| {
-        progress.set(format!("{} written", size(new.bytes)));
-        new.write(bytes)
+    let downloading = client.download(request, |bytes| {
+        progress.set(format!("{} written", size(new_file.bytes)));
+        new_file.write(bytes)
     });
-    let head = tokio::select! {
-        head = fetched => head?,
+    let headers = tokio::select! {
+        headers = downloading => headers?,
         _ = interrupt.recv() => {
             return Err(Failure::new(Exit::TryAgain, "interrupted; nothing was written"));
         }
     };
-    let position = head.get(POSITION).and_then(|position| position.to_str().ok());
-    Ok((new, position.unwrap_or("-").to_owned()))
+    let position = headers.get(POSITION).and_then(|position| position.to_str().ok());
+    Ok((new_file, position.unwrap_or("-").to_owned()))
 }
 
 /// A temporary file with the mode 600, which is renamed to `path` when it is complete. If this is dropped before, the
@@ -170,19 +171,19 @@ impl NewFile {
     pub fn finish(mut self) -> Result<(), Failure> {
         self.file.sync_all().map_err(|error| self.cannot_write(&error))?;
         let flags = if self.force { RenameFlags::empty() } else { RenameFlags::NOREPLACE };
-        let named = match renameat_with(CWD, &self.temporary, CWD, &self.path, flags) {
+        let renamed = match renameat_with(CWD, &self.temporary, CWD, &self.path, flags) {
             Err(rustix::io::Errno::EXIST) => return Err(taken(&self.path)),
             // This file system does not support `RENAME_NOREPLACE`. The name was free a moment ago.
             Err(rustix::io::Errno::INVAL) if !self.path.exists() => {
                 std::fs::rename(&self.temporary, &self.path)
             }
-            named => named.map_err(io::Error::from),
+            result => result.map_err(io::Error::from),
         };
-        let named = named.and_then(|()| {
+        let synced = renamed.and_then(|()| {
             self.is_finished = true;
             durable::sync_parent(&self.path)
         });
-        named.map_err(|error| cannot(Exit::CannotCreate, "make", &self.path, &error))
+        synced.map_err(|error| cannot(Exit::CannotCreate, "make", &self.path, &error))
     }
 
     fn cannot_write(&self, error: &io::Error) -> Failure {

@@ -41,7 +41,8 @@ pub enum Exit {
     NoPermission = 77,
     /// `EX_CONFIG`: the configuration is wrong.
     Config = 78,
-    /// A release has failed, and the one before it does not run again by itself.
+    /// An update of an application has failed, and its earlier version does not run again by itself. This code is not in
+    /// sysexits(3).
     ReleaseFailed = 79,
 }
 
@@ -72,6 +73,7 @@ impl Failure {
 
     /// Returns the JSON form, in which the advice after the first semicolon has a field of its own.
     fn report(&self) -> CommandError {
+        // The code is the name of the variant, as serde writes it.
         let code = serde_json::json!(self.exit).as_str().unwrap_or_default().to_owned();
         match self.message.split_once("; ") {
             // With several problems, each line keeps its own advice.

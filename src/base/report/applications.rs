@@ -1,22 +1,24 @@
 //! The messages about the applications that a cluster fails over: the API's reports, and the protocol of the guards.
 //!
-//! Each machine has a *guard*, a process that supervises an application. Twice a second it sends a [`GuardReport`] to
-//! its node, and gets a [`GuardAnswer`] from the leader. Operators see the result as an [`ApplicationStatus`]. The
-//! terms:
+//! An application normally runs on one machine at a time, and each machine has a *guard*, a process that supervises it:
 //!
-//! - A *grant* is the right of one machine, the *active* one, to run the application. Its *epoch* is higher than that
-//!   of all earlier grants. It holds for a *lease* that each answer renews. The machines that could take over are
-//!   *standbys*.
-//! - An *instance* is the processes of the application on one machine. It is *steady* once it has worked for some
-//!   seconds.
-//! - Clients follow the application through a *floating address*, or are forwarded by another node through a *tunnel*.
-//! - A *definition* describes the application for all machines, and root's *approval* lets them run it. An *operation*,
-//!   such as an update, makes a new *release*, which is *on trial* until it has passed its first health check.
-//! - A *gap* is something that a failover would lose, or that the guard does not control.
-//! - With *write-behind*, changes return before a quorum has them. The guard's *output gate* then holds the
-//!   application's answers to its clients until a quorum has the changes before them ([`SettleRequest`]).
+//! 1. Twice a second, each guard sends a [`GuardReport`] to its node, and gets a [`GuardAnswer`] from the Raft leader.
+//! 2. The leader gives one guard the *grant*, the right to run the application. That machine is the *active* one, and
+//!    those that could take over are *standbys*. Each grant has a higher number, its *epoch*, than all earlier ones.
+//! 3. The guard starts an *instance*, which is the application's processes on this machine. The instance is *steady*
+//!    once it has worked for some seconds. Clients reach it at a *floating address*, an IP address that moves with the
+//!    application, or another node forwards their connections through a *tunnel*.
+//! 4. The grant is a lease, which each answer renews. If the reports stop, the leader gives a standby the next grant.
 //!
-//! The doc comments of types with `JsonSchema` are the text of the API's reference.
+//! An application can also run on every machine at once. Each machine then has a grant and an instance, and the active
+//! machine has the floating address in addition.
+//!
+//! What the machines run is the application's *definition*: its options, files and images. Root *approves* each new
+//! one, under the next *revision*. An update, a rollback or a restore makes a new *release* ([`super::releases`]),
+//! which is *on trial*, and gets no clients, until it has passed its first health check.
+//!
+//! Operators see an [`ApplicationStatus`], and send an [`ApplicationAction`]. The doc comments of types with
+//! `JsonSchema` are the text of the API's reference, so notes for developers on those types are plain comments.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -40,7 +42,8 @@ const LEASE_MS_MAX: u64 = 600_000;
 /// The longest text that a guard may report, such as a version or the description of a failure.
 pub const TEXT_BYTES_MAX: usize = 256;
 
-/// How many gaps in its protection a guard reports for one application.
+/// How many entries each list of texts in a report may have: [`GuardReport::gaps`], [`GuardFindings::notes`] and
+/// [`GuardFindings::left_behind`].
 pub const GAPS_MAX: usize = 4;
 
 /// Each guard that runs as root has a directory here, under its application's name. Only root can write there.
@@ -49,13 +52,15 @@ pub const GUARDS_DIRECTORY: &str = "/run/litefs-py-guards";
 /// This file in a guard's directory names the units whose journal is the application's log, one on each line.
 pub const LOG_UNITS_FILE: &str = "log-units";
 
-/// Each added application has a directory here on the machines that can run it. Only root can open those.
+/// An application that `litefs-py app add` has added has a directory here, its *installation*, on each machine that can
+/// run it. Only root can open those.
 pub const INSTALLATIONS_DIRECTORY: &str = "/var/lib/litefs-py-apps";
 
 /// While an instance runs, this socket in the application's installation takes the commands of `litefs-py app exec`.
 pub const EXEC_SOCKET: &str = "exec.sock";
 
-/// The value of the header `Upgrade` for a tunnel that also passes on resets of the client's connection.
+/// The value of the HTTP header `Upgrade` that asks for a tunnel whose data travel in chunks. Unlike a plain byte stream,
+/// such a tunnel can also pass on that the client's connection was reset.
 pub const CHUNKED_TUNNEL: &str = "litefs-py-chunks";
 
 /// The header that has the address of the client for which a tunnel is opened.
@@ -73,6 +78,7 @@ pub struct ApplicationOptions {
     pub preferred: Option<String>,
     /// How long an instance may run after the last renewal of its lease.
     pub lease_ms: u64,
+    // Whether forwarded connections begin with a header of HAProxy's PROXY protocol, which names the client.
     pub proxy_protocol: bool,
     /// Whether an instance keeps running when its lease cannot be renewed.
     pub keep_running: bool,
@@ -114,8 +120,9 @@ pub fn check_name(name: &str) -> Result<(), &'static str> {
 /// What is wrong with an application's options, and which of them are at fault.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct OptionFault {
-    /// Their long names, without the dashes in front.
+    /// The long names of the command-line options, without the dashes in front.
     pub options: &'static [&'static str],
+    /// The message for the user, which says what is allowed.
     pub why: &'static str,
 }
 
@@ -135,7 +142,7 @@ pub fn check_guard(
     let directory = &options.directory;
     let texts = [version, options.address.as_deref(), options.preferred.as_deref()];
     check_name(name).map_err(|why| OptionFault::new(&[], why))?;
-    // The directory must be one in which a database could lie.
+    // The directory is valid if a database could lie in it, which is tested with the made-up file name `db`.
     if DatabaseName::from_path(format!("{directory}/db")).is_err()
         || is_within(directory.as_bytes(), b"lost+found")
     {
@@ -234,6 +241,8 @@ pub struct ApplicationStatus {
     pub operation: Option<OperationStatus>,
     /// A release has failed, and the one before it has its data back. That is not started, because the failed program may
     /// still be at its path.
+    // In full: an update has failed, and the data from before it were restored. The earlier release is not started again,
+    // because the update has replaced its program in place. See `advice_on_halt`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_halted: bool,
     /// The instance of each machine, by the name of its node. Only an application that runs on every machine has this.
@@ -262,9 +271,9 @@ impl InstanceStatus {
 impl ApplicationStatus {
     /// The instance of each machine. An application that runs on one machine at a time has at most one.
     pub fn all_instances(&self) -> BTreeMap<String, InstanceStatus> {
-        let only = InstanceStatus { state: self.state, epoch: self.epoch, is_outdated: false };
-        let on_one_machine = || self.node.iter().map(|node| (node.clone(), only)).collect();
-        self.instances.clone().unwrap_or_else(on_one_machine)
+        let instance = InstanceStatus { state: self.state, epoch: self.epoch, is_outdated: false };
+        let on_active_machine = || self.node.iter().map(|node| (node.clone(), instance)).collect();
+        self.instances.clone().unwrap_or_else(on_active_machine)
     }
 
     /// The nodes on whose machines it serves clients.
@@ -315,6 +324,7 @@ pub struct GuardFindings {
     /// Why the instance is not fully working.
     pub trouble: Option<String>,
     /// The machine is no standby yet, but it is fetching what it lacks.
+    // What it lacks is a container image.
     pub is_fetching: bool,
     /// What the user should know, although it does not keep the application from running.
     pub notes: Vec<String>,
@@ -322,8 +332,10 @@ pub struct GuardFindings {
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub left_behind: Vec<String>,
     /// The applications that have to run on the same machine.
+    // They are the names that the option `--with` gives.
     pub with: BTreeSet<String>,
     /// The last restart that had been requested when the instance was started.
+    // This is the number from `GuardAnswer::restart`. By reporting it back, the guard confirms that restart.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub restart: Option<u32>,
     /// The revision of the definition on this machine.
@@ -334,6 +346,7 @@ pub struct GuardFindings {
     pub definition: Option<String>,
     /// The guard can close the application's ports to all but itself and the health check.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
+    // It closes them with a firewall rule, to keep clients from a release on trial or from an instance about to stop.
     pub can_close_ports: bool,
     /// The instance gets no new connections, because it is on trial or is being drained.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
@@ -342,6 +355,8 @@ pub struct GuardFindings {
 
 /// What a guard knows about the application's processes on its machine.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize, JsonSchema)]
+// In `Idle`, `failure` says why the last instance has failed, if it has. `Running` means that the guard holds the grant
+// `epoch`, and `is_ready` that the instance can take clients.
 #[serde(tag = "type", rename_all = "lowercase")]
 pub enum InstanceReport {
     /// Processes of an earlier instance may still exist. This report neither renews nor releases a grant.
@@ -358,6 +373,9 @@ pub enum InstanceReport {
 }
 
 /// The addresses from which forwarded clients can come to an instance that listens on localhost.
+// A forwarded connection must not seem to come from localhost, which applications often trust. So it is made from the
+// client's own address if the port is in `routed_back`, which means that a routing rule brings the instance's answers
+// back to the forwarder. Otherwise it is made from one of the machine's addresses in `own`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct ClientSources {
     /// An address of the machine for each family in which it has another than that of localhost.
@@ -379,8 +397,10 @@ pub struct GuardReport {
     /// The version of the application on this machine.
     pub version: Option<String>,
     /// Where the instance on this machine listens, as `host:port`.
+    // This is the address to which clients are forwarded, and is named after the option `--to`.
     pub to: Option<String>,
     /// The same for its further ports.
+    // These come from repeating `--to`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub further_to: Vec<String>,
     /// The TCP port at which clients reach the application from other machines.
@@ -401,16 +421,22 @@ pub struct GuardReport {
     /// What a failover would lose, or what the guard does not control.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub gaps: Vec<String>,
+    // The next three fields concern *write-behind*: the application's writes return before a quorum has them. Its clients
+    // must still not see an acknowledgement of something that a failover could lose. So the guard's *output gate* holds
+    // each response to a client until a quorum has the writes before it (`SettleRequest`).
     /// Changes of files in the application's directory return before a quorum has them.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub write_behind: bool,
     /// So do the commits that it does not sync.
+    // That is, SQLite commits which the application does not sync also return before a quorum has them.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub commits_behind: bool,
     /// The output gate that the guard has opened for its instance. Nothing is written behind without it.
+    // The number is the one from `GuardAnswer::output_gate`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub output_gate: Option<u32>,
     /// A guard of version 0.3 or earlier has none.
+    // `None` thus means that the report is from such a guard.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub findings: Option<GuardFindings>,
 }
@@ -420,21 +446,23 @@ impl GuardReport {
         self.findings.as_ref().is_some_and(|findings| findings.has_closed_ports)
     }
 
-    /// Like [`check_guard`], for a whole report.
+    /// Checks the limits of all texts and lists in the report, and then its options with [`check_guard`]. The error says
+    /// what is allowed.
     pub fn check(&self, name: &str) -> Result<(), &'static str> {
         if matches!(&self.instance, InstanceReport::Idle { failure: Some(why), .. } if why.len() > TEXT_BYTES_MAX)
         {
             return Err("a failure has at most 256 bytes");
         }
-        let none = GuardFindings::default();
+        let no_findings = GuardFindings::default();
         let GuardFindings { trouble, notes, left_behind, with, definition, .. } =
-            self.findings.as_ref().unwrap_or(&none);
+            self.findings.as_ref().unwrap_or(&no_findings);
         if with.len() > APPLICATIONS_MAX || !with.iter().all(|other| is_valid_name(other)) {
             return Err("--with takes the names of at most 256 applications");
         }
+        let longest_list = self.gaps.len().max(notes.len()).max(left_behind.len());
         let texts = self.gaps.iter().chain(&self.obstacle).chain(trouble).chain(definition);
         let mut texts = texts.chain(notes).chain(left_behind);
-        if self.gaps.len().max(notes.len()).max(left_behind.len()) > GAPS_MAX
+        if longest_list > GAPS_MAX
             || texts.any(|text| text.len() > TEXT_BYTES_MAX || text.contains(char::is_control))
         {
             return Err("there are at most 4 gaps; a gap or an obstacle is one line of 256 bytes");
@@ -444,9 +472,11 @@ impl GuardReport {
 }
 
 impl OperationAction {
-    /// Checks what is about to go into the log. The error says what is allowed.
+    /// Checks the texts in a step of an update, a rollback or a restore before it goes into the Raft log. The error says
+    /// what is allowed.
     pub fn check(&self) -> Result<(), &'static str> {
         let texts = match self {
+            // This kind only marks, in the history, a release that was already running when the history began.
             Self::Begin { kind: ReleaseKind::Found, .. } => {
                 return Err("no operation has this kind");
             }
@@ -472,6 +502,7 @@ impl OperationAction {
 #[expect(clippy::struct_excessive_bools, reason = "they are the fields of a JSON message")]
 pub struct GuardAnswer {
     /// The grant of this machine. It holds for the lease time, counted from the moment at which the report was sent.
+    // The value is the grant's epoch. `None` means that this machine has no grant.
     pub epoch: Option<u64>,
     /// The guard has to stop its instance, and release the grant.
     pub is_ending: bool,
@@ -480,6 +511,7 @@ pub struct GuardAnswer {
     /// The index of the last log entry that changed the application. No epoch so far is higher.
     pub index: u64,
     /// A random number for the last restart that was requested in this epoch. The guard's own node adds it.
+    // When the number changes, the guard restarts its instance without giving up the grant (`litefs-py app restart`).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restart: Option<u32>,
     /// The release has not passed its first check yet, so no client may reach the instance.
@@ -487,12 +519,16 @@ pub struct GuardAnswer {
     pub is_on_trial: bool,
     /// The application runs on every machine, and this is the active one for the rest of its epoch.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    // That is, the machine stays the active one for as long as this grant lasts.
     pub is_active: bool,
     /// The instance belongs to a release that is rolling. It gets one start, and no client until it works steadily.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    // *Rolling* means that the instances on all machines are replaced one after the other. The guard does not restart
+    // such an instance if it fails.
     pub is_rolling: bool,
     /// This is the first instance of its release, so the release command has to succeed before it starts.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    // The *release command* is a command of the user's that runs once before a new release, such as a schema migration.
     pub is_first_of_release: bool,
     /// The revision of the approval that the guard has to install.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -502,13 +538,17 @@ pub struct GuardAnswer {
     pub output_gate: Option<u32>,
     /// How long ago a request that other machines have forwarded to the instance last made progress, if one is open. The
     /// guard's own node adds it while the ports are closed.
+    // A guard that is about to stop its instance uses this to let the open requests finish.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub request_silence_ms: Option<u64>,
 }
 
 /// Asks a node to bring an application's changes to a quorum, because its guard holds an answer.
+// This belongs to write-behind (see `GuardReport::write_behind`). The "answer" is the application's response to a
+// client, which the output gate holds back. The node numbers the application's changes as they are made.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct SettleRequest {
+    // The grant and the output gate of the guard that asks.
     pub epoch: u64,
     pub output_gate: u32,
     /// The number of the last change that came before the answer.

@@ -1,22 +1,26 @@
 //! The operator's requests that change the members of the cluster, and their answers.
 //!
 //! The HTTP API turns a command such as `litefs-py member remove` into a [`MemberRequest`], which the Raft leader
-//! carries out. The answer is a [`Told`], or a [`MemberRefusal`]. Two other changes of the whole cluster take the same
-//! way: the replacement of the CA that signs the nodes' certificates, and the upgrade of the file storage. The terms:
+//! carries out. The leader's answer is a [`Told`] (what the operator is told) on success, and a [`MemberRefusal`]
+//! otherwise. The requests fall into five groups:
 //!
-//! - A *token* is a secret with which one new node can join.
-//! - A *witness* stores no data, and only decides which of two nodes may continue alone.
-//! - The *tree* is the internal database that stores the mount's directories and small files. From its format 3 on, the
-//!   content of large files is kept beside it, in *blocks*.
+//! - Adding, removing and changing a node.
+//! - Managing *tokens*. A token is a secret with which one new node can join.
+//! - Adding or removing the *witness*, which stores no data, and only decides which of two nodes may continue alone.
+//! - Replacing the CA that signs the nodes' certificates ([`CaStep`]).
+//! - Upgrading the *tree*, the internal database that stores the mount's directories and files. Its older formats hold
+//!   large files too. From format 3 on, their content is kept beside it, in immutable files called *blocks*. The upgrade
+//!   moves that content out, and then rebuilds the tree to make it smaller ([`FilesUpgrade`]).
 //!
-//! The doc comments of types with `JsonSchema` are the text of the API's reference.
+//! The doc comments of types with `JsonSchema` are the text of the API's reference, so notes for developers on those
+//! types are plain comments.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::NodeId;
 
-/// A request to the leader.
+/// A request to the leader. In JSON, the field `wish` names the variant.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "wish", rename_all = "snake_case")]
 pub enum MemberRequest {
@@ -54,6 +58,7 @@ pub enum MemberRequest {
     /// Add a witness, or change the address of the present one.
     AddWitness {
         address: String,
+        /// The secret that the witness requires with each request. It is not a token for joining.
         token: String,
     },
     RemoveWitness,
@@ -75,14 +80,17 @@ pub enum Told {
         id: String,
         expires_seconds: u64,
     },
+    // The answer to `ListTokens`.
     Tokens {
         tokens: Vec<TokenStatus>,
     },
+    // The answer to `RevokeToken`.
     Revoked {
         id: String,
     },
     /// The change was made.
     Done {
+        // The name and the id of the member that was changed.
         name: String,
         id: NodeId,
     },
@@ -94,6 +102,7 @@ pub enum Told {
     },
     /// The change has begun, and continues by itself.
     Accepted {
+        // The change, described for the operator.
         what: String,
     },
     /// The cluster's CA, and the progress of its replacement.
@@ -119,6 +128,7 @@ pub enum FilesUpgrade {
         files: u64,
     },
     /// The old copies of these files have to expire before the tree can be rebuilt.
+    // That is, the tree still has the content that was moved into blocks, until nothing can be reading it any more.
     Expiring,
     Done,
     /// The tree has too many small files to be rebuilt. It reuses its free space, but does not give it back.
@@ -126,6 +136,7 @@ pub enum FilesUpgrade {
 }
 
 /// The step that the replacement of the CA has reached.
+// A replacement goes from `Spreading` through `Renewing` to `Done`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum CaStep {
@@ -167,6 +178,7 @@ impl WaitingChange {
     /// Tells operators in one line what the change of the member `name` waits for, and how to cancel it.
     #[must_use]
     pub fn describe(&self, name: &str) -> String {
+        // The opposite request cancels a change that is still waiting.
         let (change, undo) = match self.change {
             MemberChange::Removal => ("removal", "promote"),
             MemberChange::Demotion => ("demotion", "promote"),

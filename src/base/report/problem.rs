@@ -118,6 +118,7 @@ impl std::fmt::Display for SafetyProblem {
 }
 
 /// The kind of a problem. Later versions may add kinds.
+// `describe` below says what each kind means.
 #[derive(
     Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema,
 )]

@@ -1,16 +1,23 @@
 //! The API's requests and answers for restoring from the backup (`/restore`), and for listing what the backup holds.
 //!
-//! A restore takes a database, a file or a directory on the mount back to an earlier state. That state is given by a
-//! time, by the name of a *restore point*, or by a *position*, which is a database's transaction number with its
-//! checksum. Files and directories are stored in an internal database, the *tree*, and so have its position. A restore
-//! runs in the background, and clients poll its [`RestoreStatus`].
+//! A restore takes a database, a file or a directory on the mount back to an earlier *state*. It runs in the background,
+//! and clients poll its [`RestoreStatus`]. A state can be named in four ways:
 //!
-//! The doc comments of types with `JsonSchema` are the text of the API's reference.
+//! - By a time. The backup records the state of the whole cluster, a *restore point*, about once a second.
+//! - By the name that an operator has given to a restore point ([`KeptPoint`]).
+//! - By the index of an entry of the Raft log, written `entry:NUMBER`. This is exact, where a time may not be.
+//! - For one database, by its *position*, which is its transaction number with its checksum. Files and directories are
+//!   stored in an internal database, the *tree*, so the position that is reported for them is the tree's.
+//!
+//! The doc comments of types with `JsonSchema` are the text of the API's reference, so notes for developers on those
+//! types are plain comments.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// What to restore into the cluster. Without `at` and `position`, the newest state is restored.
+// At most one of `at`, `position` and `state` may be given, or the restore fails. The newest state is restored if none of
+// the three is. The node passes the fields on as options of `litefs-py restore`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct RestoreRequest {
@@ -18,6 +25,7 @@ pub struct RestoreRequest {
     #[serde(alias = "path")]
     pub database: String,
     /// Restore the last state before this time, such as 2026-11-29T12:00:00Z or 10m, or the restore point of this name.
+    // A time of day alone, such as 22:30, is in the zone of the node's machine. A date needs a zone, unless that is UTC.
     #[serde(default)]
     pub at: Option<String>,
     /// Restore a database to exactly this position.
@@ -25,6 +33,7 @@ pub struct RestoreRequest {
     pub position: Option<String>,
     /// In place of `at` and `position`: the name of a restore point, a time or a position, whichever the text is. A time
     /// without a zone is in UTC.
+    // The node's web page uses this for a text that the user has typed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub state: Option<String>,
     /// Restore to this path. By default, the original path is backed up and then replaced.
@@ -52,6 +61,9 @@ pub struct RestoredState {
     pub position: String,
     /// When the state was backed up, in milliseconds since 1970.
     pub time_ms: i64,
+    // The three `undo_` fields say how to undo the restore. For a database, request `undo_position` as `position`. For
+    // a file or a directory, request `undo_entry` as `at`, in the form `entry:NUMBER`. `undo_at` is the time of that same
+    // entry. They are `None` if the replaced content was not backed up.
     /// The position that was replaced. Restore to it to undo this restore.
     pub undo_position: Option<String>,
     /// The index of the log entry as of which a file or a directory was restored.
@@ -59,9 +71,11 @@ pub struct RestoredState {
     /// The time to restore to in order to undo the restore of a file or a directory.
     pub undo_at: Option<String>,
     /// The entry of the log that this time stands for. `entry:NUMBER` names it wherever a time can be given.
+    // "This time" is `undo_at`, and the log is the Raft log.
     #[serde(default)]
     pub undo_entry: Option<u64>,
     /// What the restore has not done, such as bringing back the code of that time.
+    // For example, if an application has been updated since the restored state, it keeps its present program.
     #[serde(default)]
     pub notes: Vec<String>,
     /// What `skip_damaged` has left out.
@@ -79,15 +93,19 @@ pub struct SkippedPath {
 }
 
 /// What a path held at some time.
+// This is the answer to a `ContentsRequest`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct BackupContents {
     /// When the cluster had this state: milliseconds since 1970.
     pub time_ms: i64,
     /// The index of the log entry, or null if the backup has no common state of all databases for that time.
+    // It is the entry of the Raft log as of which the path is listed.
     pub index: Option<u64>,
     /// The entries. Each directory comes before its content.
+    // These are directory entries, and have nothing to do with the log.
     pub entries: Vec<BackupEntry>,
     /// Why this state is older than the one that was asked for, or null if it is not.
+    // The reason is a text for the user.
     #[serde(default)]
     pub older: Option<String>,
     /// The daily, weekly, monthly and named states, the oldest first.
@@ -96,6 +114,8 @@ pub struct BackupContents {
 }
 
 /// A state that stays restorable beyond `backup.keep`.
+// It is a restore point that is kept for the long term: a daily, weekly or monthly one, or one with a name. The other
+// restore points expire after the time of the setting `backup.keep`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct KeptPoint {
     /// When the cluster reached this state: milliseconds since 1970.
@@ -136,11 +156,12 @@ pub enum EntryKind {
 /// Which contents of the backup are asked for.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ContentsRequest {
-    /// The path on the mount.
+    /// The path on the mount. `None` means the whole mount.
     pub path: Option<String>,
-    /// The time of the state, or the name of a restore point.
+    /// The time of the state, or the name of a restore point. A time of day alone is in the zone of the node's machine.
+    /// Without `at` and `state`, the present state is listed.
     pub at: Option<String>,
-    /// Like `at`, but a time without a zone is in UTC.
+    /// The same as `at`, except that a time without a zone is in UTC. If both are given, this one is used.
     pub state: Option<String>,
 }
 

@@ -40,6 +40,7 @@ pub struct DataDifference {
     /// The first 100 databases that differ. The list is empty if they are not known.
     pub databases: Vec<DatabaseName>,
     /// The one of the two that has halted, to keep its data.
+    // A node halts if its Raft log contradicts the leader's, so that its committed transactions are not overwritten.
     pub halted: Option<String>,
 }
 
@@ -55,27 +56,28 @@ impl DataDifference {
     /// Describes the difference for the operator, with advice that depends on how many nodes it concerns.
     pub fn problem(&self) -> SafetyProblem {
         let nodes = self.nodes.join(" and ");
-        let differ = if self.nodes.len() == 1 {
+        let summary = if self.nodes.len() == 1 {
             format!("{nodes} has other data than its log says")
         } else {
             format!("{nodes} have different data")
         };
-        let problem = |text| SafetyProblem::new(ProblemKind::DataDiffers, &nodes, text);
+        let new_problem = |text| SafetyProblem::new(ProblemKind::DataDiffers, &nodes, text);
         if let Some(node) = &self.halted {
             let text =
-                format!("{differ}, and {node} has halted to keep its committed transactions");
-            return problem(text).with_next_step("its log says how to continue");
+                format!("{summary}, and {node} has halted to keep its committed transactions");
+            return new_problem(text).with_next_step("its log says how to continue");
         }
         // The tree is the internal database that stores the mount's ordinary files.
         let names = self.databases.iter();
         let names: Vec<_> = names
             .map(|name| if name.is_tree() { "the ordinary files" } else { name.as_str() })
             .collect();
-        let problem = problem(if names.is_empty() {
-            differ
+        let problem = new_problem(if names.is_empty() {
+            summary
         } else {
-            format!("{differ} in {}", names.join(", "))
+            format!("{summary} in {}", names.join(", "))
         });
+        // The default advice of `DataDiffers` is the one for two nodes.
         if self.nodes.len() > 1 {
             return problem;
         }
@@ -93,6 +95,7 @@ impl std::fmt::Display for DataDifference {
 }
 
 /// Whether a member's machine may go now.
+// "Go" means to be stopped or rebooted, without endangering the quorum or an application.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct StopCheck {
     pub can_stop: bool,

@@ -1,7 +1,7 @@
 //! The status of a node and of its cluster, as the API reports it at `/status` and `litefs-py status` prints it.
 //!
 //! [`Status`] is the whole report, and the other types are its parts. Their doc comments are the text of the API's
-//! reference, and use these terms:
+//! reference, so notes for developers on them are plain comments. They use these terms:
 //!
 //! - The *primary* is the Raft leader, and a *replica* any other node.
 //! - A *witness* stores no data. It lends its vote to one of two nodes, which can then commit without the other.
@@ -49,6 +49,8 @@ pub struct Status {
     /// The version of the program.
     pub version: String,
     /// New features work once it has been raised, and from then on no member can go back to the release before.
+    // This is the version of the formats and features that all members use. It stays at the old release's value during a
+    // rolling upgrade, and is raised when that is complete.
     #[serde(default)]
     pub cluster_version: ClusterVersion,
     /// What an unfinished upgrade waits for, and which members are refused as too old. Each is a sentence.
@@ -66,6 +68,7 @@ pub struct Status {
     /// How stale this node's data may be. It is 0 on the leader, and null without a leader.
     pub lag_ms: Option<u64>,
     /// Whether applications can read the databases. Reading needs no quorum (readers-go-on).
+    // The label in parentheses names the guarantee that a lost quorum does not stop readers.
     pub serving: bool,
     /// The reasons why this node is not ready for requests, if any. They never name a database, because health checks
     /// show them to anyone.
@@ -111,6 +114,7 @@ pub struct Status {
     #[serde(default)]
     pub applications: Vec<ApplicationStatus>,
     /// The nodes that an operator has drained. They run only applications that no other node can take.
+    // Draining moves the applications and the leadership off a machine, for maintenance.
     #[serde(default)]
     pub drained: Vec<String>,
     /// The witness, if one was added.
@@ -127,6 +131,7 @@ pub struct Status {
 pub struct WitnessStatus {
     pub address: String,
     /// It votes only while exactly two nodes do.
+    // That is, the witness has a vote only in a cluster with exactly two voting nodes.
     pub votes: bool,
     pub reachable: bool,
     /// The node that has borrowed the witness's vote. The other one cannot take over until it is returned.
@@ -136,6 +141,7 @@ pub struct WitnessStatus {
     /// Why this node could not borrow the vote, even if nobody held it.
     pub problem: Option<String>,
     /// A danger that does not keep this node from borrowing the vote: a clone is running.
+    // A clone is a second process with the identity of one of the nodes, started from a copy of that node's machine.
     #[serde(default)]
     pub warning: Option<String>,
     /// Some acknowledged data is on only one of the two nodes, or may be.
@@ -171,7 +177,7 @@ impl BlockStatus {
 
     /// Says which files cannot be read and what to do, if any block is lost or unreachable.
     pub fn unreadable(&self) -> Option<SafetyProblem> {
-        let files = match self.unreadable_files.len() {
+        let file_list = match self.unreadable_files.len() {
             0 => " (the log names the files)".to_owned(),
             Self::FILES_MAX.. => {
                 format!(": {} (the log names all)", self.unreadable_files.join(", "))
@@ -179,7 +185,7 @@ impl BlockStatus {
             _ => format!(": {}", self.unreadable_files.join(", ")),
         };
         let problem = |bytes, why| {
-            let text = format!("{} in large files {why}{files}", size(bytes));
+            let text = format!("{} in large files {why}{file_list}", size(bytes));
             SafetyProblem::new(ProblemKind::FilesUnreadable, "", text)
         };
         match (self.lost_bytes, self.unreachable_bytes) {
@@ -207,6 +213,7 @@ impl ConfigDifference {
     pub fn problem(&self) -> SafetyProblem {
         let problem = |kind| SafetyProblem::new(kind, &self.key, self.to_string());
         match self.key.as_str() {
+            // `config set` cannot change this setting on a running node, so the default advice does not apply.
             "mount.files" => problem(ProblemKind::SettingsDiffer)
                 .with_next_step("correct the configuration there, and restart the node"),
             key if key.starts_with("backup") => problem(ProblemKind::BackupSettingsDiffer),

@@ -154,6 +154,7 @@ pub struct Imported {
 }
 
 /// Databases that were set aside together, before another history took their place.
+// "Another history" is the cluster's version of these databases, which has replaced this node's.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Diverged {
     /// The id of this set of databases.
@@ -174,6 +175,7 @@ pub struct Diverged {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct DivergedDatabase {
     /// The name of the database, or null if its record cannot be read.
+    // The record is the file of metadata that the node keeps beside each database.
     pub name: Option<DatabaseName>,
     /// The last recorded position. The files may hold later transactions.
     pub position: Option<String>,

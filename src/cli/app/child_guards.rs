@@ -24,6 +24,7 @@ use crate::{Failure, file_failure};
 use litefs_py_node::LogFile;
 use litefs_py_supervision::{Order, Program, Service, StartError};
 
+/// How messages name the process.
 const NAME: &str = "the guard";
 
 /// The delay before a guard is started again, which is the same as in its systemd unit.
@@ -36,7 +37,7 @@ struct Guard {
     /// The task that runs and restarts the process.
     service: JoinHandle<()>,
     /// Completes when the guard and all processes of its application have closed their output, and so have ended.
-    output: oneshot::Receiver<()>,
+    output_closed: oneshot::Receiver<()>,
 }
 
 /// The guards of one agent.
@@ -88,11 +89,14 @@ impl ChildGuards {
         let directory = self.installations.join(name);
         DirBuilder::new().recursive(true).mode(0o700).create(&directory)?;
         let (reader, writer) = io::pipe()?;
-        let (closed, output) = oneshot::channel();
+        // The thread reads until all processes have closed the pipe. Dropping the sender then completes the receiver.
+        let (closed_sender, output_closed) = oneshot::channel();
         std::thread::Builder::new().spawn(move || {
             LogFile::in_directory(&directory).record(BufReader::new(reader));
-            drop(closed);
+            drop(closed_sender);
         })?;
+
+        // `service` calls `program` for each start. The command is this executable, as `app guard NAME`.
         let (name, config) = (name.to_owned(), self.config.clone());
         let command = move || {
             let arguments = [
@@ -109,13 +113,14 @@ impl ChildGuards {
         let program =
             move || Ok(Program::new(NAME, command().map_err(StartError::for_program(NAME))?));
         let (sender, orders) = mpsc::unbounded_channel();
+        // Without a `final_code`, the guard is started again after every exit code.
         let service = Service { program, final_code: None, restart_delay: RESTART_DELAY, orders };
         let service = self.runtime.spawn(async {
             if let Err(error) = service.run().await {
                 tracing::error!("{error}");
             }
         });
-        Ok(Guard { orders: sender, service, output })
+        Ok(Guard { orders: sender, service, output_closed })
     }
 
     /// Stops the guard of an application, if it has one, and blocks until that has ended.
@@ -133,26 +138,29 @@ impl ChildGuards {
     /// SIGTERM stops them gracefully. SIGUSR1 simulates a failed machine: the guards are killed, and the watchdog process
     /// between each guard and its application then kills the application.
     pub async fn run_until_signal(&self) {
-        let (terminations, failures) = &mut *self.signals.lock().await;
+        let (sigterm, sigusr1) = &mut *self.signals.lock().await;
+        // Waits for a signal to the agent, and returns the signal that the guards get for it.
         let mut next_signal = async || {
             tokio::select! {
-                _ = terminations.recv() => Signal::TERM,
-                _ = failures.recv() => Signal::KILL,
+                _ = sigterm.recv() => Signal::TERM,
+                _ = sigusr1.recv() => Signal::KILL,
             }
         };
         let mut signal = next_signal().await;
+        // Taking the map keeps `start` from starting further guards.
         let guards = self.guards.lock().take().unwrap_or_default().into_values();
         let (orders, outputs): (Vec<_>, Vec<_>) =
-            guards.map(|guard| (guard.orders, guard.output)).unzip();
+            guards.map(|guard| (guard.orders, guard.output_closed)).unzip();
         let mut all_ended = std::pin::pin!(async {
             for output in outputs {
                 let _closed = output.await;
             }
         });
+        // Each further signal is passed on too, so that SIGUSR1 can cut a graceful stop short.
         loop {
-            for guard in &orders {
-                // It fails if the guard has ended.
-                let _ = guard.send(Order::Stop(signal));
+            for sender in &orders {
+                // Sending fails if the guard has ended.
+                let _ = sender.send(Order::Stop(signal));
             }
             tokio::select! {
                 () = &mut all_ended => return,

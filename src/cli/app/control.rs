@@ -3,6 +3,9 @@
 //! Each one is a request to the node's HTTP API. The cluster decides which machine runs an application, and the guard
 //! (the supervising process) on that machine starts or stops it. The node answers when that has happened or the
 //! request's timeout has passed, so the command checks the returned state, and fails if it is not the requested one.
+//!
+//! [`Common`] has the options of all these subcommands: `target`, the node to ask, and `json`. [`Named`] adds the
+//! application's name.
 
 use super::arguments::{Common, IfActive, Named};
 use crate::output::json;
@@ -95,6 +98,7 @@ pub async fn run(action: &Control) -> Result<String, Failure> {
         }
         Control::Restart { named, if_active } => {
             let client = named.common.target.client().await?;
+            // With `--if-active`, the command does nothing on a machine that does not run the application at present.
             if if_active.status(&client, &named.name).await?.is_none() {
                 return Ok(String::new());
             }

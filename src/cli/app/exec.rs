@@ -68,19 +68,20 @@ async fn await_instance(client: &Client, mut status: ApplicationStatus) -> Resul
             let why = format!("{name} is {}, so the command has not run", state.as_str());
             return Err(Failure::new(Exit::Unavailable, why));
         }
+        // With `after`, the node answers only when the application has changed, or after some seconds.
         status = client.send(&GetApplication { name: name.clone(), after: Some(*index) }).await?;
     }
 }
 
 /// Reads standard input on a thread, and returns a channel of its pieces. The last item is an empty piece or an error.
 fn read_input() -> mpsc::Receiver<io::Result<Vec<u8>>> {
-    let (pass_on, pieces) = mpsc::channel(1);
+    let (sender, pieces) = mpsc::channel(1);
     std::thread::spawn(move || {
         loop {
             let mut piece = vec![0; PIECE_BYTES];
             let read = io::stdin().read(&mut piece).map(|len| piece[..len].to_vec());
-            let is_last = !read.as_ref().is_ok_and(|piece| !piece.is_empty());
-            if pass_on.blocking_send(read).is_err() || is_last {
+            let has_data = read.as_ref().is_ok_and(|piece| !piece.is_empty());
+            if sender.blocking_send(read).is_err() || !has_data {
                 return;
             }
         }
@@ -88,25 +89,29 @@ fn read_input() -> mpsc::Receiver<io::Result<Vec<u8>>> {
     pieces
 }
 
-/// Sends standard input to the remote command, one piece each time that `wanted` is notified. It returns only if the
-/// input cannot be read. That ends the session, so that the command does not mistake a part of its input for all of it.
-async fn send_input(mut to: impl AsyncWrite + Unpin, wanted: &Notify) -> Failure {
+/// Sends standard input to the remote command, one piece each time that `input_wanted` is notified. An empty piece marks
+/// its end.
+///
+/// This returns only if the input cannot be read. The session then ends without that mark, so that the command does not
+/// mistake a part of its input for all of it.
+async fn send_input(mut tunnel: impl AsyncWrite + Unpin, input_wanted: &Notify) -> Failure {
     let mut pieces = read_input();
     while let Some(piece) = pieces.recv().await {
         let piece = match piece {
             Ok(piece) => piece,
             Err(error) => return file_failure("read", "the input".as_ref(), &error),
         };
-        wanted.notified().await;
+        input_wanted.notified().await;
         // If the connection has ended, `Session::receive` notices and reports that.
-        let _ = Frame::Input(piece).write(&mut to).await;
+        let _ = Frame::Input(piece).write(&mut tunnel).await;
     }
+    // All input is sent. The session goes on until the remote command exits.
     std::future::pending().await
 }
 
-fn show(mut to: impl Write, bytes: &[u8]) -> io::Result<()> {
-    to.write_all(bytes)?;
-    to.flush()
+fn write_and_flush(mut output: impl Write, bytes: &[u8]) -> io::Result<()> {
+    output.write_all(bytes)?;
+    output.flush()
 }
 
 /// One run of a command in the instance `epoch` of the application `name`.
@@ -118,26 +123,27 @@ struct Session<'a> {
 
 impl Session<'_> {
     /// Returns whether the node confirms that the instance has been stopped or replaced.
-    async fn is_over(&self) -> bool {
+    async fn has_instance_ended(&self) -> bool {
         self.client
             .send(&GetApplication { name: self.name.to_owned(), after: None })
             .await
-            .is_ok_and(|it| it.epoch != Some(self.epoch))
+            .is_ok_and(|status| status.epoch != Some(self.epoch))
     }
 
     /// Reads the next frame. Returns `None` if the connection or the instance has ended.
-    async fn next_frame(&self, from: &mut (impl AsyncRead + Unpin)) -> Option<Frame> {
-        let mut frame = pin!(Frame::read(from));
+    async fn next_frame(&self, tunnel: &mut (impl AsyncRead + Unpin)) -> Option<Frame> {
+        let mut frame = pin!(Frame::read(tunnel));
         loop {
             match timeout(SILENCE_MAX, &mut frame).await {
                 Ok(frame) => return frame.ok(),
-                Err(_) if self.is_over().await => return None,
+                Err(_) if self.has_instance_ended().await => return None,
                 Err(_) => {}
             }
         }
     }
 
-    fn broken(&self) -> Failure {
+    /// Returns the failure for a tunnel that has ended before the command's exit code arrived.
+    fn broken_off(&self) -> Failure {
         let why = format!(
             "{} or its node has stopped while the command ran, so that may be done only in part",
             self.name
@@ -145,25 +151,25 @@ impl Session<'_> {
         Failure::new(Exit::TryAgain, why)
     }
 
-    /// Prints the remote command's output until it exits, and returns its exit code. Notifies `wanted` whenever the other
-    /// side asks for more input.
+    /// Prints the remote command's output until it exits, and returns its exit code. Notifies `input_wanted` whenever the
+    /// other side asks for more input.
     async fn receive(
         &self,
-        mut from: impl AsyncRead + Unpin,
-        wanted: &Notify,
+        mut tunnel: impl AsyncRead + Unpin,
+        input_wanted: &Notify,
     ) -> Result<u8, Failure> {
         loop {
-            let shown = match self.next_frame(&mut from).await {
+            let written = match self.next_frame(&mut tunnel).await {
                 Some(Frame::WantsInput) => {
-                    wanted.notify_one();
+                    input_wanted.notify_one();
                     continue;
                 }
-                Some(Frame::Output(bytes)) => show(io::stdout(), &bytes),
-                Some(Frame::Errors(bytes)) => show(io::stderr(), &bytes),
+                Some(Frame::Output(bytes)) => write_and_flush(io::stdout(), &bytes),
+                Some(Frame::Errors(bytes)) => write_and_flush(io::stderr(), &bytes),
                 Some(Frame::Exit(code)) => return Ok(code),
-                Some(Frame::Request(_) | Frame::Input(_)) | None => return Err(self.broken()),
+                Some(Frame::Request(_) | Frame::Input(_)) | None => return Err(self.broken_off()),
             };
-            match shown {
+            match written {
                 Ok(()) => {}
                 Err(error) if error.kind() == io::ErrorKind::BrokenPipe => return Ok(BROKEN_PIPE),
                 Err(error) => return Err(file_failure("write", "the output".as_ref(), &error)),
@@ -179,23 +185,27 @@ impl Session<'_> {
             epoch: *epoch,
             ticket: ticket.secret().to_owned(),
         };
+        // The HTTP connection is upgraded to a plain byte stream, which is the tunnel.
         let stream = client.upgrade(&exec, "tcp", None).await?;
-        let (from, mut to) = tokio::io::split(stream);
-        Frame::Request(request).write(&mut to).await.map_err(|_| self.broken())?;
-        let wanted = Notify::new();
+        let (reader, mut writer) = tokio::io::split(stream);
+        Frame::Request(request).write(&mut writer).await.map_err(|_| self.broken_off())?;
+        let input_wanted = Notify::new();
         tokio::select! {
-            code = self.receive(from, &wanted) => code,
-            failure = send_input(to, &wanted) => Err(failure),
+            code = self.receive(reader, &input_wanted) => code,
+            failure = send_input(writer, &input_wanted) => Err(failure),
         }
     }
 }
 
+/// Runs `app exec`. Unless it fails, it does not return, but exits with the remote command's code.
 pub fn run(args: &Args) -> Result<(), Failure> {
     let name = &args.name;
     let cluster = local_node::open_as_root(&args.target, name)?;
+    // This is only a check. It fails for an application that was not added with `litefs-py app add`.
     cluster.approved_definition_id()?;
     let code = block_on(async {
         let client = args.target.client().await?;
+        // With `--if-active`, the command does nothing on a machine that does not run the application at present.
         let Some(status) = args.if_active.status(&client, name).await? else { return Ok(0) };
         let epoch = await_instance(&client, status).await?;
         let ticket = cluster.issue_ticket()?;

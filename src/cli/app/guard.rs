@@ -1,10 +1,13 @@
 //! The hidden subcommands that a machine runs for the applications of `app add`.
 //!
-//! - `app guard` is the guard, the process that supervises one application on this machine. It installs the *definition*
-//!   (options, files and images) that root has approved for the cluster, runs it, and starts over when another definition
-//!   is approved. The process outlives each definition, so that its listening ports stay open during an update.
-//! - `app cover` mounts a *cover* on the usual data paths of the applications that run elsewhere. Reading and writing
-//!   there then fail, so that nothing uses a stale local copy.
+//! - `app guard` is the guard, the process that supervises one application on this machine. The cluster's *approval*
+//!   names the *definition* (options, files and images) that root allows all machines to run. The guard installs that
+//!   definition, runs it, and starts over when another one is approved. The process outlives each definition, so that
+//!   its listening ports stay open during an update.
+//! - `app cover` protects the paths at which an application kept its data before it was added, such as
+//!   `/var/lib/gitea`. While the application runs on another machine, a *cover* is mounted on each, so that reading and
+//!   writing fail, and nothing uses a stale local copy. It runs at boot. `--lift` removes the covers of systemd services
+//!   while dpkg runs, because a package's scripts need those paths.
 //! - `app revert` restores an application's data after an update or a restore whose command has died.
 
 use std::time::Duration;
@@ -17,6 +20,7 @@ use litefs_py_applications::Cluster;
 use litefs_py_applications::definition::Installation;
 use litefs_py_applications::operation::Operation;
 use litefs_py_applications::settings::installed;
+use litefs_py_base::approvals::Approval;
 use litefs_py_guard::{GuardError, GuardExit, Settings};
 use litefs_py_supervision::Job;
 
@@ -55,37 +59,49 @@ pub fn cover(CoverArgs { lift }: &CoverArgs) -> Result<(), Failure> {
     Ok(outcome?)
 }
 
-/// Installs the approved definition, and returns the settings of its guard. Returns `None` if there is none to run here yet.
+/// Installs the approved definition on this machine, unless it is installed already, and returns the settings with which
+/// the guard runs it. Returns `None` if there is none to run here yet.
 fn install(target: &Target, name: &str) -> Result<Option<Settings>, Failure> {
     let cluster = local_node::open_as_root(target, name)?;
+    // This machine's copy of the definition, with the approval under which it was installed.
     let installation = cluster.installation();
+    let installed_settings = |approval: &Approval| -> Result<Settings, Failure> {
+        let (_definition, settings) = installed(&cluster, approval, &target.config)?;
+        Ok(settings)
+    };
+
+    // The barrier waits until this node has all that is committed, including the definition's files on the mount.
     let approval = match cluster.barrier().and_then(|_| cluster.approval()) {
         Ok(Some(approval)) => approval,
         Ok(None) => return Ok(None),
-        // Without a quorum, the guard uses the installed definition, and so at least opens its ports. The node's first
-        // answer tells it of a newer approval.
+        // Without a quorum, the guard uses the definition that is installed, and so at least opens its ports. If a newer
+        // one is approved, the guard learns that with the node's first answer to its reports.
         Err(failure) => {
-            return Ok(Some(
-                installed(&cluster, &installation.approval().ok_or(failure)?, &target.config)?.1,
-            ));
+            let installed_approval = installation.approval().ok_or(failure)?;
+            return Ok(Some(installed_settings(&installed_approval)?));
         }
     };
-    let Some(id) = &approval.definition else { return Ok(None) };
+    // An approval without a definition means that the application was removed.
+    let Some(definition_id) = &approval.definition else { return Ok(None) };
+
     if installation.approval().as_ref() != Some(&approval) {
-        // A new application must first work on the machine where it was added. The approval is read again, because the
-        // addition may have been undone between the two reads.
-        if cluster.is_left_to_origin(&cluster.store().read(id)?)?
-            || cluster.approval()?.as_ref() != Some(&approval)
-        {
+        // A new application must first work on the machine where it was added, its origin. Until then, the others wait.
+        let definition = cluster.store().read(definition_id)?;
+        if cluster.is_left_to_origin(&definition)? {
+            return Ok(None);
+        }
+        // That wait also ends if the addition is undone, which withdraws the approval that was read above.
+        if cluster.approval()?.as_ref() != Some(&approval) {
             return Ok(None);
         }
         installation.update(&approval, &cluster.store())?;
         tracing::info!("revision {} of {name} is installed", approval.revision);
     }
-    Ok(Some(installed(&cluster, &approval, &target.config)?.1))
+    Ok(Some(installed_settings(&approval)?))
 }
 
-/// Returns whether the guard has failed before it could start the application, so that this process can safely try again.
+/// Returns whether the guard could not get a port or an address. That happens before it starts the application, so this
+/// process can safely try again.
 fn is_retryable(error: &GuardError) -> bool {
     use GuardError::{AddressInUse, Listen, NoInterface, TargetInUse};
     matches!(error, Listen { .. } | TargetInUse(_) | AddressInUse(_) | NoInterface(_))
@@ -94,33 +110,44 @@ fn is_retryable(error: &GuardError) -> bool {
 /// Runs `app guard`: installs and supervises one definition after the other, until a signal stops it.
 pub fn run(GuardArgs { name, target }: &GuardArgs) -> Result<(), Failure> {
     let Cluster { config, dev, .. } = local_node::open_as_root(target, name)?;
+    // In a test cluster of `litefs-py dev`, the output goes to a file instead of the journal.
     if dev.is_some() {
         logging::init_plain(config.log.level)?;
     } else {
         logging::init_as(name, &config.log)?;
     }
     block_on(async {
+        // `process` holds what outlives each definition: the listening ports, the connection to the node and the signals.
         let mut process = open_guard_process(target, name).await?;
         process.tell_systemd();
         let job = Job::new(format!("installing {name}"), IDLE_INTERVAL);
         let mut job = job.with_retry_delays(RETRY_DELAY, RETRY_DELAY);
         loop {
-            let (target, own_name) = (target.clone(), name.clone());
-            let installed = tokio::task::spawn_blocking(move || install(&target, &own_name)).await;
-            // `Ok(Some(delay))` replaces the job's usual pause before the next round.
-            let outcome =
-                match installed.map_err(|error| Failure::new(Exit::Software, error.to_string()))? {
-                    Ok(None) => Ok(None),
-                    Ok(Some(settings)) => match serve(settings, &mut process).await {
-                        Ok(GuardExit::Signalled) => return Ok(()),
-                        Ok(GuardExit::Outdated) => Ok(Some(Duration::ZERO)),
-                        Err(error) if is_retryable(&error) => Err(error.to_string()),
-                        Err(error) => return Err(error.into()),
-                    },
-                    Err(failure) => Err(failure.message),
-                };
-            let pause = job.record(&outcome);
-            if process.is_stopped_within(outcome.ok().flatten().unwrap_or(pause)).await {
+            let (target, app_name) = (target.clone(), name.clone());
+            let installed = tokio::task::spawn_blocking(move || install(&target, &app_name))
+                .await
+                .map_err(|error| Failure::new(Exit::Software, error.to_string()))?;
+
+            // `serve` supervises the application until a signal arrives, or another definition is approved.
+            let mut is_outdated = false;
+            let outcome = match installed {
+                Ok(None) => Ok(()),
+                Ok(Some(settings)) => match serve(settings, &mut process).await {
+                    Ok(GuardExit::Signalled) => return Ok(()),
+                    Ok(GuardExit::Outdated) => {
+                        is_outdated = true;
+                        Ok(())
+                    }
+                    Err(error) if is_retryable(&error) => Err(error.to_string()),
+                    Err(error) => return Err(error.into()),
+                },
+                Err(failure) => Err(failure.message),
+            };
+
+            // `record` logs a failure, and returns the usual pause. A new definition is installed without one.
+            let usual_pause = job.record(&outcome);
+            let pause = if is_outdated { Duration::ZERO } else { usual_pause };
+            if process.is_stopped_within(pause).await {
                 return Ok(());
             }
         }

@@ -27,9 +27,11 @@ use litefs_py_restore::{Mount, Source};
 const BAR_COLUMNS: u64 = 24;
 const BAR_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Returns the context for working on the application `name` through the running node of `target`.
+/// Returns the context for working on the application `name`. `target` has the options that say which node to ask, and
+/// that node must be running.
 pub fn open<'a>(target: &Target, name: &'a str) -> Result<Cluster<'a>, Failure> {
     let config = target.running_config()?;
+    // This is `Some` if the node belongs to a local test cluster of `litefs-py dev`.
     let dev = dev::machine_of(&config);
     let node = Arc::new(LocalNode(SourceArgs::for_node(target.clone())));
     Ok(Cluster { node, observer: &Terminal, config, app_name: name, dev })
@@ -47,6 +49,7 @@ pub fn open_as_root<'a>(target: &Target, name: &'a str) -> Result<Cluster<'a>, F
     if target.api.is_some() {
         return refuse("run it there, without --api");
     }
+    // A failure to open is returned only at the end, so that a user who is not root is told to use sudo instead.
     let cluster = open(target, name);
     if let Ok(Cluster { dev: Some(dev), .. }) = &cluster {
         dev.check_user()?;
@@ -74,6 +77,7 @@ impl From<Error> for Failure {
                 let Self { exit, message } = Self::from(*source);
                 return Self::new(exit, format!("{message}; {advice}"));
             }
+            // This is a `Failure` of `LocalNode` that the implementation below has wrapped.
             Error::Node(error) => return failure_of(&error),
             Error::Api(error) => return error.into(),
             Error::Guard(error) => return error.into(),
@@ -90,10 +94,11 @@ impl From<Failure> for Error {
     }
 }
 
-/// This machine's node, with the options that find it and its backup.
+/// This machine's node. The options find the node (the field `node`), and through its configuration the backup.
 struct LocalNode(SourceArgs);
 
 impl Node for LocalNode {
+    // `Node` documents these methods. Each passes on to the code of the commands `backup` and `restore`.
     fn client(&self) -> Result<Client, Error> {
         Ok(block_on(self.0.node.client())?)
     }
@@ -145,13 +150,12 @@ impl ProgressObserver for Terminal {
 
     fn copying(&self, label: &str, done_bytes: u64, all_bytes: u64) {
         // Several threads may report at once. One that finds the lock taken skips its redraw.
-        static SHOWN: Mutex<Option<Instant>> = Mutex::new(None);
-        let Some(mut shown) =
-            SHOWN.try_lock().filter(|it| it.is_none_or(|at| at.elapsed() > BAR_INTERVAL))
-        else {
+        static LAST_DRAWN: Mutex<Option<Instant>> = Mutex::new(None);
+        let Some(mut last_drawn) = LAST_DRAWN.try_lock() else { return };
+        if last_drawn.is_some_and(|at| at.elapsed() <= BAR_INTERVAL) {
             return;
-        };
-        *shown = Some(Instant::now());
+        }
+        *last_drawn = Some(Instant::now());
         let filled = (done_bytes * BAR_COLUMNS).checked_div(all_bytes).unwrap_or(0);
         let bar: String =
             (0..BAR_COLUMNS).map(|column| if column < filled { '#' } else { '.' }).collect();

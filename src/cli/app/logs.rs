@@ -55,6 +55,7 @@ async fn last_lines(
     let count = usize::from(count);
     let mut log =
         client.send(&GetApplicationLog { lines: Some(count as u64), ..request.clone() }).await?;
+    // Page backwards from the oldest line so far, and put each page in front.
     while let Some(cursor) = log.first_cursor.take()
         && log.lines.len() < count
     {
@@ -68,8 +69,9 @@ async fn last_lines(
     Ok(log)
 }
 
-/// Fetches the lines that are new on any machine. Returns each with the name of its machine, in the order of time.
-async fn read(
+/// Fetches the lines that are new on any machine, and advances the cursors. A machine without a cursor gives its last
+/// lines. Returns each line with the name of its machine, in the order of time.
+async fn fetch_new_lines(
     client: &Client,
     args: &Args,
     machines: &mut BTreeMap<String, MachineLog>,
@@ -96,16 +98,18 @@ async fn read(
                 };
                 all.extend(log.lines.into_iter().map(|line| (node.clone(), line)));
             }
+            // Missing permission or an unknown name will not go away, and so ends the command.
             Err(failure) if matches!(failure.exit, Exit::NoPermission | Exit::NoInput) => {
                 return Err(failure);
             }
-            Err(failure) if !std::mem::replace(&mut machine.is_failing, true) => {
+            Err(_) if machine.is_failing => {}
+            Err(failure) => {
+                machine.is_failing = true;
                 eprint_line(&format!(
                     "warning: the lines of {node} are missing: {}",
                     failure.message
                 ));
             }
-            Err(_) => {}
         }
     }
     all.sort_by_key(|(_, line)| line.time_ms);
@@ -114,12 +118,14 @@ async fn read(
 
 /// Removes the ANSI escape sequences of a line, and replaces the other control characters, except tabs, with spaces.
 fn strip_ansi(text: &str) -> String {
+    // A sequence begins with `ESC [`, and ends with its first letter.
     let mut parts = text.split("\x1b[");
     let first = parts.next().unwrap_or_default();
-    let rest = parts
-        .map(|part| part.split_once(|it: char| it.is_ascii_alphabetic()).map_or("", |it| it.1));
+    let rest = parts.map(|part| {
+        part.split_once(|c: char| c.is_ascii_alphabetic()).map_or("", |(_sequence, after)| after)
+    });
     let text: String = std::iter::once(first).chain(rest).collect();
-    text.replace(|one: char| one.is_control() && one != '\t', " ")
+    text.replace(|c: char| c.is_control() && c != '\t', " ")
 }
 
 pub fn run(args: &Args) -> Result<(), Failure> {
@@ -138,9 +144,9 @@ pub fn run(args: &Args) -> Result<(), Failure> {
             let machine = MachineLog { is_failing: !member.reachable, ..MachineLog::default() };
             machines.insert(member.name.clone(), machine);
         }
-        let mut lines = read(&client, args, &mut machines).await?;
+        let mut lines = fetch_new_lines(&client, args, &mut machines).await?;
         if !machines.values().any(|machine| machine.is_kept) {
-            let why = if status.applications.iter().any(|one| one.name == *name) {
+            let why = if status.applications.iter().any(|application| application.name == *name) {
                 format!(
                     "no journal has the log of {name}, because none of its guards is a systemd service"
                 )
@@ -149,18 +155,21 @@ pub fn run(args: &Args) -> Result<(), Failure> {
             };
             return Err(Failure::new(Exit::NoInput, why));
         }
+        // Each machine has given its own last lines. Only the last ones of all are printed.
         lines.drain(..lines.len().saturating_sub(args.lines.into()));
         loop {
-            let show = |(node, line): &(String, LogLine)| {
+            let format_line = |(node, line): &(String, LogLine)| {
                 format!("{} {node} {}\n", utc(line.time_ms), strip_ansi(&line.text))
             };
-            if !write_out(&lines.iter().map(show).collect::<String>())? || !args.follow {
+            let is_output_open = write_out(&lines.iter().map(format_line).collect::<String>())?;
+            if !is_output_open || !args.follow {
                 return Ok(());
             }
+            // After a full answer, more lines are probably waiting, so there is no pause.
             if lines.len() < usize::from(LINES_MAX) {
                 tokio::time::sleep(FOLLOW_INTERVAL).await;
             }
-            lines = read(&client, args, &mut machines).await?;
+            lines = fetch_new_lines(&client, args, &mut machines).await?;
         }
     })
 }

@@ -42,6 +42,7 @@ async fn try_move(client: &Client, named: &Named, node: &str) -> Result<(), Fail
     while matches!(status.state, ApplicationState::Starting | ApplicationState::Stopping)
         && began.elapsed() < MOVE_TIMEOUT
     {
+        // With `after`, the node answers only when the application has changed, or after some seconds.
         status = client
             .send(&GetApplication { name: named.name.clone(), after: Some(status.index) })
             .await?;
@@ -66,33 +67,38 @@ async fn await_steady(client: &Client, name: &str, node: &str) -> Result<(), Fai
         let ties = status
             .applications
             .iter()
-            .find(|one| one.name == name)
+            .find(|application| application.name == name)
             .map_or_default(ApplicationStatus::ties);
-        let is_watched = |one: &&ApplicationStatus| {
-            one.name == name
-                || (one.state != ApplicationState::Stopped
-                    && (ties.contains(&one.name) || one.ties().iter().any(|it| *it == name)))
+        // Either of two applications may declare their tie. One that an operator has stopped is not expected to run.
+        let is_watched = |application: &&ApplicationStatus| {
+            let is_tied = ties.contains(&application.name)
+                || application.ties().iter().any(|tied| *tied == name);
+            application.name == name || (is_tied && application.state != ApplicationState::Stopped)
         };
         let mut is_done = true;
-        for one in status.applications.iter().filter(is_watched) {
-            let check = checks.entry(one.name.clone()).or_default();
-            let is_here = one.node.as_deref() == Some(node);
-            // `None` means that the outcome is still open.
-            let mut outcome = if is_here || check.was_ready() { check.judge(one) } else { None };
-            let is_hopeless = one.state == ApplicationState::Failed
+        for application in status.applications.iter().filter(is_watched) {
+            let check = checks.entry(application.name.clone()).or_default();
+            let is_tested = application.name == name;
+            let is_on_node = application.node.as_deref() == Some(node);
+            // A tied application may still be on its way, and is judged only from its arrival on. `None` means that the
+            // outcome is still open.
+            let mut outcome =
+                if is_on_node || check.was_ready() { check.judge(application) } else { None };
+            // The tested application has arrived already, so it has failed if it is elsewhere now.
+            let is_hopeless = application.state == ApplicationState::Failed
                 || began.elapsed() > MOVE_TIMEOUT
-                || (one.name == name && !is_here);
+                || (is_tested && !is_on_node);
             if outcome.is_none() && is_hopeless {
-                let why = views::describe_problem(one);
-                outcome = Some(Err(why.unwrap_or_else(|| format!("it is {}", one.state.as_str()))));
+                let why = views::describe_problem(application)
+                    .unwrap_or_else(|| format!("it is {}", application.state.as_str()));
+                outcome = Some(Err(why));
             }
             match outcome {
                 Some(Ok(())) => {}
-                Some(Err(why)) if one.name == name => {
-                    return Err(Failure::new(Exit::Unavailable, why));
-                }
+                Some(Err(why)) if is_tested => return Err(Failure::new(Exit::Unavailable, why)),
                 Some(Err(why)) => {
-                    return Err(Failure::new(Exit::Unavailable, format!("{}: {why}", one.name)));
+                    let why = format!("{}: {why}", application.name);
+                    return Err(Failure::new(Exit::Unavailable, why));
                 }
                 None => is_done = false,
             }
@@ -104,6 +110,7 @@ async fn await_steady(client: &Client, name: &str, node: &str) -> Result<(), Fai
     }
 }
 
+/// Runs `app test`.
 pub fn run(named: &Named) -> Result<(), Failure> {
     block_on(async {
         let client = named.common.target.client().await?;
@@ -121,7 +128,8 @@ pub fn run(named: &Named) -> Result<(), Failure> {
                 "{name} has no standby; litefs-py app list says more"
             )));
         }
-        let mut trials = Vec::new();
+        // Visit each standby, and then return to the original machine.
+        let mut results = Vec::new();
         for node in status.standbys.into_iter().chain([original_node]) {
             let began = Instant::now();
             let mut outcome = try_move(&client, named, &node).await;
@@ -129,7 +137,7 @@ pub fn run(named: &Named) -> Result<(), Failure> {
             if outcome.is_ok() {
                 outcome = await_steady(&client, name, &node).await;
             }
-            let failure = outcome.err().map(|it| it.message);
+            let failure = outcome.err().map(|failure| failure.message);
             if !named.common.json {
                 print(&match &failure {
                     None => {
@@ -138,13 +146,16 @@ pub fn run(named: &Named) -> Result<(), Failure> {
                     Some(why) => format!("{node}: failed: {why}\n"),
                 })?;
             }
-            trials.push(MoveResult { node, duration_ms: duration.as_millis(), failure });
+            results.push(MoveResult { node, duration_ms: duration.as_millis(), failure });
         }
         if named.common.json {
-            print(&json(&trials)?)?;
+            print(&json(&results)?)?;
         }
-        let failed: Vec<_> =
-            trials.iter().filter(|it| it.failure.is_some()).map(|it| &*it.node).collect();
+        let failed: Vec<_> = results
+            .iter()
+            .filter(|result| result.failure.is_some())
+            .map(|result| &*result.node)
+            .collect();
         if failed.is_empty() {
             Ok(())
         } else {

@@ -4,6 +4,8 @@
 //! and `forget` are requests to a running node. `list` and `drill` read the targets directly, and so also work after
 //! the cluster is lost. A *drill* is a test restore whose copies are discarded. *Blocks* are the pieces of large files,
 //! which are stored apart from the databases.
+//!
+//! The type [`Target`] is something else than a target of the backup: it has the options that say which node to ask.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -20,6 +22,7 @@ use crate::target::Target;
 use crate::{Exit, Failure, views};
 use litefs_py_api::requests::GetStatus;
 use litefs_py_backup::{BlockCheck, DrillFindings};
+use litefs_py_base::DatabaseName;
 use litefs_py_base::engine::{BackupRequest, BackupStatus, Naming, PointName, Status};
 use litefs_py_config::parse_duration;
 use litefs_py_files::TreeCopy;
@@ -135,11 +138,12 @@ pub fn run(args: &Args) -> Result<(), Failure> {
     }
 }
 
-/// Backs up now, and keeps or forgets a named restore point, as `naming` says. `done` ends the message of success.
+/// Backs up now, and keeps or forgets a named restore point. `naming` is `Naming::Keep` or `Naming::Forget`, and
+/// `success_text` follows the name in the message.
 fn change_name(
     args: &NameArgs,
     naming: fn(PointName) -> Naming,
-    done: &str,
+    success_text: &str,
     as_json: bool,
 ) -> Result<(), Failure> {
     let request =
@@ -148,7 +152,7 @@ fn change_name(
     print(&if as_json {
         json(&targets)?
     } else {
-        format!("the restore point {} {done}\n", args.name.as_str())
+        format!("the restore point {} {success_text}\n", args.name.as_str())
     })
 }
 
@@ -183,19 +187,31 @@ fn drill(args: &SourceArgs, as_json: bool) -> Result<(), Failure> {
     let mut targets = Vec::new();
     let mut failures = Vec::new();
     for url in &urls {
-        let (findings, line) = match args.open_at(url) {
+        let (findings, summary) = match args.open_at(url) {
             Ok(source) => {
                 let target = &source.target;
                 let catalog = &source.catalog;
+                // Read every block. `used_blocks` lists them from the restored database of the ordinary files.
                 let blocks = BlockCheck { list: &TreeCopy::used_blocks, reads_all: true };
+                // Restore all databases. Unlike a node, this command has no live copies to compare them with.
+                let only_databases = None;
+                let no_live_position = &|_: &DatabaseName| None;
                 let findings = while_showing(format!("restoring everything from {url}"), || {
-                    litefs_py_backup::drill(target, catalog, None, &scratch, &|_| None, blocks)
+                    litefs_py_backup::drill(
+                        target,
+                        catalog,
+                        only_databases,
+                        &scratch,
+                        no_live_position,
+                        blocks,
+                    )
                 });
                 let all = source.catalog.live().count();
-                let line =
+                let summary =
                     format!("{} of {all} databases were restored and are intact", findings.proven);
-                (findings, line)
+                (findings, summary)
             }
+            // With several targets, an unreadable one is only a finding, so that the others are still tested.
             Err(failure) if urls.len() == 1 => return Err(failure),
             Err(Failure { message, .. }) => (
                 DrillFindings { failure: Some(message), ..DrillFindings::default() },
@@ -203,13 +219,15 @@ fn drill(args: &SourceArgs, as_json: bool) -> Result<(), Failure> {
             ),
         };
         if !as_json {
-            print(&format!("{url}: {line}\n"))?;
+            print(&format!("{url}: {summary}\n"))?;
         }
         failures.extend(findings.failure.clone());
         targets.push(TargetDrillReport { url: url.clone(), findings });
     }
     if as_json {
         let all = || targets.iter().map(|target| &target.findings);
+        // The combined findings are those of the worst case. `is_of_all` says that no database was left out, and `proven`
+        // counts those that were intact.
         let together = DrillFindings {
             is_of_all: true,
             proven: all().map(|findings| findings.proven).min().unwrap_or_default(),

@@ -43,8 +43,10 @@ pub fn list(
     at: Option<&str>,
     as_json: bool,
 ) -> Result<(), Failure> {
+    // `root` is the path relative to the mount, and is empty for the whole mount. `source` is the opened backup.
     let root = mount_path::within(path.unwrap_or(Path::new(".")), &args.node)?;
     let (source, at_ms) = open_at_text(at, args, OutputFormat::from_json_flag(as_json))?;
+    // This is `Some` if the path names a database that the backup has.
     let database =
         database_name(&root).filter(|name| source.catalog.databases().contains_key(name));
     if at.is_none() && (path.is_none() || database.is_some()) {
@@ -54,6 +56,9 @@ pub fn list(
             as_json,
         );
     }
+
+    // The directory entries are in an internal database, which is downloaded into this scratch directory. Its key is
+    // random, so that no other command shares it.
     let workspace = Workspace::private(&rand::random::<u64>())?;
     let read = |at_ms| Contents::read(&source, &workspace, &root, at_ms);
     // If the backup has only an older state than was asked for, a restore refuses. A listing changes nothing, so it
@@ -69,11 +74,14 @@ pub fn list(
     if root.as_os_str().is_empty() {
         contents.items.retain(|path, _| !path.starts_with(DEFINITIONS_DIRECTORY));
     }
-    match at_ms {
-        _ if !contents.items.is_empty() => list_contents(&source, &contents, older, as_json),
-        // Programs use this form to ask whether a database has a backup, so they get an empty list instead of a failure.
-        None if as_json => list_lines(&source, |_| false, as_json),
-        _ => Err(source.not_found(&root, at_ms).into()),
+    if !contents.items.is_empty() {
+        list_contents(&source, &contents, older, as_json)
+    } else if at_ms.is_none() && as_json {
+        // Programs run `backup list --json NAME` to ask whether a database has a backup. So they get an empty list of
+        // lines instead of a failure.
+        list_lines(&source, |_| false, as_json)
+    } else {
+        Err(source.not_found(&root, at_ms).into())
     }
 }
 
@@ -113,6 +121,7 @@ pub fn list_kept(args: &SourceArgs, as_json: bool) -> Result<(), Failure> {
     print(&if as_json { json(&kept)? } else { kept_table(&kept) })
 }
 
+/// Returns the kept states of the backup, in the form of the API.
 fn kept_points(source: &Source) -> Vec<KeptPoint> {
     let point = |state: &KeptState| KeptPoint {
         time_ms: state.time_ms,
@@ -149,6 +158,7 @@ fn list_contents(
             _ if item.is_directory() => EntryKind::Directory,
             _ => EntryKind::Link,
         };
+        // The owner, the mode and the time. An imported database, or a directory that only holds one, has none.
         let entry = item.entry();
         BackupEntry {
             path: path.to_string_lossy().into_owned(),
@@ -166,6 +176,7 @@ fn list_contents(
         }
     });
     if as_json {
+        // `joint` is the state of the whole cluster from which the contents were read.
         let time_ms = contents.joint.time_ms;
         let index = contents.joint.index;
         return print(&json(&BackupContents {

@@ -45,13 +45,17 @@ pub struct RestoreArgs {
 pub struct Downloaded {
     directory: PathBuf,
     databases: Vec<FirstDatabase>,
-    /// Which cluster owned the backup. The new cluster stores this, so that it may continue in the same target.
+    /// The tokens by which the backup's index names the old cluster as its writer. The new cluster stores them, so that
+    /// it may continue to back up to the same target.
     claims: BackupClaims,
 }
 
 impl RestoreArgs {
-    /// Chooses the target of `backup.targets` that has the newest state. It chooses none only if every target is known
-    /// to be empty, and fails if one cannot be read or belongs to another cluster.
+    /// For a node that founds a cluster without `--restore`: chooses the target in its own `backup.targets` that has the
+    /// newest state. `cluster` is the new cluster's name.
+    ///
+    /// It chooses none only if every target is known to be empty. It fails if one cannot be read, or belongs to another
+    /// cluster.
     pub fn from_own_backup(config: &Config, cluster: &str) -> Result<Self, Failure> {
         let mut backups = Vec::new();
         for settings in &config.backup.targets {
@@ -84,60 +88,69 @@ impl RestoreArgs {
     /// Downloads the backup and changes nothing else, so that the same command can resume after an interruption. Returns
     /// `None` if no backup was asked for.
     pub fn download(&self, config: &Config) -> Result<Option<Downloaded>, Failure> {
-        let named = self.restore.as_deref().map(BackupTarget::at);
-        let Some(target) = named.or_else(|| self.own_target.clone()) else { return Ok(None) };
+        let named_target = self.restore.as_deref().map(BackupTarget::at);
+        let Some(target) = named_target.or_else(|| self.own_target.clone()) else {
+            return Ok(None);
+        };
         if config.engine != EngineKind::Embedded {
             return Err(Failure::new(Exit::Config, "--restore needs engine: embedded"));
         }
+
+        // Open the backup, and choose the state. `joint` has a plan for each database, all as of that one state.
         let source = self.secrets.open(target)?.for_restore(self.skip_damaged);
         let at_ms = self
             .at
             .as_deref()
             .map(|text| read_at(text, &source, OutputFormat::Text))
             .transpose()?;
-        let mut new = NewCluster::plan(&source, at_ms, config.data_dir.join("restoring"))?;
-        print(&format!("The cluster begins {}\n", as_of(&new.joint)))?;
+        let mut restore = NewCluster::plan(&source, at_ms, config.data_dir.join("restoring"))?;
+        print(&format!("The cluster begins {}\n", as_of(&restore.joint)))?;
+
         DataDirectory::make(&config.data_dir)
             .map_err(|error| file_failure("make", &config.data_dir, &error))?;
-        new.download(&source, &BlockStore::new(new.directory.join(BLOCKS))).map_err(with_advice)?;
+        let blocks = BlockStore::new(restore.directory.join(BLOCKS));
+        restore.download(&source, &blocks).map_err(with_advice)?;
+
+        // Print what was downloaded, and list it for `install`.
         let mut databases = Vec::new();
-        for (name, plan) in &new.joint.plans {
+        for (name, plan) in &restore.joint.plans {
             print(&format!(
                 "{name} as of {}, at {}: {}\n",
                 utc(plan.time_ms),
                 plan.position,
                 size(plan.bytes())
             ))?;
-            if name.is_tree() && new.block_bytes > 0 {
-                print(&format!("large files: {}\n", size(new.block_bytes)))?;
+            if name.is_tree() && restore.block_bytes > 0 {
+                print(&format!("large files: {}\n", size(restore.block_bytes)))?;
             }
             databases.push(FirstDatabase {
                 name: name.clone(),
                 position: plan.position,
                 page_size: plan.page_size,
                 pages: plan.pages,
-                file: new.file(name),
+                file: restore.file(name),
             });
         }
-        for line in damage_lines(&new.damage) {
+        for line in damage_lines(&restore.damage) {
             eprint_line(&format!("warning: {line}"));
         }
-        Ok(Some(Downloaded { directory: new.directory, databases, claims: new.claims }))
+        Ok(Some(Downloaded { directory: restore.directory, databases, claims: restore.claims }))
     }
 }
 
 impl Downloaded {
     /// Makes the downloads the databases of the new cluster, which may continue to back up to the same target.
     pub fn install(self, config: &Config) -> Result<(), Failure> {
-        let downloaded = self.directory.join(BLOCKS);
+        let downloaded_blocks = self.directory.join(BLOCKS);
         let blocks = config.data_dir.join(BLOCKS);
-        if downloaded.exists() {
+        if downloaded_blocks.exists() {
             // An earlier attempt may have moved its blocks here, and may have been interrupted afterwards.
             let _ = std::fs::remove_dir_all(&blocks);
-            let moved =
-                std::fs::rename(&downloaded, &blocks).and_then(|()| durable::sync_parent(&blocks));
+            let moved = std::fs::rename(&downloaded_blocks, &blocks)
+                .and_then(|()| durable::sync_parent(&blocks));
             moved.map_err(|error| file_failure("make", &blocks, &error))?;
         }
+        // This founds the cluster: it fills the data directory with the databases and a new Raft log.
         found_with(config, &self.databases, self.claims)
             .map_err(|error| Failure::new(Exit::Io, error.to_string()))?;
         std::fs::remove_dir_all(&self.directory)

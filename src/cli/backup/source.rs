@@ -6,7 +6,7 @@
 //! together with its catalog, the index of what can be restored.
 //!
 //! No node has to run for that. If one does, it is asked which targets are failing, and [`NodeProxy`] can read through
-//! it.
+//! it. The type [`Target`] is not a target of the backup, but the options that say which node to ask.
 
 use std::io;
 use std::os::unix::fs::MetadataExt;
@@ -87,20 +87,20 @@ impl SourceArgs {
     /// Returns the targets to try, with the failing ones last.
     fn candidates(&self) -> Result<Vec<Candidate>, Failure> {
         let urls = self.urls()?;
-        let targets = self.status_of(&urls);
+        let statuses = self.statuses_of(&urls);
         let now_ms = signed_unix_ms();
         let candidate = |url: String| {
-            let status = targets.iter().find(|one| one.url == url);
-            let behind_ms = status.map(|one| one.behind_ms).filter(|ms| *ms > 0);
+            let status = statuses.iter().find(|status| status.url == url);
+            let behind_ms = status.map(|status| status.behind_ms).filter(|ms| *ms > 0);
             let behind_since_ms = behind_ms.map(|ms| now_ms.saturating_sub_unsigned(ms));
             Candidate {
                 url,
-                is_failing: status.is_some_and(|one| one.failure.is_some()),
+                is_failing: status.is_some_and(|status| status.failure.is_some()),
                 behind_since_ms,
             }
         };
         let mut all: Vec<_> = urls.into_iter().map(candidate).collect();
-        // A target that the leader cannot write may be readable, and lack the newest states.
+        // A target that the leader fails to write may still be readable, but it may lack the newest states.
         all.sort_by_key(|candidate| candidate.is_failing);
         Ok(all)
     }
@@ -123,12 +123,15 @@ impl SourceArgs {
     ) -> Result<Option<Source>, Failure> {
         let candidates = self.candidates()?;
         let mut last_failure = None;
-        for (place, candidate) in (1..).zip(&candidates) {
-            match self.open_candidate(candidate).and_then(|it| Ok(suits(&it)?.then_some(it))) {
-                Ok(Some(source)) => return Ok(Some(source)),
-                Ok(None) => {}
+        for (index, candidate) in candidates.iter().enumerate() {
+            let opened =
+                self.open_candidate(candidate).and_then(|source| Ok((suits(&source)?, source)));
+            match opened {
+                Ok((true, source)) => return Ok(Some(source)),
+                Ok((false, _)) => {}
                 Err(failure) => {
-                    if place < candidates.len() {
+                    let has_next = index + 1 < candidates.len();
+                    if has_next {
                         eprint_line(&format!(
                             "warning: {}; trying the next target",
                             failure.message
@@ -143,9 +146,11 @@ impl SourceArgs {
 
     /// Chooses the target to read for the time `at_ms`.
     ///
-    /// Each target has its own timestamps for the same state. So if `at_ms` is exactly the time of a restore point in one
-    /// target, it was probably copied from there, and that target is returned. Otherwise the result is `first`.
+    /// Each target has its own timestamps for the same state of the cluster. If `at_ms` is exactly the time of a restore
+    /// point in one target, the user has probably copied it from a listing of that target, and means that very restore
+    /// point. So that target is returned. Otherwise the result is `first`, the target that the caller has opened already.
     pub fn open_for_time(&self, first: Source, at_ms: i64) -> Source {
+        // `kept` lists the long-term restore points, and a `Moment` is an ordinary one.
         let has_time = |source: &Source| {
             source.catalog.summary.kept.iter().any(|state| state.until_ms == at_ms)
                 || Moment::exists_at(&source.target, at_ms).unwrap_or(false)
@@ -155,7 +160,8 @@ impl SourceArgs {
             return first;
         }
         let working = candidates.iter().filter(|candidate| !candidate.is_failing);
-        working.filter_map(|it| self.open_candidate(it).ok()).find(has_time).unwrap_or(first)
+        let mut opened = working.filter_map(|candidate| self.open_candidate(candidate).ok());
+        opened.find(has_time).unwrap_or(first)
     }
 
     /// Waits until one target has all that is committed, and returns its URL.
@@ -172,6 +178,8 @@ impl SourceArgs {
         while Instant::now() < deadline {
             let source = self.open_at(&self.back_up_to_any()?)?;
             let Some(newest) = Moment::newest(&source.target, &source.catalog)? else { continue };
+            // A restore point is partial if some database could not be read at exactly its position. If such a database
+            // stores anything below `root`, the backup is repeated.
             if !newest.missing.iter().any(|name| is_needed_for(root, name)) {
                 return Ok(newest);
             }
@@ -182,11 +190,11 @@ impl SourceArgs {
         ))
     }
 
-    /// Asks the node for the states of its targets, if any of `urls` is among them. The result is empty if no node
-    /// answers.
-    fn status_of(&self, urls: &[String]) -> Vec<BackupStatus> {
-        let own = self.node.settings().map_or_default(|config| config.backup.targets);
-        if !own.iter().any(|target| urls.contains(&target.url)) {
+    /// Asks the node for the status of each of its targets. The result is empty if none of `urls` is a target of the node,
+    /// or if no node answers.
+    fn statuses_of(&self, urls: &[String]) -> Vec<BackupStatus> {
+        let configured = self.node.settings().map_or_default(|config| config.backup.targets);
+        if !configured.iter().any(|target| urls.contains(&target.url)) {
             return Vec::new();
         }
         let status = self.node.send_blocking(&GetStatus {});
@@ -211,14 +219,18 @@ impl SourceArgs {
     pub fn open_at(&self, url: &str) -> Result<Source, Failure> {
         let settings = self.node.settings().map_or_default(|config| config.backup);
         let configured = settings.targets.into_iter().find(|target| target.url == url);
-        let is_meant = self.url.as_ref().is_none_or(|named| named == url);
-        let secrets =
-            if is_meant { &self.secrets } else { &Secrets { credentials: None, key_file: None } };
-        let proxy = configured.as_ref().and_then(|_| NodeProxy::if_needed(&self.node, url));
-        let target = secrets.added_to(configured.unwrap_or_else(|| BackupTarget::at(url)));
+        let uses_options = self.url.as_ref().is_none_or(|from_url| from_url == url);
+        let secrets = if uses_options {
+            &self.secrets
+        } else {
+            &Secrets { credentials: None, key_file: None }
+        };
+        // The node can read on this user's behalf only from its own targets.
+        let proxy = if configured.is_some() { NodeProxy::if_needed(&self.node, url) } else { None };
+        let target_settings = secrets.added_to(configured.unwrap_or_else(|| BackupTarget::at(url)));
         let target = match proxy {
-            Some(proxy) => litefs_py_backup::Target::through(&target, Arc::new(proxy))?,
-            None => litefs_py_backup::Target::open(&target)?,
+            Some(proxy) => litefs_py_backup::Target::through(&target_settings, Arc::new(proxy))?,
+            None => litefs_py_backup::Target::open(&target_settings)?,
         };
         Ok(Source { exclude: settings.exclude, ..Source::new(target, &RESTORE_PROGRESS)? })
     }
@@ -228,14 +240,17 @@ impl SourceArgs {
     /// this machine.
     pub fn mount_ancestor_permissions(&self) -> Option<Vec<Permissions>> {
         let config = self.node.running_config().ok()?;
-        let is_own = |url: &String| config.backup.targets.iter().any(|target| target.url == *url);
+        let is_configured =
+            |url: &String| config.backup.targets.iter().any(|target| target.url == *url);
+        let is_own_backup = self.url.as_ref().is_none_or(is_configured);
+        // The node has no configuration file here if it is reached with `--api`, and so may be on another machine.
         let is_local = block_on(self.node.file()).ok()?.is_some();
-        if !self.url.iter().all(is_own) || !is_local || !is_mounted(&config.mount.path) {
+        if !is_own_backup || !is_local || !is_mounted(&config.mount.path) {
             return None;
         }
         let permissions = |directory: &Path| {
-            let found = directory.metadata().ok()?;
-            Some(Permissions { mode: found.mode(), uid: found.uid(), gid: found.gid() })
+            let metadata = directory.metadata().ok()?;
+            Some(Permissions { mode: metadata.mode(), uid: metadata.uid(), gid: metadata.gid() })
         };
         config.mount.path.canonicalize().ok()?.ancestors().map(permissions).collect()
     }
@@ -257,6 +272,7 @@ impl NodeProxy {
         }
         let client = block_on(node.client()).ok()?;
         let Address::Socket(socket) = &client.address else { return None };
+        // The socket belongs to the user as whom the node runs.
         let is_other_user = socket.metadata().ok()?.uid() != user.as_raw();
         let is_needed = is_other_user && block_on(async { Ok(client.reachable().await?) }).is_ok();
         is_needed.then(|| Self { client, url: url.to_owned() })
@@ -278,7 +294,7 @@ impl Proxy for NodeProxy {
             ReadBackupFile { target: self.url.clone(), name: name.to_owned(), offset, bytes };
         let read = async {
             match self.client.receive(&request).await {
-                // A node that lacks the route answers 404, so that cannot stand for a missing file.
+                // A missing file is 410. It cannot be 404, because that is the answer of an older node without this request.
                 Err(ClientError::Refused { code: StatusCode::GONE, .. }) => Ok(None),
                 piece => Ok(Some(piece?.body.into())),
             }

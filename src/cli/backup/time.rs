@@ -4,9 +4,15 @@
 //! that people write ([`HELP`]). Each is resolved to milliseconds since 1970, the unit of all `ms` values here. Names
 //! and entries are looked up in the backup, and so also decide which of its targets (buckets or directories) is read.
 //!
-//! A wrong guess would restore the wrong data. So the commands print how they have understood a time, and a date
-//! without a zone, which could be UTC or local time, is put to the user or refused. [`parse`] has the grammar, and
-//! [`Zone`] the rules of the local time zone.
+//! The entry points differ in who opens the backup:
+//!
+//! - [`open_at_text`] opens the target that has the state.
+//! - [`read_at`] uses a target that the caller has opened, and takes no `entry:NUMBER`.
+//! - [`read_at_for_node`] opens a target only if the text needs one.
+//!
+//! A wrong guess would restore the wrong data. So the commands print how they have understood a time. A date without a
+//! zone could be UTC or local time, so the user is asked which, and without a terminal it is refused. [`parse`] has the
+//! grammar, and [`Zone`] the rules of the local time zone.
 
 use std::io::IsTerminal;
 
@@ -85,6 +91,7 @@ pub fn read_at(text: &str, source: &Source, output: OutputFormat) -> Result<i64,
             format_both_zones(state.time_ms, &Zone::local())
         ))?;
     }
+    // The cluster had the named state from `time_ms` to `until_ms`, and each time in that range restores it.
     Ok(state.until_ms)
 }
 
@@ -96,16 +103,23 @@ pub fn open_at_text(
     output: OutputFormat,
 ) -> Result<(Source, Option<i64>), Failure> {
     let Some(text) = text else { return Ok((args.open()?, None)) };
-    find(text, args, output).map(|(source, at_ms)| (source, Some(at_ms)))
+    open_and_resolve(text, args, output).map(|(source, at_ms)| (source, Some(at_ms)))
 }
 
 /// Resolves an entry, a name or a time to the target that has that state, and to its time there.
-fn find(text: &str, args: &SourceArgs, output: OutputFormat) -> Result<(Source, i64), Failure> {
+fn open_and_resolve(
+    text: &str,
+    args: &SourceArgs,
+    output: OutputFormat,
+) -> Result<(Source, i64), Failure> {
+    // An entry: find a target that has a restore point (a `Moment`) at exactly that entry. The closure leaves the time of
+    // that restore point in `time_ms`.
     if let Some(entry) = entry_in(text) {
         let mut time_ms = None;
         let source = args.open_matching(|source| {
             let moments = Moment::near_entry(&source.target, &source.catalog, entry)?;
-            time_ms = moments.iter().find(|it| it.index == entry).map(|it| it.time_ms);
+            time_ms =
+                moments.iter().find(|moment| moment.index == entry).map(|moment| moment.time_ms);
             Ok(time_ms.is_some())
         })?;
         let why = format!(
@@ -113,6 +127,7 @@ fn find(text: &str, args: &SourceArgs, output: OutputFormat) -> Result<(Source, 
         );
         return source.zip(time_ms).ok_or_else(|| Failure::new(Exit::NoInput, why));
     }
+    // A name: use the target that has it.
     let source = match open_at_name(text, args) {
         Some(source) => source,
         None => args.open()?,
@@ -121,6 +136,8 @@ fn find(text: &str, args: &SourceArgs, output: OutputFormat) -> Result<(Source, 
     if source.catalog.named(text.trim()).is_some() {
         return Ok((source, at_ms));
     }
+    // A time: prefer a target that has a restore point at exactly that time, because the user has probably copied it
+    // from there.
     Ok((args.open_for_time(source, at_ms), at_ms))
 }
 
@@ -147,7 +164,9 @@ pub fn read_at_for_node(text: &str, node: &Target) -> Result<i64, Failure> {
     if PointName::try_from(text.to_owned()).is_err() && entry_in(text).is_none() {
         return read_time(text, OutputFormat::Text);
     }
-    Ok(find(text, &SourceArgs::for_node(node.clone()), OutputFormat::Text)?.1)
+    let source_args = SourceArgs::for_node(node.clone());
+    let (_source, at_ms) = open_and_resolve(text, &source_args, OutputFormat::Text)?;
+    Ok(at_ms)
 }
 
 /// Reads a time, and prints how it was understood. Fails if it is invalid, in the future, or ambiguous with nobody to
@@ -162,11 +181,11 @@ fn read_time(text: &str, output: OutputFormat) -> Result<i64, Failure> {
             format!("{text:?} is not a time, nor the name of a restore point: {forms}"),
         )
     })?;
-    let is_attended = output == OutputFormat::Text
+    let can_ask = output == OutputFormat::Text
         && std::io::stdin().is_terminal()
         && std::io::stderr().is_terminal();
     match local_ms {
-        Some(local_ms) if is_attended => ms = ask_for_zone(text, [ms, local_ms], &zone)?,
+        Some(local_ms) if can_ask => ms = ask_for_zone(text, [ms, local_ms], &zone)?,
         Some(local_ms) => {
             let forms = format!(
                 "'{}' for local time, or '{}' for UTC",
@@ -177,12 +196,12 @@ fn read_time(text: &str, output: OutputFormat) -> Result<i64, Failure> {
         }
         None => {}
     }
-    let read = format!("{text:?} is {}", format_both_zones(ms, &zone));
+    let understood = format!("{text:?} is {}", format_both_zones(ms, &zone));
     if ms > now_ms + CLOCK_SKEW_MS {
-        return Err(Failure::new(Exit::Usage, format!("{read}, which is in the future")));
+        return Err(Failure::new(Exit::Usage, format!("{understood}, which is in the future")));
     }
     if output == OutputFormat::Text {
-        print(&format!("--at {read}\n"))?;
+        print(&format!("--at {understood}\n"))?;
     }
     Ok(ms)
 }
@@ -217,25 +236,29 @@ fn format_both_zones(ms: i64, zone: &Zone) -> String {
 /// Parses `now`, `@SECONDS`, a duration before now, an ISO 8601 date, or the free forms of [`DateParts`], in that order.
 fn parse(text: &str, zone: &Zone, now_ms: i64) -> Option<ParsedTime> {
     let text = text.trim().to_lowercase();
-    let exact = |ms| Some(ParsedTime { ms, local_ms: None });
-    let millis = |text: &str| i64::try_from(parse_duration(text).ok()?.as_millis()).ok();
+    let unambiguous = |ms| Some(ParsedTime { ms, local_ms: None });
+    let duration_ms = |text: &str| i64::try_from(parse_duration(text).ok()?.as_millis()).ok();
     if text == "now" {
-        return exact(now_ms);
+        return unambiguous(now_ms);
     }
+    // `@1798237800` is a duration in seconds since 1970.
     if let Some(seconds) = text.strip_prefix('@') {
-        return exact(millis(&format!("{seconds}s"))?);
+        return unambiguous(duration_ms(&format!("{seconds}s"))?);
     }
+    // `10m`, `-10m` and `10 minutes ago` are the same, and `an hour` becomes `1hour`.
     let span = text.strip_suffix(" ago").or(text.strip_prefix('-')).unwrap_or(&text);
-    let one = span.strip_prefix("a ").or(span.strip_prefix("an ")).map(|unit| format!("1{unit}"));
-    if let Some(ms) = millis(one.as_deref().unwrap_or(span)) {
-        return exact(now_ms.checked_sub(ms).filter(|ms| *ms >= 0)?);
+    let one_unit =
+        span.strip_prefix("a ").or(span.strip_prefix("an ")).map(|unit| format!("1{unit}"));
+    if let Some(ms) = duration_ms(one_unit.as_deref().unwrap_or(span)) {
+        return unambiguous(now_ms.checked_sub(ms).filter(|ms| *ms >= 0)?);
     }
     if let Some(ms) = parse_utc(&text) {
-        let time = text.split_once(':').map_or("", |(_, rest)| rest);
-        let has_zone = text.ends_with('z') || time.contains(['+', '-']);
-        return if has_zone { exact(ms) } else { Some(without_zone(ms, zone)) };
+        // A sign after the time's first colon begins an offset. One before it is a hyphen of the date.
+        let after_colon = text.split_once(':').map_or("", |(_, rest)| rest);
+        let has_zone = text.ends_with('z') || after_colon.contains(['+', '-']);
+        return if has_zone { unambiguous(ms) } else { Some(without_zone(ms, zone)) };
     }
-    DateParts::parse(&text, zone)?.reading(zone, now_ms)
+    DateParts::parse(&text, zone)?.to_time(zone, now_ms)
 }
 
 /// Returns both readings of a date without a zone. `ms` is that date taken as UTC.
@@ -246,6 +269,7 @@ fn without_zone(ms: i64, zone: &Zone) -> ParsedTime {
 /// The parts of a text such as `Sat Dec 26 13:14:32 CET 2026` or `yesterday 10:30 pm`, in any order.
 #[derive(Default)]
 struct DateParts<'a> {
+    /// A whole date, such as `2026-12-26`. It takes the place of `year`, `month` and `day`.
     date: Option<&'a str>,
     year: Option<&'a str>,
     month: Option<usize>,
@@ -265,6 +289,7 @@ impl<'a> DateParts<'a> {
         for word in text.split([' ', ',']).filter(|word| !word.is_empty()) {
             let abbreviates = |name: &&str| word.len() >= 3 && name.starts_with(word);
             let is_number = word.bytes().all(|byte| byte.is_ascii_digit());
+            // Each branch stores the word, and says whether its field was set already. A weekday is ignored.
             let is_repeated = if WEEKDAYS.iter().any(abbreviates) {
                 false
             } else if let Some(month) = MONTHS.iter().position(abbreviates) {
@@ -291,8 +316,10 @@ impl<'a> DateParts<'a> {
         Some(parts)
     }
 
+    /// Returns the time of day in milliseconds since midnight. Without a time, it is 0.
     fn time_of_day_ms(&self) -> Option<i64> {
         let ms = parse_utc(&format!("1970-01-01 {}", self.time.unwrap_or("0:00")))?;
+        // The remainder turns 12 o'clock into 0, so that 12 am is midnight and 12 pm is noon.
         let half_ms = DAY_MS / 2;
         Some(match self.is_afternoon {
             Some(true) => ms % half_ms + half_ms,
@@ -302,11 +329,11 @@ impl<'a> DateParts<'a> {
     }
 
     /// Combines the parts into a time. Returns `None` if they are incomplete or contradict each other.
-    fn reading(&self, zone: &Zone, now_ms: i64) -> Option<ParsedTime> {
+    fn to_time(&self, zone: &Zone, now_ms: i64) -> Option<ParsedTime> {
         let date = match (self.date, self.year, self.month, self.day, self.is_yesterday) {
             (Some(date), None, None, None, None) => date.to_owned(),
             (None, Some(year), Some(month), Some(day), None) => format!("{year}-{month}-{day}"),
-            (None, None, None, None, _) => return self.recent(zone, now_ms),
+            (None, None, None, None, _) => return self.to_time_without_date(zone, now_ms),
             _ => return None,
         };
         let ms = parse_utc(&date)? + self.time_of_day_ms()?;
@@ -318,20 +345,21 @@ impl<'a> DateParts<'a> {
 
     /// Resolves parts without a date. A time of day alone means the last time that the clock showed it, and `yesterday`
     /// alone means 24 hours ago.
-    fn recent(&self, zone: &Zone, now_ms: i64) -> Option<ParsedTime> {
+    fn to_time_without_date(&self, zone: &Zone, now_ms: i64) -> Option<ParsedTime> {
         if self.time.is_none() {
             return (self.is_yesterday == Some(true))
                 .then_some(ParsedTime { ms: now_ms - DAY_MS, local_ms: None });
         }
-        let clock = civil_time_at(now_ms, self.offset.unwrap_or_else(|| zone.offset_at(now_ms)));
+        // These are readings of the wall clock, in the given zone or else the local one.
+        let now = civil_time_at(now_ms, self.offset.unwrap_or_else(|| zone.offset_at(now_ms)));
         let time_of_day = SignedDuration::from_millis(self.time_of_day_ms()?);
-        let today = clock.start_of_day().saturating_add(time_of_day);
-        let is_ahead = today.duration_since(clock) > SignedDuration::from_millis(CLOCK_SKEW_MS);
-        let digits =
-            if self.is_yesterday.unwrap_or(is_ahead) { today.yesterday().ok()? } else { today };
+        let today = now.start_of_day().saturating_add(time_of_day);
+        let is_in_future = today.duration_since(now) > SignedDuration::from_millis(CLOCK_SKEW_MS);
+        let wall_clock =
+            if self.is_yesterday.unwrap_or(is_in_future) { today.yesterday().ok()? } else { today };
         let ms = match self.offset {
-            Some(offset) => unix_ms_of(digits) - millis_of(offset),
-            None => zone.local_to_unix_ms(unix_ms_of(digits)),
+            Some(offset) => unix_ms_of(wall_clock) - millis_of(offset),
+            None => zone.local_to_unix_ms(unix_ms_of(wall_clock)),
         };
         Some(ParsedTime { ms, local_ms: None })
     }
@@ -375,13 +403,15 @@ impl Zone {
         self.0.to_offset(Timestamp::from_second(ms.div_euclid(1000)).unwrap_or(limit))
     }
 
-    /// Converts a local date and time to an instant. `digits_ms` is that date and time as if it were in UTC.
+    /// Converts a local date and time to an instant. `wall_clock_ms` is that date and time as if it were in UTC.
     ///
-    /// A time that the clocks skip or repeat is read as the later moment in Europe and east of it, and as the earlier one
-    /// in America. Each of jiff's own strategies would change the meaning of `--at` in one of them.
-    pub fn local_to_unix_ms(&self, digits_ms: i64) -> i64 {
-        let estimate_ms = digits_ms - millis_of(self.offset_at(digits_ms));
-        digits_ms - millis_of(self.offset_at(estimate_ms))
+    /// At a change to or from daylight saving time, the clocks skip or repeat an hour. A time in it is read as the later
+    /// of its two instants in Europe and east of it, and as the earlier one in America. None of jiff's own strategies
+    /// does both, so using one would change the meaning of `--at` somewhere.
+    pub fn local_to_unix_ms(&self, wall_clock_ms: i64) -> i64 {
+        // The offset depends on the instant, which is not known yet. So the instant is first estimated.
+        let estimate_ms = wall_clock_ms - millis_of(self.offset_at(wall_clock_ms));
+        wall_clock_ms - millis_of(self.offset_at(estimate_ms))
     }
 
     /// Returns the offset that an abbreviation such as `CEST` last had in this zone.

@@ -2,7 +2,8 @@
 //!
 //! `dev kill` and `dev restart` are separate processes, and ask the running `dev` over a Unix socket in the cluster's
 //! directory. On each connection the client sends one [`Request`] and gets one [`Reply`], each as a line of JSON.
-//! [`listen`] is the server, which passes each request to the supervisor's loop, and [`ask`] is the client.
+//! [`listen`] is the server, which passes each request to the main loop of `dev` (the supervisor), and [`send`] is the
+//! client.
 
 use std::time::Duration;
 
@@ -77,6 +78,7 @@ pub fn listen(layout: &Layout) -> Result<mpsc::Receiver<PendingRequest>, Failure
                     if let Ok((stream, _)) = accepted {
                         tokio::spawn(serve(stream, requests.clone()));
                     } else {
+                        // An error such as a lack of descriptors would repeat at once.
                         tokio::time::sleep(Duration::from_millis(50)).await;
                     }
                 }
@@ -119,13 +121,13 @@ async fn read_line(stream: &mut UnixStream) -> std::io::Result<String> {
 }
 
 /// Sends a request to the running `dev`, and returns the id of the process that it has started or killed.
-pub async fn ask(layout: &Layout, request: &Request) -> Result<u32, Failure> {
+pub async fn send(layout: &Layout, request: &Request) -> Result<u32, Failure> {
     let path = layout.control_socket();
     let failed = |error: &dyn std::fmt::Display| {
         let why = format!("no litefs-py dev runs in {}: {error}", layout.dir().display());
         Failure::new(Exit::Unavailable, why)
     };
-    // The path of a Unix socket has a length limit, which that of the directory may exceed.
+    // The path of a Unix socket has a length limit, which the directory's path may exceed. `ShortPath` is a short alias.
     let short = ShortPath::for_socket(&path).map_err(|error| failed(&error))?;
     let mut stream = UnixStream::connect(short.as_path()).await.map_err(|error| failed(&error))?;
     let exchange = async {

@@ -24,6 +24,7 @@ use litefs_py_applications::DevMachine;
 use litefs_py_config::{Config, EngineKind, Immutable, Member, show};
 use litefs_py_mesh::Ca;
 
+/// The name of every such cluster.
 const CLUSTER: &str = "dev";
 
 /// The default number of nodes in a new cluster.
@@ -106,6 +107,7 @@ impl Node {
         self.dir.join("apps")
     }
 
+    /// The log of the node's agent, the process that runs its applications.
     pub fn agent_log(&self) -> PathBuf {
         self.dir.join("agent.log")
     }
@@ -131,7 +133,12 @@ impl Layout {
             let why = "there is no cluster; litefs-py dev --dir makes one";
             Failure::new(Exit::Usage, format!("{}: {why}", dir.display()))
         })?;
-        Ok(Self { nodes: nodes(&dir, &saved), witness_port: saved.witness_port, dir, _lock: None })
+        Ok(Self {
+            nodes: nodes_of(&dir, &saved),
+            witness_port: saved.witness_port,
+            dir,
+            _lock: None,
+        })
     }
 
     /// Opens or creates a cluster's directory, and locks it against a second start.
@@ -159,7 +166,7 @@ impl Layout {
             return Err(Failure::new(Exit::Usage, why));
         }
         Ok(Self {
-            nodes: nodes(&dir, &saved),
+            nodes: nodes_of(&dir, &saved),
             witness_port: saved.witness_port,
             dir,
             _lock: Some(lock),
@@ -190,6 +197,7 @@ impl Layout {
 /// Returns the paths that a `dev` node uses in place of a real machine's, or `None` if `config` is not that of such a
 /// node.
 pub fn machine_of(config: &Config) -> Option<DevMachine> {
+    // Such a node's data directory is `DIR/NAME/data`, so the cluster's directory is two levels up.
     let layout = Layout::open(config.data_dir.ancestors().nth(2)?).ok()?;
     let node = layout.nodes().iter().find(|node| node.data() == config.data_dir)?;
     Some(DevMachine {
@@ -231,15 +239,16 @@ fn read_saved(dir: &Path) -> Result<Option<SavedLayout>, Failure> {
     serde_json::from_str(&text).map(Some).map_err(|error| file_failure("read", &path, &error))
 }
 
-fn nodes(dir: &Path, saved: &SavedLayout) -> Vec<Node> {
-    let at = |port| SocketAddr::from((Ipv4Addr::LOCALHOST, port));
+/// Builds the nodes of the cluster in `dir` from the content of its `dev.json`.
+fn nodes_of(dir: &Path, saved: &SavedLayout) -> Vec<Node> {
+    let localhost = |port| SocketAddr::from((Ipv4Addr::LOCALHOST, port));
     saved
         .nodes
         .iter()
         .map(|node| Node {
             name: node.name.clone(),
-            api: at(node.api_port),
-            mesh: at(node.mesh_port),
+            api: localhost(node.api_port),
+            mesh: localhost(node.mesh_port),
             litefs_port: node.litefs_port,
             dir: dir.join(&node.name),
         })
@@ -249,6 +258,7 @@ fn nodes(dir: &Path, saved: &SavedLayout) -> Vec<Node> {
 /// Creates a new cluster in `dir`: chooses the ports, and writes the certificates and each node's configuration.
 fn make(dir: &Path, spec: ClusterSpec) -> Result<SavedLayout, Failure> {
     let engine = spec.engine;
+    // By default, a witness takes the place of the third node.
     let count = spec.nodes.unwrap_or(NODES_DEFAULT - u8::from(spec.has_witness));
     let ports_per_node = if engine == EngineKind::Litefs { 3 } else { 2 };
     // The last port is for the witness.
@@ -265,7 +275,7 @@ fn make(dir: &Path, spec: ClusterSpec) -> Result<SavedLayout, Failure> {
             })
             .collect(),
     };
-    let nodes = nodes(dir, &saved);
+    let nodes = nodes_of(dir, &saved);
     let members: Vec<Member> = (1..)
         .zip(&nodes)
         .map(|(id, node)| Member { id, name: node.name.clone(), address: node.mesh.to_string() })
@@ -279,7 +289,7 @@ fn make(dir: &Path, spec: ClusterSpec) -> Result<SavedLayout, Failure> {
     }
     let text =
         serde_json::to_string_pretty(&saved).map_err(|error| file_failure("write", dir, &error))?;
-    replace(&dir.join("dev.json"), &text)?;
+    replace_file(&dir.join("dev.json"), &text)?;
     Ok(saved)
 }
 
@@ -313,7 +323,7 @@ fn make_node(
     config.mount.group = rustix::process::getgid().as_raw().to_string();
     // Only root may allow other users, unless /etc/fuse.conf permits it (mount.fuse3(8)).
     config.mount.allow_other = rustix::process::getuid().is_root();
-    // The user must be able to remove the directory.
+    // A real node makes the directory beneath its mount immutable. Here the user must be able to remove it.
     config.mount.immutable = Immutable::Off;
     config.mesh.listen = node.mesh;
     config.mesh.tls.ca = tls.join("ca.crt");
@@ -326,7 +336,7 @@ fn make_node(
         Failure::new(Exit::Usage, format!("{}: {error}", node.config().display()))
     })?;
     let text = show(&config).map_err(|error| file_failure("write", &node.config(), &error))?;
-    replace(&node.config(), &text)
+    replace_file(&node.config(), &text)
 }
 
 fn make_directory(path: &Path) -> Result<(), Failure> {
@@ -349,7 +359,7 @@ fn free_ports(count: usize) -> Result<Vec<u16>, Failure> {
 }
 
 /// Replaces a file in one step: a reader finds the old one or the new one.
-pub fn replace(path: &Path, text: &str) -> Result<(), Failure> {
+pub fn replace_file(path: &Path, text: &str) -> Result<(), Failure> {
     let new = path.with_extension("new");
     fs::write(&new, text)
         .and_then(|()| fs::rename(&new, path))
@@ -357,7 +367,7 @@ pub fn replace(path: &Path, text: &str) -> Result<(), Failure> {
 }
 
 /// Removes a file that may not be there.
-pub fn remove(path: &Path) -> Result<(), Failure> {
+pub fn remove_if_exists(path: &Path) -> Result<(), Failure> {
     match fs::remove_file(path) {
         Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
             Err(file_failure("remove", path, &error))

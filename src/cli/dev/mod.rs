@@ -88,7 +88,7 @@ pub fn run(args: &Args) -> Result<(), Failure> {
         let why = "give the cluster's directory, as in litefs-py dev --dir demo";
         return Err(Failure::new(Exit::Usage, why));
     };
-    // This must be the main thread, because the nodes die with the thread that started them.
+    // This must run on the main thread, because the kernel kills the nodes when the thread that started them ends.
     block_on(async {
         match &args.command {
             None => {
@@ -107,12 +107,12 @@ pub fn run(args: &Args) -> Result<(), Failure> {
                 supervisor::run(&layout, args.timeout).await
             }
             Some(Command::Kill { name }) => {
-                control::ask(&Layout::open(dir)?, &Request::Kill(name.clone())).await?;
+                control::send(&Layout::open(dir)?, &Request::Kill(name.clone())).await?;
                 output::print(&format!("{name} is killed\n"))
             }
             Some(Command::Restart { name }) => {
                 let pid =
-                    control::ask(&Layout::open(dir)?, &Request::Restart(name.clone())).await?;
+                    control::send(&Layout::open(dir)?, &Request::Restart(name.clone())).await?;
                 output::print(&format!("{name} serves again, as process {pid}\n"))
             }
         }

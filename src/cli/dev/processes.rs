@@ -74,13 +74,16 @@ const RESTART_DELAY: Duration = Duration::from_secs(1);
 /// The agent of one node (`litefs-py app serve`), which runs that node's applications. It is started again whenever it
 /// ends, as systemd would do on a real machine.
 pub struct Agent {
+    /// Sends the order to stop to `service`.
     orders: mpsc::UnboundedSender<Order>,
+    /// The task that runs and restarts the process.
     service: JoinHandle<()>,
 }
 
 impl Agent {
     pub fn start(node: &Node) -> Self {
         let (config, log) = (node.config(), node.agent_log());
+        // `service` calls this for each start. `unmanaged_command` runs this executable as a child that dies with it.
         let program = move || {
             let arguments =
                 ["app".as_ref(), "serve".as_ref(), "--config".as_ref(), config.as_os_str()];
@@ -90,6 +93,7 @@ impl Agent {
             Ok(Program::new(AGENT_NAME, command))
         };
         let (sender, orders) = mpsc::unbounded_channel();
+        // Without a `final_code`, the agent is started again after every exit code.
         let service = Service { program, final_code: None, restart_delay: RESTART_DELAY, orders };
         let name = node.name.clone();
         let service = tokio::spawn(async move {
@@ -115,7 +119,8 @@ impl Agent {
 /// The name of the witness in `dev kill` and `dev restart`, which is also that of its subcommand and its directory.
 pub const WITNESS_NAME: &str = "witness";
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// This file marks that the witness was added, so that a later start does not undo its removal.
+/// This file marks that the witness was once added to the cluster. If the user then removes it from the cluster, a later
+/// start of `dev` does not add it again.
 const ADDED_FILE: &str = "added";
 
 /// The witness of the cluster, which stores no data and only decides which of two nodes may continue alone.
@@ -163,12 +168,13 @@ impl Witness {
     /// Adds the witness to the cluster through a node, unless an earlier start has done so.
     pub async fn add_once(&self, through: &Node) -> Result<(), Failure> {
         let added = self.dir.join(ADDED_FILE);
-        let file = self.dir.join("data").join(TOKEN_FILE);
+        // The witness has written the secret that the nodes need for it into this file.
+        let token_file = self.dir.join("data").join(TOKEN_FILE);
         if added.exists() {
             return Ok(());
         }
-        let token =
-            fs::read_to_string(&file).map_err(|error| file_failure("read", &file, &error))?;
+        let token = fs::read_to_string(&token_file)
+            .map_err(|error| file_failure("read", &token_file, &error))?;
         let body = Json(WitnessBody { address: self.address.to_string(), token });
         Client::for_socket(through.socket())
             .send(&AddWitness { body, timeout: Timeout::DEFAULT })

@@ -5,10 +5,12 @@
 //! that end, without restarting them. A signal stops everything: first the applications, then the nodes, and last their
 //! mounts.
 //!
-//! A [`NodeSlot`] holds what belongs to one node, and does what systemd would do on a real machine. Its fd store keeps
-//! the node's FUSE descriptors open while the node is down, so that programs wait instead of getting errors. Its
-//! *agent* is the process that runs the node's applications, each under a supervising process that is called its
-//! *guard*.
+//! A [`NodeSlot`] holds what belongs to one node, and does what systemd would do on a real machine:
+//!
+//! - Its *fd store* keeps the node's FUSE descriptors open while the node is down. Programs that use the mount then wait
+//!   instead of getting errors, and the next process of the node continues with the same mount.
+//! - Its *agent* is the process that runs the node's applications, each under a supervising process, its *guard*. On
+//!   SIGTERM the agent stops them gracefully, and on SIGUSR1 it kills them. It exits only when they have ended.
 
 use std::path::Path;
 use std::time::Duration;
@@ -19,7 +21,7 @@ use tokio::signal::unix::SignalKind;
 use tokio::time::Instant;
 
 use super::control::{self, PendingRequest, Request};
-use super::layout::{Layout, Node, remove, replace};
+use super::layout::{Layout, Node, remove_if_exists, replace_file};
 use super::processes::{Agent, LoggedChild, WITNESS_NAME, Witness};
 use super::{mounts, print_message};
 use crate::runtime::listen_for;
@@ -36,8 +38,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// How long a node may take to say whether it is ready.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How long a killed process may take to exit. One that takes longer is stuck in the kernel, and no request may hang on
-/// it.
+/// How long to wait for a killed process to exit. One that takes longer is stuck in the kernel, and waiting for it would
+/// make `dev kill` or the shutdown hang too.
 const KILL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How long the mount of a node that has ended is held open. Programs wait during this time, and get errors afterwards.
@@ -47,8 +49,8 @@ const KEEP_TIME: Duration = Duration::from_secs(10);
 const KEEP_VARIABLE: &str = "LITEFS_PY_DEV_KEEP_MS";
 
 fn keep_time() -> Duration {
-    let set = std::env::var(KEEP_VARIABLE).ok().and_then(|set| set.parse().ok());
-    set.map_or(KEEP_TIME, Duration::from_millis)
+    let override_ms = std::env::var(KEEP_VARIABLE).ok().and_then(|text| text.parse().ok());
+    override_ms.map_or(KEEP_TIME, Duration::from_millis)
 }
 
 /// One node of the cluster, with its processes.
@@ -58,7 +60,7 @@ struct NodeSlot<'a> {
     process: Option<LoggedChild>,
     /// Holds the node's mount while it is down.
     fd_store: FdStore,
-    /// When the end of that process was noticed. It is `None` while the node runs.
+    /// When the end of `process` was noticed. It is `None` while the node runs.
     ended: Option<Instant>,
     /// The node's latest agent, which runs from when the node is ready until the node ends.
     agent: Option<Agent>,
@@ -72,16 +74,18 @@ impl NodeSlot<'_> {
     /// Starts the node, and returns its process id.
     fn start(&mut self) -> Result<u32, Failure> {
         let mut program = node_program(&self.node.config(), &self.fd_store)?;
+        // The node reads the logs of its applications from this directory, because there is no journal.
         program.command.env(DEV_APPLICATIONS_VARIABLE, self.node.applications());
         self.ended = None;
         Ok(self.process.insert(LoggedChild::start(program, self.node.log())?).child.pid())
     }
 
     /// Returns whether the agent is still running. It ends only after its applications have.
-    fn has_agent(&self) -> bool {
+    fn is_agent_running(&self) -> bool {
         self.agent.as_ref().is_some_and(|agent| !agent.has_ended())
     }
 
+    /// Tells the agent to end: with SIGTERM gracefully, and with SIGUSR1 by killing its applications.
     fn stop_agent(&self, signal: Signal) {
         if let Some(agent) = &self.agent {
             agent.stop(signal);
@@ -90,8 +94,9 @@ impl NodeSlot<'_> {
 
     /// Returns whether any application has been added to the cluster and not removed, as far as this node knows.
     fn has_applications(&self) -> bool {
+        // An approval names the definition of an application, and has none once the application is removed.
         approvals::read(&self.node.data())
-            .is_ok_and(|all| all.values().any(|it| it.definition.is_some()))
+            .is_ok_and(|all| all.values().any(|approval| approval.definition.is_some()))
     }
 }
 
@@ -111,7 +116,8 @@ pub async fn run(layout: &Layout, timeout: Duration) -> Result<(), Failure> {
     let slots = slots.collect::<Result<Vec<_>, Failure>>()?;
     let witness = Witness::for_layout(layout)?;
     let mut cluster = Cluster { layout, timeout, keep_time: keep_time(), slots, witness };
-    remove(&layout.ready_file())?;
+    // Clear away what an earlier run that was killed may have left.
+    remove_if_exists(&layout.ready_file())?;
     detach_all(layout);
     let result = tokio::select! {
         name = signals.next() => {
@@ -120,11 +126,12 @@ pub async fn run(layout: &Layout, timeout: Duration) -> Result<(), Failure> {
         }
         failure = cluster.run() => Err(failure),
     };
-    let ready_file = remove(&layout.ready_file());
+    // Each step of the clean-up runs, whatever has failed before it. The first failure is returned.
+    let ready_file_removed = remove_if_exists(&layout.ready_file());
     cluster.stop(&mut signals).await;
     detach_all(layout);
-    let socket = remove(&layout.control_socket());
-    result.and(ready_file).and(socket)
+    let socket_removed = remove_if_exists(&layout.control_socket());
+    result.and(ready_file_removed).and(socket_removed)
 }
 
 /// Unmounts the nodes' mounts, and no others, because the cluster's directory may itself be the mount point of a disk.
@@ -225,13 +232,18 @@ impl Cluster<'_> {
         loop {
             tokio::select! {
                 request = requests.recv() => match request {
-                    // An answer that nobody waits for any more is dropped.
-                    Some(PendingRequest { request: Request::Restart(name), reply }) => drop(reply.send(self.restart(&name).await)),
-                    Some(PendingRequest { request: Request::Kill(name), reply }) => drop(reply.send(self.kill(&name).await)),
+                    Some(PendingRequest { request, reply }) => {
+                        let result = match request {
+                            Request::Restart(name) => self.restart(&name).await,
+                            Request::Kill(name) => self.kill(&name).await,
+                        };
+                        // Sending fails if the client has stopped waiting.
+                        drop(reply.send(result));
+                    }
                     None => return Failure::new(Exit::Software, "the control socket ended"),
                 },
                 () = tokio::time::sleep(POLL_INTERVAL) => {
-                    self.report_ends();
+                    self.handle_ended_nodes();
                     self.start_agents();
                 }
             }
@@ -241,34 +253,36 @@ impl Cluster<'_> {
     /// Starts an agent for each running node that has none. After a restart, this waits for the end of the earlier agent.
     fn start_agents(&mut self) {
         for slot in &mut self.slots {
-            if slot.node.runs_applications() && slot.ended.is_none() && !slot.has_agent() {
+            if slot.node.runs_applications() && slot.ended.is_none() && !slot.is_agent_running() {
                 slot.agent = Some(Agent::start(slot.node));
             }
         }
     }
 
-    /// Reports the end of each node once, and kills its applications.
+    /// Notices the nodes that have ended. Each is reported once, and its applications are killed.
     ///
-    /// Programs that use its mount wait for [`KEEP_TIME`], and then get errors. The dead mount is not removed, because an
-    /// application could then create a database in the directory beneath it, which nobody replicates.
-    fn report_ends(&mut self) {
+    /// Programs that use such a node's mount wait for [`KEEP_TIME`]. Then the fd store is cleared, so that they get errors.
+    /// The dead mount is not removed, because a program could then create a database in the directory beneath it, which
+    /// nobody replicates.
+    fn handle_ended_nodes(&mut self) {
         for slot in &mut self.slots {
             if slot.ended.is_some_and(|ended| ended.elapsed() > self.keep_time) {
                 slot.fd_store.clear();
             }
-            if let Some(how) = slot.child().and_then(Child::exit)
+            if let Some(exit) = slot.child().and_then(Child::exit)
                 && slot.ended.is_none()
             {
                 slot.ended = Some(Instant::now());
                 slot.stop_agent(Signal::USR1);
                 if slot.has_applications() {
-                    // A killed application could hang on the mount, and would keep the port that its successor needs.
+                    // A killed application cannot exit while it waits for the mount, and would keep the port that the next
+                    // node needs for it. So the mount fails at once.
                     slot.fd_store.clear();
                 }
                 let name = &slot.node.name;
                 let dir = self.layout.dir().display();
                 print_message(&format!(
-                    "{name} ended ({how}); litefs-py dev --dir {dir} restart {name} starts it again"
+                    "{name} ended ({exit}); litefs-py dev --dir {dir} restart {name} starts it again"
                 ));
             }
         }
@@ -302,10 +316,11 @@ impl Cluster<'_> {
                 format!("{name} has not ended though it was killed; ps shows what it waits for");
             return Err(Failure::new(Exit::TryAgain, why));
         }
-        self.report_ends();
-        // A guard that is still dying would reset the next client's connection.
+        // This kills the node's applications. Wait for them too, because a guard that is still dying would accept the
+        // connection of the next client, and then reset it.
+        self.handle_ended_nodes();
         let guards_ended = async {
-            while self.slots.iter().any(|slot| slot.ended.is_some() && slot.has_agent()) {
+            while self.slots.iter().any(|slot| slot.ended.is_some() && slot.is_agent_running()) {
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
         };
@@ -328,30 +343,35 @@ impl Cluster<'_> {
         let Some(slot) = self.slots.get_mut(index) else {
             return Err(Failure::new(Exit::Software, "the node is not in the cluster's list"));
         };
+
+        // End the old process. If the fd store has the mount, the signal tells the node to leave that to its successor.
         if let Some(process) = slot.child() {
-            let is_stored = slot.fd_store.has_mount();
+            let is_mount_stored = slot.fd_store.has_mount();
             process.signal(slot.fd_store.restart_signal());
-            let data = slot.node.data();
-            if !ends_by_itself(process, (!is_stored).then_some(&data)).await {
+            let data_dir = slot.node.data();
+            let watched_data_dir = if is_mount_stored { None } else { Some(data_dir.as_path()) };
+            if !ends_by_itself(process, watched_data_dir).await {
                 process.signal(Signal::KILL);
+                // The process may be waiting for an answer from its own mount, and cannot exit until that is aborted.
                 slot.fd_store.clear();
-                // Otherwise the process could wait forever for an answer from its own mount.
                 mounts::detach(&slot.node.mount());
                 process.wait().await;
             }
         }
+        // A mount that the new process cannot take over is dead, and is in its way.
         if !slot.fd_store.has_mount() {
             mounts::detach(&slot.node.mount());
         }
+
         let pid = slot.start()?;
         self.until_ready(&[index]).await?;
         self.write_ready()?;
-        let writes = match (self.has_majority(), &self.witness) {
+        let note_on_writes = match (self.has_majority(), &self.witness) {
             (true, _) => "",
             (false, Some(_)) => "; writes wait unless it holds the witness's vote",
             (false, None) => "; writes wait until a quorum runs",
         };
-        print_message(&format!("{name} serves again{writes}"));
+        print_message(&format!("{name} serves again{note_on_writes}"));
         Ok(pid)
     }
 
@@ -366,22 +386,22 @@ impl Cluster<'_> {
     /// node is never ready, so it is then enough that it answers.
     async fn until_ready(&mut self, indexes: &[usize]) -> Result<(), Failure> {
         let deadline = Instant::now() + self.timeout;
-        let mut last = String::new();
+        let mut last_message = String::new();
         loop {
-            // Another node may end meanwhile.
+            // This is checked in each round, because a node that is not waited for may end meanwhile.
             let has_majority = self.has_majority();
             let mut waiting = Vec::new();
             let slots = self.slots.iter_mut().enumerate();
             for (_, slot) in slots.filter(|(index, _)| indexes.contains(index)) {
                 let Some(process) = &slot.process else { continue };
                 let name = &slot.node.name;
-                if let Some(how) = process.child.exit() {
+                if let Some(exit) = process.child.exit() {
                     slot.ended = Some(Instant::now());
                     slot.stop_agent(Signal::USR1);
                     let log = slot.node.log();
                     let tail = process.tail();
                     let why = format!(
-                        "{name} ended while starting ({how}); the end of {}:",
+                        "{name} ended while starting ({exit}); the end of {}:",
                         log.display()
                     );
                     return Err(Failure::new(Exit::Unavailable, format!("{why}\n{tail}")));
@@ -398,9 +418,9 @@ impl Cluster<'_> {
                 let why = format!("gave up after {:?}, {text}; see the logs", self.timeout);
                 return Err(Failure::new(Exit::Unavailable, why));
             }
-            if text != last {
+            if text != last_message {
                 print_message(&text);
-                last = text;
+                last_message = text;
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
@@ -421,6 +441,7 @@ impl Cluster<'_> {
             }
             name = signals.next() => print_message(&format!("{name} again: killing the nodes")),
         }
+        // Kill whatever is left. Detaching the mounts frees the processes that hang on them.
         for process in self.processes() {
             process.signal(Signal::KILL);
         }
@@ -429,7 +450,7 @@ impl Cluster<'_> {
         }
         detach_all(self.layout);
         let all_ended = async {
-            self.until_ended().await;
+            self.until_nodes_ended().await;
             self.until_guards_ended().await;
         };
         if tokio::time::timeout(KILL_TIMEOUT, all_ended).await.is_err() {
@@ -451,11 +472,12 @@ impl Cluster<'_> {
         for process in self.processes() {
             process.signal(Signal::TERM);
         }
-        tokio::time::timeout(STOP_TIMEOUT, self.until_ended()).await.is_ok()
+        tokio::time::timeout(STOP_TIMEOUT, self.until_nodes_ended()).await.is_ok()
     }
 
+    /// Waits until all agents have ended, and so their guards and applications too.
     async fn until_guards_ended(&self) {
-        while self.slots.iter().any(NodeSlot::has_agent) {
+        while self.slots.iter().any(NodeSlot::is_agent_running) {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
@@ -466,7 +488,8 @@ impl Cluster<'_> {
         self.slots.iter().filter_map(NodeSlot::child).chain(witness.map(|process| &process.child))
     }
 
-    async fn until_ended(&self) {
+    /// Waits until the processes of all nodes and of the witness have ended.
+    async fn until_nodes_ended(&self) {
         for process in self.processes() {
             process.wait().await;
         }
@@ -475,15 +498,16 @@ impl Cluster<'_> {
 
 /// Waits for a node's process to exit, and returns false if it is stuck.
 ///
-/// `data` is its data directory if the fd store does not hold its mount. A killed process may then wait forever for its
-/// own mount, and the data directory shows that state before the timeout does.
-async fn ends_by_itself(process: &Child, data: Option<&Path>) -> bool {
+/// If the fd store does not hold the node's mount, a killed process can hang forever in a request to that mount, which
+/// it would have to answer itself. The caller then passes `data_dir`, the node's data directory. Its lock file names the
+/// process, so `holder_is_dead` can see that this was killed and has not exited, without waiting for the timeout.
+async fn ends_by_itself(process: &Child, data_dir: Option<&Path>) -> bool {
     let deadline = Instant::now() + STOP_TIMEOUT;
     while Instant::now() < deadline {
         if tokio::time::timeout(POLL_INTERVAL, process.wait()).await.is_ok() {
             return true;
         }
-        if data.is_some_and(DataDirectory::holder_is_dead) {
+        if data_dir.is_some_and(DataDirectory::holder_is_dead) {
             return false;
         }
     }
@@ -544,5 +568,5 @@ fn write_ready_file<'a>(
         .collect();
     let text = serde_json::to_string_pretty(&Ready { nodes, witness })
         .map_err(|error| file_failure("write", path, &error))?;
-    replace(path, &(text + "\n"))
+    replace_file(path, &(text + "\n"))
 }

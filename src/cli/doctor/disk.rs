@@ -36,7 +36,7 @@ const COPY_ON_WRITE: [(u32, &str); 3] =
 /// Checks the data directory `data`, or its nearest ancestor if it does not exist yet.
 pub fn inspect(data: &Path) -> Vec<Check> {
     let name = "data directory";
-    let Some(directory) = existing(data) else {
+    let Some(directory) = nearest_existing(data) else {
         let found = format!("{}: none of its parent directories exists", data.display());
         return vec![Check::wrong(name, found, "see data_dir in the configuration")];
     };
@@ -67,7 +67,7 @@ pub fn inspect(data: &Path) -> Vec<Check> {
 }
 
 /// Returns the directory, or its nearest existing ancestor.
-fn existing(data: &Path) -> Option<PathBuf> {
+fn nearest_existing(data: &Path) -> Option<PathBuf> {
     data.ancestors().find(|directory| directory.is_dir()).map(Path::to_owned)
 }
 
@@ -86,7 +86,7 @@ pub enum Fallocate {
 
 /// Checks the type of the file system. `description` names the directory in the message.
 fn check_file_system(directory: &Path, description: String, reserves: Fallocate) -> Check {
-    // The number is 32 bits wide, in a field that is wider on most machines.
+    // The file system's magic number is 32 bits wide, in a field that is wider on most machines. 0 stands for unknown.
     let number =
         rustix::fs::statfs(directory).map_or(0, |stat| u32::try_from(stat.f_type).unwrap_or(0));
     judge_file_system(number, is_nocow(directory), description, reserves)
@@ -172,12 +172,12 @@ pub fn judge_space(free: u64, all: u64, lacks_inodes: bool) -> Check {
         return full_disk(&found);
     }
     if free < FREE_BYTES_LOW || free < all / 20 {
-        return Check::warning(SPACE, found, FULL);
+        return Check::warning(SPACE, found, FULL_DISK_ADVICE);
     }
     Check::fine(SPACE, found)
 }
 
-const FULL: &str = "a full disk takes the node out of the cluster, until there is space again; then it comes back by \
+const FULL_DISK_ADVICE: &str = "a full disk takes the node out of the cluster, until there is space again; then it comes back by \
                     itself";
 
 /// Reports a full disk after the test write has failed. Space may still seem free, because of a quota or root's reserve.
@@ -187,7 +187,7 @@ fn report_full(directory: &Path) -> Check {
 }
 
 fn full_disk(found: &str) -> Check {
-    Check::wrong(SPACE, format!("the disk is full: {found}"), FULL)
+    Check::wrong(SPACE, format!("the disk is full: {found}"), FULL_DISK_ADVICE)
 }
 
 /// Judges the time of one sync, and estimates the rate of commits from it.

@@ -43,6 +43,7 @@ struct Environment {
     /// The node's configuration, or the defaults if the machine is not set up yet.
     config: Config,
     /// The path of the configuration file, if it does not exist yet.
+    // RENAME missing -> missing_config_file
     missing: Option<PathBuf>,
     /// The report of the node, if it is running. The node itself then uses the ports and the mount point.
     node: Option<RunningNode>,
@@ -55,7 +56,7 @@ struct Environment {
 struct RunningNode {
     members: Vec<MemberStatus>,
     /// The number of its open files, and their limit.
-    files: Option<(u64, u64)>,
+    open_files: Option<(u64, u64)>,
     status: Option<Status>,
     /// The running configuration, including changes by `config set`.
     config: Option<Config>,
@@ -80,7 +81,7 @@ impl Environment {
     /// Reads the configuration, and asks the node if it runs.
     fn gather(target: &Target) -> Result<Self, Failure> {
         let path = block_on(target.file())?.unwrap_or_else(|| target.config.clone());
-        // A node with a Unix socket is on this machine, and knows its configuration.
+        // A node that `--api unix:...` names is on this machine, so its configuration is the one to check.
         let config = if target.api.as_ref().is_some_and(|api| api.starts_with("unix:")) {
             target.running_config()?
         } else if path.exists() {
@@ -91,7 +92,7 @@ impl Environment {
         };
         let client = Client::for_socket(config.api.socket.clone());
         let node = block_on(async { Ok(RunningNode::ask(&client).await) })?;
-        // The configuration file lists only the members from the time when it was written.
+        // The running node is preferred, because the configuration file lists only the members from when it was written.
         let members: Vec<(String, String)> = match &node {
             Some(node) if !node.members.is_empty() => {
                 let members = node.members.iter();
@@ -112,44 +113,53 @@ impl RunningNode {
         let members = client.send(&ListMembers {}).await.unwrap_or_default();
         let metrics = client.receive(&GetMetrics {}).await.ok();
         let metrics = metrics.map(|answer| String::from_utf8_lossy(&answer.body).into_owned());
-        let number = |name: &str| -> Option<u64> {
-            let line = metrics.as_deref()?.lines().find_map(|line| line.strip_prefix(name))?;
-            line.trim().parse().ok()
+        // Finds a Prometheus metric by the start of its line, which is its name and a space.
+        let metric = |prefix: &str| -> Option<u64> {
+            let value = metrics.as_deref()?.lines().find_map(|line| line.strip_prefix(prefix))?;
+            value.trim().parse().ok()
         };
-        let files = number("process_open_fds ").zip(number("process_max_fds "));
+        let open_files = metric("process_open_fds ").zip(metric("process_max_fds "));
         let view = client.send(&GetConfig {}).await.ok();
         let config = view.and_then(|view| serde_json::from_value(view.running).ok());
-        Some(Self { members, files, status: client.send(&GetStatus {}).await.ok(), config })
+        Some(Self { members, open_files, status: client.send(&GetStatus {}).await.ok(), config })
     }
 }
 
 /// Runs all checks that apply, in the order in which they are printed.
 fn inspect(environment: &Environment) -> Vec<Check> {
     let Environment { config, missing, node, others } = environment;
+    let is_node_running = node.is_some();
     let mut checks = Vec::new();
     checks.extend(missing.as_deref().map(not_set_up));
+
+    // The kernel and the mount. `requests` times a FUSE request, and `confinement` checks SELinux and AppArmor.
     checks.extend([
         setup::fuse(),
         system::request_timeout(),
         system::passthrough(config),
-        system::open_files(node.as_ref().and_then(|node| node.files)),
+        system::open_files(node.as_ref().and_then(|node| node.open_files)),
         system::clock(),
-        mount_point::inspect(config, node.is_some()),
+        mount_point::inspect(config, is_node_running),
     ]);
-    if node.is_some() {
+    if is_node_running {
         checks.extend(requests::inspect(config));
     }
     checks.extend(confinement::inspect(config));
-    checks.extend(mount_point::set_aside(config));
+    checks.extend(mount_point::inspect_stray_files(config));
+
+    // The data directory, the node's certificate, and the files with secrets that the configuration names.
     checks.extend(disk::inspect(&config.data_dir));
     if missing.is_none() {
         checks.extend(identity::inspect(config));
     }
-    checks.extend(named_files::secrets(
-        node.as_ref().and_then(|node| node.config.as_ref()).unwrap_or(config),
-    ));
-    checks.extend(network::ports(config, node.is_some()));
+    let running_config = node.as_ref().and_then(|node| node.config.as_ref());
+    checks.extend(named_files::secrets(running_config.unwrap_or(config)));
+
+    // The network.
+    checks.extend(network::ports(config, is_node_running));
     checks.extend(others.iter().map(|(name, address)| network::reach(name, address)));
+
+    // The cluster.
     // Only a running node knows the settings that were made for the whole cluster.
     if let Some(RunningNode { config: Some(config), status: Some(status), .. }) = node {
         checks.extend(cluster::inspect(status));

@@ -1,9 +1,15 @@
 //! The checks of `litefs-py doctor` for the directory on which the node mounts its FUSE file system.
 //!
 //! A program that writes there while nothing is mounted creates files that are not replicated, and that the next mount
-//! hides. So this *bare* directory has to be empty, and the node protects it against writes ([`Protection`]). While it is
-//! mounted on, nobody can look at it. The check then relies on what the node has recorded in its data directory before it
-//! mounted.
+//! hides. So the *bare* directory, the one beneath the mount, has to be empty. The node protects it against writes in
+//! the first way that works ([`Protection`]):
+//!
+//! - `Immutable`: with `chattr +i`.
+//! - `Covered`: with an empty read-only tmpfs on top, which lasts only until the machine restarts.
+//! - `ReadOnly`: with `chmod a-w`, which does not hold back root.
+//!
+//! While the mount is there, nobody can look at the bare directory. The check then relies on the [`MountPointState`],
+//! the record that the node has written into its data directory before it mounted.
 
 use std::path::Path;
 
@@ -15,20 +21,20 @@ use litefs_py_store::bare;
 
 const NAME: &str = "mount point";
 
-/// Checks that the bare directory is empty and protected. `runs` says whether a node answers on this machine.
-pub fn inspect(config: &Config, runs: bool) -> Check {
+/// Checks that the bare directory is empty and protected.
+pub fn inspect(config: &Config, is_node_running: bool) -> Check {
     let path = &config.mount.path;
     let record = MountPointState::read(&config.data_dir, path);
     if !is_fuse_mounted(path) {
         return inspect_unmounted(config, record.as_ref());
     }
     match record {
-        _ if !runs => Check::warning(
+        _ if !is_node_running => Check::warning(
             NAME,
             format!("{} is mounted, and no node answers", path.display()),
             "a node that was killed leaves its mount; the next start clears it",
         ),
-        Some(MountPointState { hidden: Some(found), .. }) => warn_of_hidden_files(path, &found),
+        Some(MountPointState { hidden: Some(names), .. }) => warn_of_hidden_files(path, &names),
         Some(record) => judge_protection(
             config,
             &format!("{} is mounted, and the directory beneath it", path.display()),
@@ -45,8 +51,9 @@ pub fn inspect(config: &Config, runs: bool) -> Check {
     }
 }
 
-/// Warns for as long as there are files that the node has moved out of the bare directory.
-pub fn set_aside(config: &Config) -> Option<Check> {
+/// Warns for as long as there are files that the node has found in the bare directory, and has moved to a directory of
+/// their own.
+pub fn inspect_stray_files(config: &Config) -> Option<Check> {
     let aside = aside_directory_of(&config.mount.path);
     aside.is_dir().then(|| {
         Check::warning(
@@ -73,10 +80,13 @@ fn inspect_unmounted(config: &Config, record: Option<&MountPointState>) -> Check
             );
         }
     };
+    // `other_names` is everything in the directory but the empty databases below.
     if !bare.other_names.is_empty() {
         let found = format!("{} holds {}", path.display(), bare.other_names.join(", "));
         let advice = "correct mount.path, or move it away: it would be hidden, and a database in it is not \
                       replicated (if the directory is immutable: chattr -i first)";
+        // If the node has once found the directory empty, these files were meant for the mount, and the node moves them
+        // away. Otherwise `mount.path` may name the wrong directory, which is an error with the built-in engine.
         return if record.is_some_and(|record| record.was_empty) {
             Check::warning(
                 NAME,
@@ -97,9 +107,11 @@ fn inspect_unmounted(config: &Config, record: Option<&MountPointState>) -> Check
             "the node removes it when it starts; let the program start after the node",
         );
     }
+    // The directory looks empty. What remains to check is its protection.
     match (Protection::detect(path), record) {
-        (Protection::Covered, Some(MountPointState { hidden: Some(found), .. })) => {
-            warn_of_hidden_files(path, found)
+        // It may look empty only because of the tmpfs on top. The record says what is beneath that.
+        (Protection::Covered, Some(MountPointState { hidden: Some(names), .. })) => {
+            warn_of_hidden_files(path, names)
         }
         (Protection::None, None) if config.mount.immutable == Immutable::Auto => Check::warning(
             NAME,
@@ -112,11 +124,11 @@ fn inspect_unmounted(config: &Config, record: Option<&MountPointState>) -> Check
     }
 }
 
-/// Returns the warning that the mount hides the files that `found` names.
-fn warn_of_hidden_files(path: &Path, found: &str) -> Check {
+/// Returns the warning that the mount hides the files with these names.
+fn warn_of_hidden_files(path: &Path, names: &str) -> Check {
     Check::warning(
         NAME,
-        format!("the mount on {} hides {found}", path.display()),
+        format!("the mount on {} hides {names}", path.display()),
         "it is not replicated; stop the node, and move it away (after chattr -i or umount of the directory)",
     )
 }
@@ -134,6 +146,7 @@ fn judge_protection(config: &Config, subject: &str, protection: Protection) -> C
             "programs can write into it between a boot and the node's start; give a container the capability \
              LINUX_IMMUTABLE, and use a file system that supports chattr +i",
         ),
+        // The node belongs to a local test cluster, whose directory the user must be able to remove.
         Protection::None if machine_of(config).is_some() => {
             Check::fine(NAME, format!("{subject} is left writable by litefs-py dev"))
         }

@@ -14,6 +14,7 @@ use litefs_py_base::report::doctor::Check;
 use litefs_py_config::{Config, EngineKind};
 
 const NAME: &str = "requests";
+/// How long requests are repeated for the measurement, and how long the whole of it may take.
 const SAMPLING_TIME: Duration = Duration::from_millis(30);
 const TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -41,6 +42,7 @@ impl Machine {
         Self {
             uses_io_uring: uses_io_uring(&config.api.socket).ok(),
             offers_io_uring: read(ENABLE_URING).map(|value| value == "Y"),
+            // `kvm-clock` shows a KVM guest. Without a cpuidle driver, its idle cores halt without polling first.
             could_poll: clocks.is_some_and(|clocks| clocks.contains("kvm-clock"))
                 && read(IDLE_DRIVER).is_some_and(|driver| driver == "none"),
         }
@@ -89,7 +91,7 @@ fn sample(mount: &Path) -> io::Result<Duration> {
 }
 
 /// Runs [`sample`] on a thread with a timeout, because a request to a stuck mount never returns.
-fn time(mount: PathBuf) -> io::Result<Duration> {
+fn sample_with_timeout(mount: PathBuf) -> io::Result<Duration> {
     let (sender, receiver) = std::sync::mpsc::channel();
     std::thread::Builder::new().spawn(move || sender.send(sample(&mount)))?;
     receiver.recv_timeout(TIMEOUT).map_err(|_| io::ErrorKind::TimedOut)?
@@ -101,7 +103,7 @@ pub fn inspect(config: &Config) -> Option<Check> {
     if config.engine != EngineKind::Embedded || !litefs_py_node::is_fuse_mounted(path) {
         return None;
     }
-    Some(match time(path.clone()) {
+    Some(match sample_with_timeout(path.clone()) {
         Ok(time) => judge(time, Machine::detect(config)),
         Err(error) => Check::warning(
             NAME,

@@ -57,12 +57,13 @@ pub fn version(release: &str) -> Option<(u32, u32)> {
 /// because the node's service may have another limit than this process.
 pub fn open_files(node: Option<(u64, u64)>) -> Check {
     let name = "open files";
-    let more =
+    let advice =
         format!("LimitNOFILE={FILES_MIN} or more in the service; a database needs about ten");
     if let Some((open, most)) = node {
         let found = format!("the node has {open} open, and may have {most}");
-        return if most < FILES_MIN || open > most / 5 * 4 {
-            Check::warning(name, found, more)
+        let is_nearly_used_up = open > most / 5 * 4;
+        return if most < FILES_MIN || is_nearly_used_up {
+            Check::warning(name, found, advice)
         } else {
             Check::fine(name, found)
         };
@@ -73,7 +74,7 @@ pub fn open_files(node: Option<(u64, u64)>) -> Check {
         |limit: Option<u64>| limit.map_or("any number".to_owned(), |limit| limit.to_string());
     let found = format!("{} at first; a node takes {}", shown(limit.current), shown(limit.maximum));
     match limit.maximum {
-        Some(most) if most < FILES_MIN => Check::warning(name, found, more),
+        Some(most) if most < FILES_MIN => Check::warning(name, found, advice),
         _ => Check::fine(name, found),
     }
 }
@@ -90,8 +91,8 @@ pub fn request_timeout() -> Check {
 /// Returns the effective timeout in seconds, from the kernel's default and maximum (`most`). A setting of 0 means none.
 /// The maximum limits the default, and also applies if there is no default.
 pub fn request_limit(default: Option<u64>, most: Option<u64>) -> Option<u64> {
-    let set = |limit: Option<u64>| limit.filter(|limit| *limit > 0);
-    match (set(default), set(most)) {
+    let nonzero = |limit: Option<u64>| limit.filter(|limit| *limit > 0);
+    match (nonzero(default), nonzero(most)) {
         (Some(default), Some(most)) => Some(default.min(most)),
         (default, most) => default.or(most),
     }
@@ -117,7 +118,7 @@ pub fn clock() -> Check {
     if Path::new(TIMESYNCD).exists() {
         return Check::fine(name, "set by systemd-timesyncd");
     }
-    match daemons.into_iter().find(|daemon| runs(daemon)) {
+    match daemons.into_iter().find(|daemon| is_running(daemon)) {
         Some(daemon) => Check::fine(name, format!("{daemon} runs")),
         None => Check::warning(
             name,
@@ -129,7 +130,7 @@ pub fn clock() -> Check {
 }
 
 /// Returns whether a process of that name runs. The kernel keeps only 15 bytes of a name (`proc_pid_comm(5)`).
-fn runs(name: &str) -> bool {
+fn is_running(name: &str) -> bool {
     let name = name.get(..15).unwrap_or(name);
     pids().filter_map(program_of).any(|program| program.trim() == name)
 }
