@@ -91,6 +91,7 @@ async fn import_directory(args: &Args, wanted: Option<DatabaseName>) -> Result<(
         return Err(Failure::new(Exit::NoInput, why));
     }
     for database in &databases {
+        // Opening verifies the checksum. A WAL has a limit if it ends with a transaction that LiteFS has not recorded.
         if database.open().map_err(|error| sqlite_file_failure(&error))?.has_wal_limit() {
             warn_of_dropped_transaction(&database.name);
         }
@@ -123,7 +124,7 @@ async fn import_directory(args: &Args, wanted: Option<DatabaseName>) -> Result<(
 }
 
 /// Uploads a database under `name`, and waits until the cluster has it. `path` is the file or directory that the user
-/// gave.
+/// gave. It is used for messages and for the permissions.
 async fn send(
     client: &Client,
     path: &Path,
@@ -136,12 +137,13 @@ async fn send(
     let progress = Progress::start(format!("reading {name}"));
     let sha256 = sha256_of(source.reader()).map_err(read_failure)?;
     let mut body = BeginBody { bytes: source.bytes(), sha256, permissions: None };
-    let file = path.metadata().map_err(read_failure)?;
+    let metadata = path.metadata().map_err(read_failure)?;
     // A file that others cannot read keeps its mode and owner. Any other gets the mount's defaults.
-    if file.is_file() && file.mode() & libc::S_IROTH == 0 {
-        let kept = FilePermissions { mode: file.mode() & 0o666, uid: file.uid(), gid: file.gid() };
-        body.permissions = Some(kept);
+    if metadata.is_file() && metadata.mode() & libc::S_IROTH == 0 {
+        let mode = metadata.mode() & 0o666;
+        body.permissions = Some(FilePermissions { mode, uid: metadata.uid(), gid: metadata.gid() });
     }
+    // `upload` is the id of the upload. If it continues an earlier attempt, the node has `received` some bytes already.
     let Uploaded { upload, mut received } =
         client.send(&BeginImport { name: name.clone(), body: Json(body) }).await?;
     while received < source.bytes() {
@@ -156,9 +158,7 @@ async fn send(
             body: Bytes::from(piece),
         };
         let sent = client.send(&request).await;
-        let Uploaded { received: now, .. } =
-            sent.map_err(|error| with_resume_advice(&error.into(), received))?;
-        received = now;
+        received = sent.map_err(|error| with_resume_advice(&error.into(), received))?.received;
     }
     if !source.is_unchanged().map_err(|error| sqlite_file_failure(&error))? {
         // The node can discard what it received.
@@ -220,14 +220,15 @@ const DUMP_LEN: u64 = 16 << 10;
 
 /// Describes the file if it has a known format that is not a database.
 fn describe_other_format(path: &Path) -> Option<&'static str> {
-    let mut first = Vec::new();
-    std::fs::File::open(path).ok()?.take(DUMP_LEN).read_to_end(&mut first).ok()?;
-    if let Some((_, what)) = OTHER_FORMATS.iter().find(|(magic, _)| first.starts_with(magic)) {
+    let mut head = Vec::new();
+    std::fs::File::open(path).ok()?.take(DUMP_LEN).read_to_end(&mut head).ok()?;
+    if let Some((_, what)) = OTHER_FORMATS.iter().find(|(magic, _)| head.starts_with(magic)) {
         return Some(what);
     }
-    // The last character may be cut in half, and PowerShell writes dumps in UTF-16.
-    let text = text::decode(first.get(..first.len() & !3).unwrap_or_default());
-    let text = text.unwrap_or_else(|_| String::from_utf8_lossy(&first).into_owned());
+    // `text::decode` also reads UTF-16, in which PowerShell writes dumps. The length is rounded down to a multiple of
+    // four bytes, because the last character may be cut in half.
+    let text = text::decode(head.get(..head.len() & !3).unwrap_or_default());
+    let text = text.unwrap_or_else(|_| String::from_utf8_lossy(&head).into_owned());
     let is_dump = ["BEGIN TRANSACTION;", "CREATE TABLE ", "INSERT INTO "]
         .iter()
         .any(|statement| text.lines().any(|line| line.starts_with(statement)));

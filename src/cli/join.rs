@@ -6,6 +6,9 @@
 //! then write the certificates and the configuration file through [`NodeSetup`]. They do not start the node.
 //!
 //! The unattended set-ups (`apply-seed` and `serve`) call the same two functions. The *engine* in the options is the part
+//!
+//! A configuration file can have *overrides*, a second file beside it whose settings take precedence. The set-up never
+//! writes that file, but checks the new configuration together with it.
 //! that replicates, the built-in one or LiteFS, and has to be the same on all nodes.
 
 use std::io::{BufRead, IsTerminal, Read};
@@ -134,6 +137,7 @@ pub fn found_cluster(
     cluster: &str,
     backup: &RestoreArgs,
 ) -> Result<PathBuf, Failure> {
+    // The founder is node 1, and the only member.
     let mut config = setup.build_config(cluster, 1, vec![setup.member(1)], setup.engine)?;
     config.bootstrap = true;
     let data_dir = &config.data_dir;
@@ -142,6 +146,7 @@ pub fn found_cluster(
             if matches!(error, DataDirectoryError::InUse(_)) { Exit::TryAgain } else { Exit::Io };
         Failure::new(exit, error.to_string())
     };
+    // Check and prepare everything, without changing the machine yet.
     if let Some((cluster, node)) = DataDirectory::read_owner(data_dir).map_err(failed)?
         && !setup.replace
     {
@@ -159,11 +164,12 @@ pub fn found_cluster(
     let (chain_pem, _) = ca
         .sign(&setup.name, &request, tls.validity)
         .map_err(|error| certificate_failure(&error))?;
+    // This is `None` unless the cluster starts from a backup.
     let restored = backup.download(&check_with_overrides(&setup.config, &config)?)?;
     // The old data is moved aside as late as possible: from here on, only the disk can fail.
-    let kept = DataDirectory::vacate(data_dir).map_err(failed)?;
-    if let Some(kept) = kept {
-        eprint_line(&format!("the old data is kept in {}", kept.display()));
+    let old_data = DataDirectory::vacate(data_dir).map_err(failed)?;
+    if let Some(old_data) = old_data {
+        eprint_line(&format!("the old data is kept in {}", old_data.display()));
     }
     if let Some(restored) = restored {
         restored.install(&config)?;
@@ -208,10 +214,13 @@ pub fn join_cluster(
     servers: &[String],
 ) -> Result<Admission, Failure> {
     // A trial configuration is checked first, so that mistakes on this machine are found before the token is used up.
-    let check = |engine| setup.build_config("checked", 1, vec![setup.member(1)], engine).map(drop);
-    check(setup.engine)?;
-    let here = |address: &str| Reach::for_address(address) == Reach::ThisMachine;
-    if here(&setup.address) && !servers.iter().any(|server| here(server)) {
+    // The cluster's name and this node's id are not known yet, so it has placeholders for them.
+    let check_config =
+        |engine| setup.build_config("checked", 1, vec![setup.member(1)], engine).map(drop);
+    check_config(setup.engine)?;
+    // A loopback address can only work if the cluster is on this machine too.
+    let is_loopback = |address: &str| Reach::for_address(address) == Reach::ThisMachine;
+    if is_loopback(&setup.address) && !servers.iter().any(|server| is_loopback(server)) {
         let why = format!(
             "--address: {} is reached from this machine alone; give the address that the other nodes connect to",
             setup.address
@@ -229,27 +238,33 @@ pub fn join_cluster(
         unix_ms: unix_ms(),
         engine: None,
     };
-    // The first answer names the cluster's engine. If this machine can run that, it asks again with it, and is admitted.
+    // A request without an engine is answered with the cluster's engine. If this machine can run that engine, it repeats
+    // the request with it, and is admitted.
     let admission = loop {
         match block_on(ask_all(servers, token, &request))? {
             Decision::Admitted(admission) => break admission,
             Decision::Engine(engine) => {
-                if let Some(wanted) = request.engine.or(setup.engine).filter(|it| *it != engine) {
+                let wanted = request.engine.or(setup.engine);
+                if let Some(wanted) = wanted
+                    && wanted != engine
+                {
                     let why = format!(
                         "the cluster has engine: {engine}, and this machine is to have engine: {wanted}; nothing was changed"
                     );
                     return Err(Failure::new(Exit::Config, why));
                 }
-                check(Some(engine))?;
+                check_config(Some(engine))?;
                 request.engine = Some(engine);
             }
         }
     };
+    // Write the configuration and the certificates, and mark the data directory as this node's.
     let members = admission.members.iter().map(|member| Member {
         id: member.id.0,
         name: member.name.clone(),
         address: member.address.clone(),
     });
+    // Only a cluster of an older version admits a node without naming its engine.
     let Some(engine) = request.engine else {
         let why = format!(
             "the cluster has not finished its upgrade to 0.5.0, and has not named its engine; run litefs-py member remove {} \
@@ -276,11 +291,11 @@ pub fn join_cluster(
     )?;
     DataDirectory::prepare(&config.data_dir, &config.cluster, config.node.id)
         .map_err(|error| Failure::new(Exit::Io, error.to_string()))?;
-    let off = admission.unix_ms.abs_diff(unix_ms());
-    if off > CLOCK_SKEW_WARNING_MS {
+    let skew_ms = admission.unix_ms.abs_diff(unix_ms());
+    if skew_ms > CLOCK_SKEW_WARNING_MS {
         eprint_line(&format!(
             "warning: this machine's clock and the cluster's differ by {} s; set the clocks (NTP)",
-            off / 1000
+            skew_ms / 1000
         ));
     }
     Ok(*admission)
@@ -323,7 +338,8 @@ enum Decision {
     Engine(EngineKind),
 }
 
-/// Asks the nodes one after the other. The first answer counts, unless it says to try another node.
+/// Asks the servers one after the other, until one admits or refuses this node, or names the engine. The whole list is
+/// tried again only if the last server's failure was temporary. If nobody decides, that last failure is returned.
 async fn ask_all(
     servers: &[String],
     token: &JoinToken,
@@ -380,6 +396,7 @@ impl NodeSetup {
         }
     }
 
+    /// Describes this node as a member with this id.
     fn member(&self, id: u64) -> Member {
         Member { id, name: self.name.clone(), address: self.address.clone() }
     }
@@ -401,8 +418,8 @@ impl NodeSetup {
             return Err(Failure::new(Exit::Usage, why));
         }
         let mut config = Config::new(cluster, id, members);
-        // This takes the node's identity from the first configuration, and all other settings from the second.
-        let based_on = |Config { cluster, node, members, .. }, other| Config {
+        // Replaces the node's identity in `other` with that of the first argument.
+        let with_settings_of = |Config { cluster, node, members, .. }, other| Config {
             cluster,
             node,
             members,
@@ -413,35 +430,39 @@ impl NodeSetup {
             if !self.replace {
                 return Err(Failure::new(Exit::CannotCreate, self.already_set_up_message()));
             }
-            config = based_on(config, load_own_config(&self.config)?);
+            config = with_settings_of(config, load_own_config(&self.config)?);
         } else {
             if let Some(settings) = &self.settings {
-                config = based_on(config, Config::clone(settings));
+                config = with_settings_of(config, Config::clone(settings));
             }
+            // A new configuration listens on the port of `--address`, and has its certificates in `tls/` beside it.
             if let Some((_, port)) = self.address.rsplit_once(':')
                 && let Ok(port) = port.parse()
             {
                 config.mesh.listen.set_port(port);
             }
+            // `normalize` makes a path absolute.
             let tls = normalize(&self.config).with_file_name("tls");
             config.mesh.tls.ca = tls.join("ca.crt");
             config.mesh.tls.cert = tls.join("node.crt");
             config.mesh.tls.key = tls.join("node.key");
         }
-        for (given, set) in
-            [(&self.data_dir, &mut config.data_dir), (&self.mount, &mut config.mount.path)]
-        {
-            if let Some(path) = given {
-                *set = normalize(path);
-            }
+        if let Some(path) = &self.data_dir {
+            config.data_dir = normalize(path);
+        }
+        if let Some(path) = &self.mount {
+            config.mount.path = normalize(path);
         }
         config.engine = engine.unwrap_or(config.engine);
         config.check().map_err(|error| {
             let lines: Vec<String> = error.0.iter().map(ToString::to_string).collect();
             Failure::new(Exit::Usage, lines.join("\n"))
         })?;
+        // This is the engine that the node would run, which the overrides may have changed.
         let running = check_with_overrides(&self.config, &config)?.engine;
-        if let Some(engine) = engine.filter(|engine| *engine != running) {
+        if let Some(engine) = engine
+            && engine != running
+        {
             let why = format!(
                 "the cluster has engine: {engine}, and the overrides of {} say engine: {running}; nothing was changed",
                 self.config.display()
@@ -455,10 +476,10 @@ impl NodeSetup {
     fn already_set_up_message(&self) -> String {
         let path = self.config.display();
         match load_own_config(&self.config) {
-            Ok(there) => format!(
+            Ok(existing) => format!(
                 "{path} is there already: this machine is {} of the cluster {:?}; nothing was changed. \
                  --replace leaves that cluster, keeps the settings, and makes the node a new one",
-                there.node.name, there.cluster
+                existing.node.name, existing.cluster
             ),
             Err(_) => format!("{path} is there already, and cannot be read; nothing was changed"),
         }
@@ -480,7 +501,7 @@ impl NodeSetup {
             };
             Failure::new(exit, format!("cannot write {}: {error}", path.display()))
         };
-        set_aside(config, files)?;
+        back_up_certificates(config, files)?;
         for PemFile { path, text, is_private } in files {
             if let Some(directory) = path.parent() {
                 std::fs::create_dir_all(directory).map_err(|error| failed(directory, &error))?;
@@ -503,14 +524,15 @@ impl NodeSetup {
     }
 }
 
-/// Copies the old certificates and keys into a directory of their own. The old cluster may still need its CA's key to
-/// let new members in.
-fn set_aside(config: &Config, files: &[PemFile]) -> Result<(), Failure> {
+/// Copies the old certificates and keys into a directory of their own, before `files` replace them. The old cluster may
+/// still need its CA's key to let new members in. The marker file that says that the old cluster was founded is moved
+/// there too.
+fn back_up_certificates(config: &Config, files: &[PemFile]) -> Result<(), Failure> {
     let tls = &config.mesh.tls;
-    let founded = founding_file(&tls.cert);
+    let founding_marker = founding_file(&tls.cert);
     let ca_key = tls.ca.with_file_name("ca.key");
     let mut old: Vec<&Path> = files.iter().map(|file| file.path.as_path()).collect();
-    old.extend([ca_key.as_path(), founded.as_path()]);
+    old.extend([ca_key.as_path(), founding_marker.as_path()]);
     old.retain(|path| path.is_file());
     old.sort_unstable();
     old.dedup();
@@ -529,10 +551,10 @@ fn set_aside(config: &Config, files: &[PemFile]) -> Result<(), Failure> {
         let copy = std::fs::File::open(&kept).map_err(|error| failed(path, &error))?;
         copy.sync_all().map_err(|error| failed(path, &error))?;
     }
-    // This file records that the old cluster was founded, and must not apply to the new one.
-    match std::fs::remove_file(&founded) {
+    // The marker must not apply to the new cluster.
+    match std::fs::remove_file(&founding_marker) {
         Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
-            return Err(failed(&founded, &error));
+            return Err(failed(&founding_marker, &error));
         }
         _ => {}
     }

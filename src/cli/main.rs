@@ -198,6 +198,7 @@ impl Cli {
     /// Runs the subcommand.
     fn run(self) -> Result<(), Failure> {
         match self.command {
+            // With `--restart`, this process only supervises the daemon, which it starts as a child.
             Command::Node(args) if args.restart => supervision::run(&args.config.path()?),
             Command::Node(args) => {
                 node::run(&args, |config| litefs_py_node::run(config, logging::set_level))
@@ -244,6 +245,7 @@ impl Cli {
             Command::Openapi => output::print(&output::json(&litefs_py_api::document())?),
             Command::Completions(args) => manual::completions(&args, Self::described()),
             Command::Man(args) => manual::pages(&args, Self::described()),
+            // This executes another program, and so returns only with a failure.
             Command::DevChild(args) => Err(supervision::run_child(&args)),
             Command::MountHelper => litefs_py_node::run_mount_helper().map_err(|error| {
                 Failure::new(Exit::OsError, format!("the mount's helper has failed: {error}"))
@@ -259,7 +261,10 @@ impl Cli {
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
-    let cli = match Cli::described().try_get_matches().and_then(|all| Cli::from_arg_matches(&all)) {
+    let cli = match Cli::described()
+        .try_get_matches()
+        .and_then(|matches| Cli::from_arg_matches(&matches))
+    {
         Ok(cli) => cli,
         // With `--json`, a usage error is also printed as JSON. The first paragraph of clap's text is the problem.
         Err(error) if error.use_stderr() && failure::is_json_wanted() => {
@@ -273,10 +278,14 @@ fn main() -> ExitCode {
         }
         Err(answer) => {
             // clap also returns help and the version as errors. They go to standard output, and are a success.
-            let wrong = answer.use_stderr();
+            let is_usage_error = answer.use_stderr();
             // Printing fails only if the terminal is closed.
             let _ = answer.print();
-            return if wrong { ExitCode::from(Exit::Usage as u8) } else { ExitCode::SUCCESS };
+            return if is_usage_error {
+                ExitCode::from(Exit::Usage as u8)
+            } else {
+                ExitCode::SUCCESS
+            };
         }
     };
     match cli.run() {

@@ -2,7 +2,8 @@
 //!
 //! A member is a *voter*, or a *learner* that replicates without voting. A *witness* stores no data, and only decides
 //! which of two nodes may continue alone. Each subcommand is one request to a running node, which passes changes on to
-//! the leader. A change that has to wait is only accepted, and `member list` shows it until it is made.
+//! the leader. The leader's answer is a [`Told`]. If a change cannot be made at once, the leader only accepts it, and
+//! `member list` shows it as waiting until it is made.
 
 use super::output::{eprint_line, json, or_dash, print, table};
 use super::progress::while_showing;
@@ -148,6 +149,7 @@ fn list(common: &CommonArgs) -> Result<String, Failure> {
             ]
         })
         .collect();
+    // The prefix `>` aligns a column to the right.
     Ok(table([">ID", "NAME", "ROLE", "ADDRESS", "REACHABLE", ">LAG"], &rows))
 }
 

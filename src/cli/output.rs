@@ -23,7 +23,10 @@ pub fn print(text: &str) -> Result<(), Failure> {
 /// Replaces the control characters of a text, apart from its line breaks and tabs. Names from the mount, from the backup
 /// and from other machines can have any.
 fn without_controls(text: &str) -> String {
-    text.replace(|one: char| one.is_control() && one != '\n' && one != '\t', "?")
+    text.replace(
+        |character: char| character.is_control() && character != '\n' && character != '\t',
+        "?",
+    )
 }
 
 /// Like [`print()`], but returns false if the pipe is closed, so that a loop can end.
@@ -91,7 +94,9 @@ pub fn cut(line: &str, columns: usize) -> String {
     while !line.is_empty() && line.width() >= columns {
         line.pop();
     }
-    line.extend((columns > 0).then_some('…'));
+    if columns > 0 {
+        line.push('…');
+    }
     line
 }
 
@@ -106,11 +111,11 @@ pub fn json_line(value: &impl Serialize) -> Result<String, Failure> {
 }
 
 /// Escapes the control characters from U+007F on, which JSON allows in a string (RFC 8259, 7), and ends the line.
-fn finish_json(made: serde_json::Result<String>) -> Result<String, Failure> {
-    let made =
-        made.map_err(|error| Failure::new(Exit::Software, format!("cannot write JSON: {error}")))?;
-    let mut text = String::with_capacity(made.len() + 1);
-    for character in made.chars() {
+fn finish_json(serialized: serde_json::Result<String>) -> Result<String, Failure> {
+    let serialized = serialized
+        .map_err(|error| Failure::new(Exit::Software, format!("cannot write JSON: {error}")))?;
+    let mut text = String::with_capacity(serialized.len() + 1);
+    for character in serialized.chars() {
         match character {
             '\u{7f}'..='\u{9f}' => text.extend(format!("\\u{:04x}", u32::from(character)).chars()),
             _ => text.push(character),

@@ -92,12 +92,13 @@ pub static RESTORE_PROGRESS: RestoreProgress =
 /// Shows a restore's warnings, and a [`Progress`] for its current step.
 pub struct RestoreProgress {
     step: Mutex<Option<Progress>>,
-    /// When the user was last told that the restore waits for its target.
+    /// When the user was last told that the restore retries a failed access to the backup.
     last_warning: Mutex<Option<Instant>>,
 }
 
 impl RestoreObserver for RestoreProgress {
     fn warn(&self, line: &str) {
+        // The progress line is erased first, so that the warning is not appended to it.
         show_progress("");
         eprint_line(&printable(line));
     }

@@ -36,26 +36,27 @@ pub fn run(args: &Args) -> Result<(), Failure> {
         .map_err(|error| failed(&error))?;
     let now = SystemTime::now();
     if args.i_accept_data_loss {
-        // Asking needs this node's certificates. They may be lost too, and then it counts as if nobody had answered.
-        let asked = block_on(async { Ok(probe_voters(&config, &directory).await.ok()) })?;
-        // `answer` has the names of the other voters that have answered.
-        let (answer, is_majority) = asked.unwrap_or_default();
+        // Probing needs this node's certificates. They may be lost too, and then it counts as if nobody had answered.
+        let probed = block_on(async { Ok(probe_voters(&config, &directory).await.ok()) })?;
+        // `responders` has the names of the other voters that have answered.
+        let (responders, is_majority) = probed.unwrap_or_default();
         if is_majority {
             let why = format!(
                 "{} answer, and are a quorum: the cluster is not lost. Start this node; or, if its data is \
                  damaged: litefs-py member remove {} there, and litefs-py join --replace here",
-                answer.join(", "),
+                responders.join(", "),
                 config.node.name
             );
             return Err(Failure::new(Exit::Unavailable, why));
         }
+        // A preview changes nothing. Here it only serves to find out whether the cluster has a witness.
         let preview =
             || recover(&config, &directory, Recovery::Preview, now).map_err(|error| failed(&error));
-        if !answer.is_empty() && preview()?.witness.is_some() {
+        if !responders.is_empty() && preview()?.witness.is_some() {
             let why = format!(
                 "{} answers, and may go on with the witness's vote. Start this node; or, if that one has lost its data, \
                  stop it first",
-                answer.join(", ")
+                responders.join(", ")
             );
             return Err(Failure::new(Exit::Unavailable, why));
         }
@@ -64,6 +65,7 @@ pub fn run(args: &Args) -> Result<(), Failure> {
     let recovered = recover(&config, &directory, recovery, now).map_err(|error| failed(&error))?;
     print(&if args.json { json(&recovered)? } else { render(&config, &recovered) })?;
     if args.i_accept_data_loss {
+        // The witness has to forget this cluster, or a lost node that returns could borrow its vote and work alone.
         if let Err(error) = block_on(async { Ok(recovered.release_witness().await) })? {
             eprint_line(&format!(
                 "{error}; empty the witness's data directory before a lost node can start again"

@@ -48,12 +48,12 @@ pub fn drawing(lines: &[String]) -> String {
 
 /// Lays out as much as fits into the terminal's width and height. `databases` is the table of the databases.
 ///
-/// From the top, the sections are the node's summary, the safety, the members, the applications, the work in progress,
-/// the databases, and the last change of the leader. An empty line separates them, and tables are cut to the remaining
-/// height.
+/// From the top, the sections are the node's summary with the cluster's worst problem, the members, the applications, the
+/// work in progress, the databases, and the last change of the leader. An empty line separates them. Each section is cut
+/// to the remaining height, less the lines that are reserved for later sections.
 pub fn page(view: &ClusterView, databases: &str, size: Size) -> Vec<String> {
     let Size { columns, lines } = size;
-    let change = view.history.last().map_or_default(describe_leader_change);
+    let leader_change = view.history.last().map_or_default(describe_leader_change);
     let work: Vec<String> =
         work_in_progress(&view.status).iter().map(|line| cut(line, columns)).collect();
     let mut page = wrapped(&summary(&view.status), columns, lines);
@@ -62,15 +62,18 @@ pub fn page(view: &ClusterView, databases: &str, size: Size) -> Vec<String> {
     let height = |lines: &[String]| if lines.is_empty() { 0 } else { lines.len() + 1 };
     // Reserves room for at least one database: an empty line, the title, one row, and the count of further rows.
     let one_database = if view.databases.is_empty() { 0 } else { 4 };
-    // The members matter more than the last change of the leader, which gets the lines that they leave.
-    let needed = page.len() + 2 + view.status.members.len() + one_database + height(&work);
-    let change = wrapped(&change, columns, lines.saturating_sub(needed + 1));
-    // The lines that are left for the next section, after its empty line and the change of the leader.
-    let room = |page: &[String]| lines.saturating_sub(page.len() + height(&change) + 1);
+    // The members matter more than the change of the leader, so its text gets only the lines that they leave.
+    // Their section has an empty line, the title, and one row for each member.
+    let members_height = 2 + view.status.members.len();
+    let needed = page.len() + members_height + one_database + height(&work);
+    let leader_change = wrapped(&leader_change, columns, lines.saturating_sub(needed + 1));
+    // The lines that are left for the next section, without its empty line and those of the change of the leader.
+    let room = |page: &[String]| lines.saturating_sub(page.len() + height(&leader_change) + 1);
     let for_members = room(&page).saturating_sub(one_database + height(&work));
     page.extend(spaced(cut_table(&members(&view.status), columns, for_members, "members")));
     let applications = applications(&view.status);
     let for_applications = room(&page).saturating_sub(one_database);
+    // A single line could show only the table's title.
     if for_applications > 1 {
         page.extend(spaced(cut_table(&applications, columns, for_applications, "lines")));
     }
@@ -80,15 +83,15 @@ pub fn page(view: &ClusterView, databases: &str, size: Size) -> Vec<String> {
         let for_databases = room(&page);
         page.extend(spaced(cut_table(databases, columns, for_databases, "databases")));
     }
-    page.extend(spaced(change));
+    page.extend(spaced(leader_change));
     page.truncate(lines);
     page
 }
 
 /// Puts an empty line before the lines, if there are any.
 fn spaced(lines: Vec<String>) -> impl Iterator<Item = String> {
-    let before = (!lines.is_empty()).then(String::new);
-    before.into_iter().chain(lines)
+    let separator = (!lines.is_empty()).then(String::new);
+    separator.into_iter().chain(lines)
 }
 
 /// Cuts a table to `columns` and to `room` lines. The last line then says how many rows were left out, and calls them
@@ -104,12 +107,12 @@ fn cut_table(table: &str, columns: usize, room: usize, what: &str) -> Vec<String
     lines
 }
 
-/// Wraps a text between words, into at most `most` lines.
-pub fn wrapped(text: &str, columns: usize, most: usize) -> Vec<String> {
+/// Wraps a text between words, into at most `lines_max` lines.
+pub fn wrapped(text: &str, columns: usize, lines_max: usize) -> Vec<String> {
     let mut lines = Vec::new();
-    for long in text.lines() {
+    for paragraph in text.lines() {
         let mut line = String::new();
-        for word in long.split(' ') {
+        for word in paragraph.split(' ') {
             if !line.is_empty() && line.width() + 1 + word.width() > columns {
                 lines.push(std::mem::take(&mut line));
             }
@@ -120,7 +123,7 @@ pub fn wrapped(text: &str, columns: usize, most: usize) -> Vec<String> {
         }
         lines.push(line);
     }
-    lines.truncate(most);
+    lines.truncate(lines_max);
     lines.iter().map(|line| cut(line, columns)).collect()
 }
 

@@ -166,6 +166,7 @@ pub fn address_at(url: &str) -> Result<Address, Failure> {
     if !matches!(uri.path(), "" | "/") || uri.query().is_some() {
         return Err(wrong("write it without a path"));
     }
+    // 8008 is the default port of the API.
     Ok(Address::Tcp(format!("{host}:{}", uri.port_u16().unwrap_or(8008))))
 }
 

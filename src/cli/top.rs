@@ -37,7 +37,7 @@ pub struct Args {
 /// The cluster at one moment, and the activity of its databases since the previous sample.
 struct Sample {
     view: ClusterView,
-    at: Instant,
+    taken_at: Instant,
     /// The busiest databases come first.
     activity: Vec<Activity>,
 }
@@ -66,9 +66,11 @@ async fn follow(target: &Target) -> Result<(), Failure> {
     let mut resized = listen(SignalKind::window_change())?;
     let mut interrupted = listen(SignalKind::interrupt())?;
     let mut terminated = listen(SignalKind::terminate())?;
+    // The latest sample, or the reason why it has failed. Only a failure of the first one ends the command.
     let mut last = Ok(sample(target, None).await?);
     let mut screen = FullScreen::enter()?;
     loop {
+        // `sample` itself pauses only if it has a previous sample, so the pause after a failure is made here.
         let next = async {
             if last.is_err() {
                 tokio::time::sleep(POLL_INTERVAL).await;
@@ -76,6 +78,7 @@ async fn follow(target: &Target) -> Result<(), Failure> {
             sample(target, last.as_ref().ok()).await
         };
         let mut next = Box::pin(next);
+        // Draw the latest sample until the next one is there. A resize only draws it again.
         let sampled = loop {
             let Some(size) = terminal(&std::io::stdout()) else { return Ok(()) };
             draw(&drawing(&match &last {
@@ -90,6 +93,7 @@ async fn follow(target: &Target) -> Result<(), Failure> {
                 () = screen.quit_key() => return Ok(()),
             }
         };
+        // The future borrows `last`.
         drop(next);
         last = sampled;
     }
@@ -101,20 +105,23 @@ fn listen(kind: SignalKind) -> Result<Signal, Failure> {
 }
 
 /// Takes a sample. If there is a previous one, it waits for a second first.
-async fn sample(target: &Target, before: Option<&Sample>) -> Result<Sample, Failure> {
-    if before.is_some() {
+async fn sample(target: &Target, previous: Option<&Sample>) -> Result<Sample, Failure> {
+    if previous.is_some() {
         tokio::time::sleep(POLL_INTERVAL).await;
     }
     let mut view = ClusterView::fetch(target).await?;
-    let at = Instant::now();
-    // A node of an earlier version lacks this request.
+    let taken_at = Instant::now();
+    // An error is ignored, because a node of an earlier version lacks this request.
     let nodes = target.send(&ListNodes {}).await.unwrap_or_default();
     add_locks(&mut view.databases, &nodes);
-    let activity = match before {
-        Some(before) => activity(&view.databases, &before.view.databases, at - before.at),
+    let activity = match previous {
+        Some(previous) => {
+            activity(&view.databases, &previous.view.databases, taken_at - previous.taken_at)
+        }
+        // Without earlier figures, all rates are 0.
         None => activity(&view.databases, &[], POLL_INTERVAL),
     };
-    Ok(Sample { view, at, activity })
+    Ok(Sample { view, taken_at, activity })
 }
 
 /// Completes `databases`, which is sorted by name, with what all nodes report about write locks. Only the leader knows
@@ -122,7 +129,10 @@ async fn sample(target: &Target, before: Option<&Sample>) -> Result<Sample, Fail
 fn add_locks(databases: &mut [DatabaseStatus], nodes: &[ReportedNode]) {
     for locked in nodes.iter().flat_map(|node| &node.report).flat_map(|report| &report.locked) {
         let found = databases.binary_search_by(|database| database.name.cmp(&locked.name));
-        let Some(database) = found.ok().and_then(|at| databases.get_mut(at)) else { continue };
+        let Some(database) = found.ok().and_then(|index| databases.get_mut(index)) else {
+            continue;
+        };
+        // `write_lock` names the node that has the lock, and `writer` the program.
         database.write_lock = database.write_lock.take().or_else(|| locked.write_lock.clone());
         database.writer = database.writer.take().or_else(|| locked.writer.clone());
         database.waiting = database.waiting.max(locked.waiting);
@@ -133,15 +143,15 @@ fn add_locks(databases: &mut [DatabaseStatus], nodes: &[ReportedNode]) {
 /// those with a writer.
 fn activity(now: &[DatabaseStatus], before: &[DatabaseStatus], elapsed: Duration) -> Vec<Activity> {
     // The incarnation tells a database from an earlier one of the same name, whose transaction numbers are unrelated.
-    let before: HashMap<_, _> =
+    let old_txids: HashMap<_, _> =
         before.iter().map(|old| ((&old.name, old.incarnation), old.position.txid.0)).collect();
-    let one = |database: &DatabaseStatus| {
-        let old = before.get(&(&database.name, database.incarnation));
+    let with_rate = |database: &DatabaseStatus| {
+        let old = old_txids.get(&(&database.name, database.incarnation));
         let commits = old.map_or(0, |old| database.position.txid.0.saturating_sub(*old));
         let commits_per_second = (commits * 1000).div_ceil(elapsed.as_millis().max(1) as u64);
         Activity { database: database.clone(), commits_per_second }
     };
-    let mut all: Vec<Activity> = now.iter().map(one).collect();
+    let mut all: Vec<Activity> = now.iter().map(with_rate).collect();
     all.sort_by_key(|Activity { database, commits_per_second }| {
         Reverse((database.waiting, *commits_per_second, database.writer.is_some()))
     });
@@ -162,6 +172,7 @@ fn activity_table(all: &[Activity], columns: usize) -> String {
             database.name.to_string(),
             commits_per_second.to_string(),
             database.waiting.to_string(),
+            // The program is named only if it has held the lock for long. Otherwise this is the node.
             or_dash(long_holder(database).or_else(|| database.write_lock.clone())),
             size(u64::from(database.pages) * u64::from(database.page_size)),
             size(database.wal_bytes),
@@ -169,6 +180,7 @@ fn activity_table(all: &[Activity], columns: usize) -> String {
         ]
     };
     let rows: Vec<_> = all.iter().map(row).collect();
+    // Try seven, five and four columns. The names get a third of the width, a half, or all that is left.
     let wide = first_columns::<7>(&rows, columns / 3);
     if fits_width(&wide, columns) {
         return wide;
@@ -185,12 +197,15 @@ fn first_columns<const N: usize>(rows: &[[String; 7]], name_columns: usize) -> S
     const HEAD: [&str; 7] =
         ["NAME", ">COMMITS/S", ">WAITING", "WRITER", ">SIZE", ">WAL", "POSITION"];
     let shorten = |row: &[String; 7]| {
-        std::array::from_fn(|at| match at {
+        std::array::from_fn(|column| match column {
             0 => cut(&row[0], name_columns.max(NAME_COLUMNS_MIN)),
-            _ => row[at].clone(),
+            _ => row[column].clone(),
         })
     };
-    table::<N>(std::array::from_fn(|at| HEAD[at]), &rows.iter().map(shorten).collect::<Vec<_>>())
+    table::<N>(
+        std::array::from_fn(|column| HEAD[column]),
+        &rows.iter().map(shorten).collect::<Vec<_>>(),
+    )
 }
 
 /// The sequences that switch the alternate screen (1049) and the cursor (25), from xterm's "Control Sequences".
@@ -222,7 +237,7 @@ impl FullScreen {
         draw(ENTER).map(|_| screen)
     }
 
-    /// Waits until `q` is pressed.
+    /// Waits until `q` is pressed. It never returns if standard input is no terminal, or has ended.
     pub async fn quit_key(&mut self) {
         if self.quit.recv().await.is_none() {
             std::future::pending::<()>().await;
@@ -272,7 +287,7 @@ mod tests {
         let databases = names.map(|name| database(&name, 1, 0)).to_vec();
         let activity = activity(&databases, &[], POLL_INTERVAL);
         let view = ClusterView { status: engine.status(), databases, history: engine.history() };
-        let sample = Sample { view, at: Instant::now(), activity };
+        let sample = Sample { view, taken_at: Instant::now(), activity };
         for columns in [1, 2, 7, 40, 80, 132, 300] {
             for lines in [1, 5, 12, 24, 200] {
                 let page = sample.page(Size { columns, lines });

@@ -2,7 +2,8 @@
 //!
 //! Each function returns one section, and prints nothing. [`cluster`] joins the sections into the output of `status`. The
 //! full-screen commands arrange them in their own way. A *target* is a bucket or a directory that has the backup, and a
-//! database's *position* is its transaction number and checksum.
+//! database's *position* is its transaction number and checksum. In the titles of a table, the prefix `>` aligns the column
+//! to the right.
 
 use std::fmt::Write as _;
 
@@ -36,8 +37,9 @@ pub fn cluster(status: &Status) -> String {
     if !applications.is_empty() {
         text = text + "\n" + &applications;
     }
-    let running = work_in_progress(status);
-    if !(running.is_empty() && status.backups.is_empty() && status.webhooks.is_empty()) {
+    let work = work_in_progress(status);
+    // The next section has single lines: the backup, the webhooks, and whatever is under way or behind.
+    if !(work.is_empty() && status.backups.is_empty() && status.webhooks.is_empty()) {
         text.push('\n');
     }
     text.extend(status.backups.iter().map(backup));
@@ -46,6 +48,7 @@ pub fn cluster(status: &Status) -> String {
         let behind = format_duration(webhook.behind_ms / 1000);
         let _ = writeln!(text, "webhook {}: {behind} behind{failure}", webhook.url);
     }
+    // These are the changes of the membership that are accepted, but not made yet.
     for member in &status.members {
         text.extend(member.waiting.iter().map(|change| change.describe(&member.name) + "\n"));
     }
@@ -61,7 +64,8 @@ pub fn cluster(status: &Status) -> String {
         let _ = writeln!(text, "only this node has the newest content of {path:?}");
     }
     text += &blocks(&status.blocks);
-    text.extend(running.into_iter().map(|line| line + "\n"));
+    text.extend(work.into_iter().map(|line| line + "\n"));
+    // The last section has the versions, and the problems with their remedies.
     let _ =
         writeln!(text, "\nversion: {}, cluster version {}", status.version, status.cluster_version);
     for reason in &status.unfinished_upgrade {
@@ -135,6 +139,7 @@ pub fn members(status: &Status) -> String {
         .map(|member| {
             [
                 member.name.clone(),
+                // The leader has a role of its own, so every other voter is a follower.
                 if member.role == MemberRole::Voter { "follower" } else { member.role.as_str() }
                     .to_owned(),
                 if member.reachable { "reachable" } else { "unreachable" }.to_owned(),
@@ -175,14 +180,15 @@ pub fn safety(status: &Status) -> String {
 /// Returns a table of the applications, with remarks on them and on drained machines. It is empty if there is nothing
 /// to show.
 pub fn applications(status: &Status) -> String {
-    let row = |one: &ApplicationStatus| {
+    let row = |application: &ApplicationStatus| {
+        let standbys = application.standbys.join(",");
         [
-            one.name.clone(),
-            one.state.as_str().to_owned(),
-            or_dash(one.node.as_ref()),
-            or_dash(Some(one.standbys.join(",")).filter(|names| !names.is_empty())),
-            one.options.directory.clone(),
-            or_dash(one.options.address.as_ref()),
+            application.name.clone(),
+            application.state.as_str().to_owned(),
+            or_dash(application.node.as_ref()),
+            or_dash((!standbys.is_empty()).then_some(standbys)),
+            application.options.directory.clone(),
+            or_dash(application.options.address.as_ref()),
         ]
     };
     let rows: Vec<_> = status.applications.iter().map(row).collect();
@@ -190,20 +196,21 @@ pub fn applications(status: &Status) -> String {
     if !rows.is_empty() {
         text = table(["APPLICATION", "STATE", "NODE", "STANDBYS", "DIRECTORY", "ADDRESS"], &rows);
     }
-    for one in &status.applications {
+    for application in &status.applications {
+        let name = &application.name;
         // Only an application that runs on every machine has a list of instances.
-        if one.instances.is_some() {
-            text += &(describe_placement(one) + "\n");
+        if application.instances.is_some() {
+            text += &(describe_placement(application) + "\n");
         }
-        text.extend(describe_problem(one).map(|why| format!("{}: {why}\n", one.name)));
-        let ties: Vec<_> = one.ties().into_iter().map(String::as_str).collect();
+        text.extend(describe_problem(application).map(|why| format!("{name}: {why}\n")));
+        let ties: Vec<_> = application.ties().into_iter().map(String::as_str).collect();
         if !ties.is_empty() {
-            let _ = writeln!(text, "{}: it moves together with {}", one.name, ties.join(", "));
+            let _ = writeln!(text, "{name}: it moves together with {}", ties.join(", "));
         }
-        if !one.proven_on.is_empty() {
-            let _ = writeln!(text, "{}: it has run on {}", one.name, one.proven_on.join(", "));
+        if !application.proven_on.is_empty() {
+            let _ = writeln!(text, "{name}: it has run on {}", application.proven_on.join(", "));
         }
-        text.extend(notes(one).map(|note| note + "\n"));
+        text.extend(notes(application).map(|note| note + "\n"));
     }
     for node in &status.drained {
         let _ = writeln!(text, "{node} is drained; litefs-py app undrain {node} ends that");
@@ -217,10 +224,10 @@ pub fn backup(target: &BackupStatus) -> String {
         (0, None) => "up to date".to_owned(),
         (seconds, _) => format!("{} behind", format_duration(seconds)),
     };
-    let proven = target
+    let last_test = target
         .proven_ms
         .map_or("no test restore yet".to_owned(), |ms| format!("last test restore at {}", utc(ms)));
-    let mut lines = vec![format!("backup to {}: {state}, {proven}\n", target.url)];
+    let mut lines = vec![format!("backup to {}: {state}, {last_test}\n", target.url)];
     lines.extend(target.failure.as_ref().map(|why| format!("  it fails: {why}\n")));
     lines.extend(
         target.drill_failure.as_ref().map(|why| format!("  the last test restore failed: {why}\n")),
@@ -241,12 +248,14 @@ fn progress(snapshot: &SnapshotProgress) -> String {
     if snapshot.bytes == 0 {
         return text;
     }
-    let share = u128::from(snapshot.done) * 100 / u128::from(snapshot.bytes);
-    let _ = write!(text, ", {} of {} ({share} %)", size(snapshot.done), size(snapshot.bytes));
-    let moved = snapshot.done.saturating_sub(snapshot.there_before);
-    let moving = matches!(snapshot.stage, SnapshotStage::Sending | SnapshotStage::Receiving);
-    let rate = moved.saturating_mul(1000).checked_div(snapshot.running_ms).unwrap_or(0);
-    if moving && rate > 0 {
+    let percent = u128::from(snapshot.done) * 100 / u128::from(snapshot.bytes);
+    let _ = write!(text, ", {} of {} ({percent} %)", size(snapshot.done), size(snapshot.bytes));
+    // The bytes that the receiver had before count as done, but not for the rate.
+    let transferred = snapshot.done.saturating_sub(snapshot.there_before);
+    let is_transferring =
+        matches!(snapshot.stage, SnapshotStage::Sending | SnapshotStage::Receiving);
+    let rate = transferred.saturating_mul(1000).checked_div(snapshot.running_ms).unwrap_or(0);
+    if is_transferring && rate > 0 {
         let left = snapshot.bytes.saturating_sub(snapshot.done) / rate;
         let _ = write!(text, ", {}/s, {} left", size(rate), format_duration(left));
     }
@@ -287,17 +296,18 @@ pub fn databases_within(databases: &[DatabaseStatus], columns: usize) -> String 
         return wide;
     }
     let rows: Vec<_> = databases.iter().map(row).collect();
-    let some = rows.iter().map(|[name, position, size, _, _, writer, _]| {
+    let medium_rows = rows.iter().map(|[name, position, size, _, _, writer, _]| {
         [name.clone(), position.clone(), size.clone(), writer.clone()]
     });
-    let some = table(["NAME", "POSITION", ">SIZE", "WRITER"], &some.collect::<Vec<_>>());
-    if fits_width(&some, columns) {
-        return some;
+    let medium = table(["NAME", "POSITION", ">SIZE", "WRITER"], &medium_rows.collect::<Vec<_>>());
+    if fits_width(&medium, columns) {
+        return medium;
     }
-    let few = databases.iter().zip(rows).map(|(database, [name, _, _, _, _, writer, _])| {
-        [name, format!("{:x}", database.position.txid.0), writer]
-    });
-    table(["NAME", ">POSITION", "WRITER"], &few.collect::<Vec<_>>())
+    let narrow_rows =
+        databases.iter().zip(rows).map(|(database, [name, _, _, _, _, writer, _])| {
+            [name, format!("{:x}", database.position.txid.0), writer]
+        });
+    table(["NAME", ">POSITION", "WRITER"], &narrow_rows.collect::<Vec<_>>())
 }
 
 /// Returns whether no line of the text is wider than `columns`.

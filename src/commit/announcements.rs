@@ -1,14 +1,17 @@
 //! Makes a change of a file visible on all nodes as soon as its writer has got the answer.
 //!
-//! Directories and ordinary files are stored in a replicated database, the *tree*. A follower applies a change of it a
-//! moment after the writer got its answer, so a program there could still find the old size of a file that was just
-//! closed. To close that gap, a node *announces* each change to the others while the Raft log commits it. The
-//! announcement lists *keys*, numbers that stand for the names and files that will change. A reader that asks for one
-//! of them waits until its node *shows* the change, that is, until a new reader sees it. Nothing but the freshness of
-//! reads depends on this.
+//! Directories and ordinary files are stored in a replicated database, the *tree*. A follower applies a change of the
+//! tree a moment after the writer got its answer, so a program on the follower could still find the old size of a file
+//! that was just closed. *Announcements* close that gap:
 //!
-//! [`Announcements`] sends announcements and stores the received ones. [`AnnouncedChanges`] compares those with the
-//! tree, for the mount's readers.
+//! 1. While the Raft log commits the change, the writer's node sends the other nodes its *keys*, numbers that stand for
+//!    the names and files that will change ([`Announcements::send`]). The writer waits for their answers too.
+//! 2. Each of those nodes stores the keys ([`Announcements::receive`]).
+//! 3. Before the mount answers a reader, it looks the reader's key up ([`AnnouncedChanges::pending`]). If the key was
+//!    announced, the reader waits until its node *shows* the change, that is, until a new reader of the tree sees it
+//!    ([`AnnouncedChanges::until_shown`]).
+//!
+//! Nothing but the freshness of reads depends on this, so all waits are short, and errors are ignored.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, OnceLock};
@@ -26,7 +29,8 @@ use litefs_py_base::{DatabaseName, NodeId};
 use litefs_py_logic::cluster::Batch;
 use litefs_py_mesh::Call;
 
-/// How long a writer waits for another node's answer. That node may have to wait until its kernel forgets a name.
+/// How long a writer waits for another node's answer. That node answers only when its kernel's cache of the announced
+/// names has expired.
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(150);
 
 /// How long an announcement holds readers back. It needs a limit, because its change may never be committed.
@@ -35,10 +39,11 @@ const LIFETIME: Duration = Duration::from_millis(500);
 /// A change of the files that is on its way through the log.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Announced {
-    /// The transaction of the tree with this TXID.
+    /// The transaction of the tree with this transaction number (TXID).
     Transaction(u64),
-    /// The *records* of a node in an application's directory, up to this number. A record describes one change of
-    /// files, and is logged without a transaction of the tree.
+    /// The changes that `node` has made in an application's directory, up to the one with this `number`. The node that
+    /// runs an application logs each change of its files as a numbered *record*, which is cheaper than a transaction of
+    /// the tree. Readers see the records on top of the tree.
     Records { node: NodeId, directory: String, number: i64 },
 }
 
@@ -49,7 +54,8 @@ struct Announcement {
     until: Instant,
 }
 
-/// Receives the keys of an announcement, and returns until when this node may still show their old values.
+/// Receives the keys of an announcement. Returns until when the kernel may still have their old values in its cache, or
+/// `None` if it has none. The announcement is answered only after that time.
 pub type AnnouncementListener = Box<dyn Fn(&[u64]) -> Option<Instant> + Send + Sync>;
 
 /// The announcements that this node sends and receives.
@@ -72,7 +78,7 @@ impl Announcements {
         now: Instant,
     ) {
         let mut received = self.received.lock();
-        received.retain(|one| one.until > now && !is_shown(&one.change));
+        received.retain(|earlier| earlier.until > now && !is_shown(&earlier.change));
         received.push(Announcement { change, keys, until: now + LIFETIME });
     }
 
@@ -84,13 +90,15 @@ impl Announcements {
         now: Instant,
     ) -> Option<(Announced, Duration)> {
         let received = self.received.lock();
-        let last =
-            received.iter().rfind(|one| one.keys.contains(&key) && !is_shown(&one.change))?;
-        Some((last.change.clone(), last.until.checked_duration_since(now)?))
+        let last = received.iter().rfind(|announcement| {
+            announcement.keys.contains(&key) && !is_shown(&announcement.change)
+        })?;
+        let time_left = last.until.checked_duration_since(now)?;
+        Some((last.change.clone(), time_left))
     }
 
-    /// Sends an announcement to all reachable nodes. The returned task ends when those that usually answer have
-    /// received it. Returns `None` if nothing is sent.
+    /// Sends an announcement to all reachable nodes. The returned task ends when all of them have answered or timed out,
+    /// apart from the `unresponsive` ones. Returns `None` if nothing is sent.
     pub(super) fn send(
         self: &Arc<Self>,
         shared: &Shared,
@@ -120,6 +128,7 @@ impl Announcements {
                 };
             }
         };
+        // The unresponsive nodes get the announcement too, but in tasks that nobody waits for.
         let unresponsive = self.unresponsive.lock().clone();
         for node in nodes.extract_if(.., |node| unresponsive.contains(node)) {
             shared.runtime.spawn(announce_to(node));
@@ -148,8 +157,8 @@ impl<'a> AnnouncedChanges<'a> {
 
     /// Whether a new reader of the tree sees the change.
     pub(crate) fn is_shown(self, change: &Announced) -> bool {
-        let shown = self.catalog.position_of(&DatabaseName::tree()).txid.0;
-        txid_of(self.catalog.shared(), change).is_some_and(|txid| txid <= shown)
+        let shown_txid = self.catalog.position_of(&DatabaseName::tree()).txid.0;
+        txid_of(self.catalog.shared(), change).is_some_and(|txid| txid <= shown_txid)
     }
 
     /// Waits until this node shows the change, but no longer than `timeout`.
@@ -158,6 +167,7 @@ impl<'a> AnnouncedChanges<'a> {
         let catalog = Arc::clone(self.catalog);
         let shown = async move {
             let mut applied = catalog.shared().applied.subscribe();
+            // Wait for further log entries until the change's TXID is known, and then until the tree has reached it.
             loop {
                 if let Some(txid) = txid_of(catalog.shared(), &change) {
                     return Visibility::new(&catalog)
@@ -169,13 +179,13 @@ impl<'a> AnnouncedChanges<'a> {
                 }
             }
         };
-        // The caller reads what this node has, whatever the outcome is.
+        // The wait runs on the daemon's runtime, which has the timer. After a timeout, the caller reads what this node has.
         let _ =
             shared.runtime.spawn(async move { tokio::time::timeout(timeout, shown).await }).await;
     }
 
-    /// Tells the other nodes that a batch of records will change these keys. The future ends when they know, but the
-    /// announcement is sent even if it is dropped.
+    /// Tells the other nodes that a batch of records will change these keys. The future ends when they have answered.
+    /// The announcement is sent even if the future is dropped.
     pub fn announce_batch(self, batch: &Batch, keys: Vec<u64>) -> impl Future<Output = ()> + use<> {
         let shared = self.catalog.shared();
         let change = Announced::Records {
@@ -183,9 +193,9 @@ impl<'a> AnnouncedChanges<'a> {
             directory: batch.directory.clone(),
             number: batch.last_number,
         };
-        let announced = self.announcements.send(shared, change, keys);
-        // It only fails if the node is stopping.
-        async move { drop(OptionFuture::from(announced).await) }
+        let sending = self.announcements.send(shared, change, keys);
+        // The task only fails if the node is stopping.
+        async move { drop(OptionFuture::from(sending).await) }
     }
 }
 
@@ -195,6 +205,7 @@ fn txid_of(shared: &Shared, change: &Announced) -> Option<u64> {
     match change {
         Announced::Transaction(txid) => Some(*txid),
         Announced::Records { node, directory, number } => {
+            // Logged records become visible together with the transaction of the tree on top of which they lie.
             let last = shared.batches.lock().last_record(*node, directory)?;
             (last.number >= *number).then_some(last.tree_txid)
         }

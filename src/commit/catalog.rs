@@ -4,8 +4,8 @@
 //! it. A name can be deleted and created again, and each such life is an *incarnation*. The catalog also keeps two
 //! indexes into the log: the last entry that changed each database ([`LastEntries`]), and the recent [`Deletions`].
 //!
-//! For the leader's table of cluster-wide write locks, the catalog stands for this node as a holder ([`LocalHolder`]).
-//! It asks each database's *gate*, the state machine with its locks.
+//! The catalog also answers the leader's questions about the cluster-wide write locks that this node holds
+//! ([`LocalHolder`]). It passes them on to each database's *gate*, the state machine with that database's locks.
 
 use std::collections::{BTreeMap, HashMap};
 use std::ops::Bound;
@@ -24,23 +24,26 @@ use litefs_py_logic::cluster::{State, Ticket};
 use litefs_py_logic::gate;
 use litefs_py_store::{self as store, DiskRwLock, Store, StoreError, off_worker};
 
-/// Owns the store and its databases. A name has at most one database at a time.
+/// Owns the store, which manages the databases' files on disk, and the objects of all databases. A name has at most one
+/// database at a time.
 ///
-/// The lock of the names is taken before a database's mutex. No database owns the catalog.
+/// `by_name` is locked before a database's mutex. No database owns the catalog.
 pub struct Catalog {
+    /// The parts of the node that all databases use.
     shared: Arc<Shared>,
     store: Store,
     by_name: DiskRwLock<BTreeMap<DatabaseName, Arc<Database>>>,
+    /// See [`Self::lagging`].
     lagging: Arc<LaggingDatabases<Database>>,
     last_entries: LastEntries,
     deletions: Deletions,
-    /// The log is replayed, so a new database is open to applications at once.
+    /// The replay of the log at the start is over, so a new database is open to applications at once.
     serving: AtomicBool,
 }
 
 impl Catalog {
-    /// `found` has the databases that were in the store at the start.
-    pub fn new(shared: &Arc<Shared>, store: Store, found: Vec<Arc<store::Database>>) -> Self {
+    /// `existing` has the databases that were in the store at the start.
+    pub fn new(shared: &Arc<Shared>, store: Store, existing: Vec<Arc<store::Database>>) -> Self {
         let catalog = Self {
             shared: Arc::clone(shared),
             store,
@@ -50,11 +53,11 @@ impl Catalog {
             deletions: Deletions::default(),
             serving: AtomicBool::new(false),
         };
-        for store in found {
-            let name = store.name().clone();
-            let incarnation = store.incarnation();
-            let visible = store.applied().index;
-            catalog.adopt(catalog.new_database(store, name, incarnation, visible));
+        for files in existing {
+            let name = files.name().clone();
+            let incarnation = files.incarnation();
+            let applied_index = files.applied().index;
+            catalog.adopt(catalog.new_database(files, name, incarnation, applied_index));
         }
         catalog
     }
@@ -75,20 +78,22 @@ impl Catalog {
         &self.deletions
     }
 
-    /// The databases whose readers may lag behind the log. Looking only at these matters on a node with thousands.
+    /// The databases whose readers may not see all applied log entries yet. A caller that waits for those entries checks
+    /// only these databases, because a node may have thousands.
     pub fn lagging(&self) -> Vec<Arc<Database>> {
         self.lagging.all()
     }
 
-    /// Builds a database around the store's files, without adding it. `visible` is the index of their last log entry.
+    /// Builds a database around its files, without adding it to the catalog. `applied_index` is the last log entry that
+    /// the files have. `incarnation` is `None` if nothing was committed to the database yet.
     pub fn new_database(
         &self,
-        store: Arc<store::Database>,
+        files: Arc<store::Database>,
         name: DatabaseName,
         incarnation: Option<Incarnation>,
-        visible: u64,
+        applied_index: u64,
     ) -> Arc<Database> {
-        Database::new(&self.shared, &self.lagging, store, name, incarnation, visible)
+        Database::new(&self.shared, &self.lagging, files, name, incarnation, applied_index)
     }
 
     pub fn all(&self) -> Vec<Arc<Database>> {
@@ -128,7 +133,7 @@ impl Catalog {
         })
     }
 
-    /// Adds a database to those that are served.
+    /// Adds a database to the catalog, in place of any other of the same name.
     pub fn adopt(&self, database: Arc<Database>) {
         let name = database.name.clone();
         self.last_entries.note(&name, database.store().applied().index);
@@ -149,8 +154,9 @@ impl Catalog {
         if let Some(database) = names.get(name) {
             return Ok(Arc::clone(database));
         }
-        let slot = off_worker(|| self.store.create_slot(name))?;
-        let database = self.new_database(slot, name.clone(), None, 0);
+        // `off_worker` is tokio's `block_in_place`, for work that may wait for the disk.
+        let files = off_worker(|| self.store.create_slot(name))?;
+        let database = self.new_database(files, name.clone(), None, 0);
         if self.serving.load(Ordering::Acquire) {
             off_worker(|| database.begin_to_serve())?;
         }
@@ -158,11 +164,12 @@ impl Catalog {
         Ok(database)
     }
 
-    /// Serves a database that arrived in a snapshot. Returns false if the name has been taken meanwhile.
+    /// Adds a database that arrived in a snapshot as of `entry`, and opens it to applications if the node is serving.
+    /// Returns false, and does nothing, if the name has been taken meanwhile.
     pub fn adopt_new(
         &self,
         name: &DatabaseName,
-        store: &Arc<store::Database>,
+        files: &Arc<store::Database>,
         incarnation: Incarnation,
         entry: EntryId,
     ) -> Result<bool, StoreError> {
@@ -170,8 +177,8 @@ impl Catalog {
         if names.contains_key(name) {
             return Ok(false);
         }
-        let store = Arc::clone(store);
-        let database = self.new_database(store, name.clone(), Some(incarnation), entry.index);
+        let files = Arc::clone(files);
+        let database = self.new_database(files, name.clone(), Some(incarnation), entry.index);
         if self.serving.load(Ordering::Acquire) {
             database.begin_to_serve()?;
         }
@@ -192,7 +199,9 @@ impl Catalog {
     pub fn withdraw(&self, name: &DatabaseName) -> Option<Arc<Database>> {
         let database = self.by_name.write().remove(name)?;
         self.last_entries.forget(name);
+        // A transaction that would create this database may still be committed. It has to be applied from the log then.
         self.shared.proposer.time_out_creations(name);
+        // This only marks the object as deleted.
         database.delete();
         Some(database)
     }
@@ -212,7 +221,8 @@ impl LocalHolder for Catalog {
     fn recall(&self, term: u64, database: &DatabaseName, ticket: Ticket) {
         match self.find(database) {
             Some(database) => database.step(gate::Event::Recalled { ticket, term }),
-            // The database was deleted meanwhile. A node that creates it again must not wait for this one.
+            // The database was deleted meanwhile. The lock is released, so that a node that creates the name again does
+            // not wait for it.
             None => send_release(&self.shared, database, term, ticket),
         }
     }
@@ -225,10 +235,9 @@ impl LocalHolder for Catalog {
         self.all()
             .into_iter()
             .filter_map(|database| {
-                Some((
-                    database.name.clone(),
-                    database.state().lock().gate.report_to_new_leader(term)?,
-                ))
+                // This yields nothing unless this node holds the database's lock, which then belongs to `term`.
+                let ticket = database.state().lock().gate.report_to_new_leader(term)?;
+                Some((database.name.clone(), ticket))
             })
             .collect()
     }
@@ -239,7 +248,7 @@ pub fn serve_when_ready(database: &Arc<Database>) -> Result<(), StoreError> {
     while !database.begin_to_serve()? {
         database.state().wait_until_replayed();
     }
-    // Applying goes on for as long as entries arrive, so this thread must not do it.
+    // Entries that have arrived since are applied on another thread, because that goes on for as long as more arrive.
     database.apply_in_background();
     Ok(())
 }
@@ -265,21 +274,23 @@ impl LastEntries {
         self.0.lock().remove(name);
     }
 
-    /// Replaces all entries with those of a snapshot. `applied` moves to the snapshot before anybody can read them.
+    /// Replaces all indexes with those of a snapshot's `state`, and sets the node's last `applied` entry to the
+    /// snapshot's. Both happen under the lock, so that nobody reads the new indexes together with the old `applied`.
+    // RENAME take_state -> replace_from_snapshot
     pub fn take_state(&self, state: &State, applied: &watch::Sender<EntryId>) {
         let mut known = self.0.lock();
         known.clear();
-        known.extend(state.databases().map(|(name, at)| (name.clone(), at.index)));
+        known.extend(state.databases().map(|(name, database)| (name.clone(), database.index)));
         applied.send_replace(state.applied());
     }
 }
 
-/// Remembers the deletions of databases that the *tree*, the internal database of directories and files, may not have
-/// caught up with.
+/// Remembers recent deletions of databases, so that a deleted database does not reappear as an empty file.
 ///
-/// A deletion takes effect when the log is applied, while the tree's earlier transactions may still be queued. Until
-/// the tree's readers see them, it has an empty file where the database was. So a lookup of that name waits for the
-/// tree.
+/// The mount's directories and ordinary files are stored in an internal database, the *tree*, which has an empty file in
+/// the place of each database. The catalog drops a database as soon as the log entry with its deletion is applied. But
+/// the tree's earlier transactions may still be queued then, and until its readers see them, they find that empty file.
+/// So a lookup of the name waits until the tree has caught up with the index that is remembered here.
 #[derive(Default)]
 pub struct Deletions(Mutex<DeletionIndexes>);
 
@@ -287,7 +298,7 @@ pub struct Deletions(Mutex<DeletionIndexes>);
 struct DeletionIndexes {
     /// The index of the last entry that deleted a database.
     last_index: u64,
-    /// The index of each recent deletion. For those that are not listed, the tree has all earlier entries.
+    /// The index of each deletion that the tree may not have caught up with.
     recent: BTreeMap<DatabaseName, u64>,
 }
 
@@ -295,6 +306,7 @@ impl Deletions {
     /// Records a deletion by the entry `index`. Call it before the database is removed. `tree_shows` says whether the
     /// tree's readers see all entries up to an index, and is called without the lock.
     pub fn note(&self, name: &DatabaseName, index: u64, tree_shows: impl FnOnce(u64) -> bool) {
+        // If the tree has caught up with the previous deletion, none of the earlier ones has to be remembered.
         let is_caught_up = tree_shows(self.last_index());
         let mut known = self.0.lock();
         if is_caught_up {

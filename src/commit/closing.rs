@@ -5,9 +5,14 @@
 //! begin. In a restart, the mount survives and the next daemon continues the open transactions, except those with a
 //! rollback journal, whose changes are in this daemon's memory.
 //!
-//! [`Closing`] has the steps, which the node calls in turn. [`Admission`] has the flags that lock requests check, which
-//! also keep writers off a read-only node. The *gate* of a database is the state machine with its locks, and its `hold`
-//! describes the holder of the write lock.
+//! The node calls the methods of [`Closing`]. For a stop, it calls [`Closing::close_to_writers`]. For a restart, it calls
+//! [`Closing::prepare_restart`], [`Closing::give_back_unused_locks`] and [`Closing::until_decided`]. When the mount has
+//! ended, [`Closing::make_applied_durable`] syncs the databases. [`Admission`] has the flags that lock requests check,
+//! which also keep writers off a read-only node.
+//!
+//! The *gate* of a database is the state machine with its locks. The gate's `hold` describes the local program that has
+//! SQLite's write lock, if there is one. Its `cluster` says whether this node has the cluster-wide write lock, which a
+//! node keeps between transactions.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -67,13 +72,14 @@ impl<'a> Closing<'a> {
     /// next daemon. It blocks the thread.
     pub fn give_back_unused_locks(self) {
         for database in self.catalog.all() {
-            let (cluster, is_used) = {
+            let (cluster_lock, is_used) = {
                 let gate = &database.state().lock().gate;
                 (gate.cluster, gate.hold.is_some())
             };
-            if let ClusterLock::Held(held) = cluster
+            if let ClusterLock::Held(held) = cluster_lock
                 && !is_used
             {
+                // Acting as if the leader had recalled the lock makes the gate release it.
                 self.catalog.recall(held.term, &database.name, held.ticket);
             }
         }
@@ -101,36 +107,41 @@ impl<'a> Closing<'a> {
     /// The error of the first database that failed. The others are made durable nevertheless.
     pub fn make_applied_durable(self, limit: Duration) -> Result<(), StoreError> {
         let shared = self.catalog.shared();
+        // These are the write-behind commits, which have returned to their programs although no quorum has them yet.
         shared.pending.sync_to_disk();
         let up_to = *shared.applied.borrow();
         let deadline = Instant::now() + limit;
-        // The stop may have cancelled the applying of a large transaction, and such a database gets no further.
-        let goes_on = |database: &Arc<Database>| !shared.work.was_ended(&database.name);
+        // The stop may have cancelled the applying of a large transaction. Such a database gets no further, so it is
+        // not waited for.
+        let was_cancelled = |database: &Arc<Database>| shared.work.was_ended(&database.name);
+        // Wait until each database has written its queued entries into its files.
         for database in &self.catalog.all() {
             while !database.state().shows(up_to.index)
-                && goes_on(database)
+                && !was_cancelled(database)
                 && Instant::now() < deadline
             {
                 std::thread::sleep(POLL_INTERVAL);
             }
         }
+        // Let no further entry begin, and wait for those that are being applied.
         shared.stopped.store(true, Ordering::Release);
         let deadline = Instant::now() + LAST_ENTRY_TIMEOUT;
         let mut databases = self.catalog.all();
         for database in &databases {
             while database.state().lock().gate.is_applying()
-                && goes_on(database)
+                && !was_cancelled(database)
                 && Instant::now() < deadline
             {
                 std::thread::sleep(POLL_INTERVAL);
             }
         }
-        // The files of the cancelled ones stay as after a crash, and the next start recovers them.
-        databases.retain(goes_on);
+        // Sync the files. Those of the cancelled databases stay as after a crash, and the next start recovers them.
+        databases.retain(|database| !was_cancelled(database));
         all_durable(&databases, up_to)
     }
 
-    /// Whether a proposal lacks its verdict, write-behind has commits to send, or somebody holds a write lock.
+    /// Whether a proposal lacks its verdict, a write-behind commit has not reached a quorum, or a program has a write
+    /// lock.
     fn somebody_writes(self) -> bool {
         self.catalog.shared().proposer.in_flight() > 0
             || self.catalog.shared().pending.age().is_some()
@@ -149,7 +160,7 @@ pub struct Admission {
     left_requests: Mutex<Vec<Reply<()>>>,
     /// The node is a learner: it replicates, and its applications only read.
     read_only: AtomicBool,
-    /// The cluster has been used with both replication engines, the built-in one and LiteFS, so nobody may write.
+    /// Nobody may write, because the cluster was found to run both replication engines, the built-in one and LiteFS.
     suspended: AtomicBool,
 }
 
@@ -159,7 +170,7 @@ impl Admission {
         self.closing.store(true, Ordering::Release);
     }
 
-    /// Notes that the next daemon is about to take over. See [`Self::leaves`].
+    /// Notes that the next daemon is about to take over. See [`Self::is_for_next_daemon`].
     pub fn begin_restart(&self) {
         self.restarting.store(true, Ordering::Release);
     }
@@ -189,6 +200,7 @@ impl Admission {
 
     /// Whether this request is left for the next daemon to answer. A transaction with a rollback journal must not begin
     /// during a restart, because its changes would be in the memory of the daemon that ends.
+    // RENAME leaves -> is_for_next_daemon
     pub fn leaves(&self, request: LockRequest) -> bool {
         self.restarting.load(Ordering::Acquire)
             && request.file == LockFile::Database
@@ -196,6 +208,7 @@ impl Admission {
     }
 
     /// Keeps a request unanswered until this daemon ends.
+    // RENAME leave -> leave_unanswered
     pub fn leave(&self, reply: Reply<()>) {
         self.left_requests.lock().push(reply);
     }

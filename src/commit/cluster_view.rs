@@ -1,15 +1,17 @@
 //! [`ClusterView`], the interface through which the code for directories and ordinary files (the crate `files`) uses
 //! its node and the cluster. Nearly every method forwards to [`Shared`], of which that crate needs no other part.
 //!
-//! Directories and files are stored in a replicated database, the *tree*. The methods use these further terms:
+//! Directories and files are stored in a replicated database, the *tree*. Normally each change of a file is a
+//! transaction of the tree. The later methods here serve two shortcuts for an application that runs on one node at a
+//! time. That node is the only writer of the application's directory, for a period that is identified by a number, the
+//! *epoch*.
 //!
-//! - A *grant* is the right of one node to run an application, and the *epoch* is the grant's number. While the
-//!   application runs, that node is the *sole writer* of its directory.
-//! - The sole writer logs each change of files as a *record*, and one log entry has a *batch* of them. Readers see the
-//!   records on top of the tree, until a later transaction *folds* them into it.
-//! - With write-behind, a commit is *pending*: it has returned before a quorum has it. The *output gate* then holds the
-//!   application's network output until a quorum has all earlier changes. Those include *drafts*, the writes to open
-//!   files that only this node has so far.
+//! - **Records.** The node describes each change of a file in a small *record*, and puts a *batch* of records into one
+//!   Raft log entry. Readers see the logged records on top of the tree, until a later transaction writes them into the
+//!   tree, which is called *folding* them.
+//! - **Write-behind.** A COMMIT returns before a quorum has it, and is *pending* until then. So that no client learns of
+//!   a change that may still be lost, the application's network output is held back until a quorum has all earlier
+//!   changes. Those include the *drafts*, the writes to open files that only this node has so far.
 
 use std::io;
 use std::sync::atomic::Ordering;
@@ -54,7 +56,8 @@ impl<'a> ClusterView<'a> {
         self.shared.group.quorum_set()
     }
 
-    /// The nodes of which a quorum has to store what this node writes now.
+    /// The nodes of which a quorum has to store what this node writes now. This is [`Self::quorum_set`], unless the node
+    /// is one of two and works alone, with the vote of their tie-breaker.
     pub fn write_quorum_set(self) -> QuorumSet {
         self.shared.group.write_quorum_set()
     }
@@ -69,13 +72,14 @@ impl<'a> ClusterView<'a> {
         self.shared.has_recent_quorum()
     }
 
-    /// Fails unless a quorum answers now. A call that keeps a directory locked asks this before it proposes its change,
-    /// so that it does not block the directory during an outage. It can be awaited on any executor.
+    /// Fails unless a quorum answers now. The kernel keeps a directory locked during a call such as `rename`, so such a
+    /// call asks this before it proposes its change. It then fails during an outage, instead of blocking the directory.
+    /// It can be awaited on any executor.
     pub async fn confirm_quorum(self) -> Result<(), TransferError> {
         self.shared.confirm_quorum().await
     }
 
-    /// Finds out whether a process that waits for a quorum has been killed.
+    /// The watcher that finds out whether a process that waits for a quorum has been killed.
     pub fn callers(self) -> &'a Callers {
         &self.shared.callers
     }
@@ -97,7 +101,8 @@ impl<'a> ClusterView<'a> {
         &self.shared.runtime
     }
 
-    /// Makes the log's commit index durable, so that no file gets ahead of what the log replays. It blocks the thread.
+    /// Syncs the log's commit index to disk, so that after a power loss no file has a change that the log does not
+    /// replay. It blocks the thread.
     pub fn sync_committed_mark(self) -> io::Result<()> {
         self.shared.group.sync_committed_mark()
     }
@@ -107,13 +112,13 @@ impl<'a> ClusterView<'a> {
         Arc::clone(&self.shared.applications.borrow())
     }
 
-    /// The epoch in which this node is the sole writer at this path, or `None` if it is not.
+    /// The current epoch if this node is the only writer at this path, or `None` if it is not.
     pub fn own_epoch(self, path: &[u8]) -> Option<u64> {
         self.shared.own_epoch(path)
     }
 
-    /// Holds back the tree's next changes until the kernel's cache of names has expired. Call it when this node stops
-    /// being the sole writer of a name, which the kernel may have cached on that assumption.
+    /// Delays the applying of the tree's next changes until the kernel's cache of names has expired. While this node is
+    /// the only writer of a directory, the kernel may cache its names. Call this when other nodes can change them again.
     pub fn delay_tree_for_kernel_cache(self) {
         self.shared.delay_tree_for_kernel_cache();
     }
@@ -123,17 +128,18 @@ impl<'a> ClusterView<'a> {
         self.shared.batches.generation()
     }
 
-    /// The batches after the log entry `index` that belong on top of the tree at the transaction `tree`. Returns `None`
-    /// if the tree is too old for them.
-    pub fn batches_on(self, tree: Txid, index: u64) -> Option<Vec<Arc<LoggedBatch>>> {
-        self.shared.batches.lock().shown_on(tree.0, index)
+    /// The batches after the log entry `after_index` that a reader has to put on top of the tree as of the transaction
+    /// `tree_txid`. Returns `None` if that state of the tree is too old, because it lacks batches that this node has
+    /// dropped since. The reader then has to begin again with the newest state.
+    pub fn batches_on(self, tree_txid: Txid, after_index: u64) -> Option<Vec<Arc<LoggedBatch>>> {
+        self.shared.batches.lock().shown_on(tree_txid.0, after_index)
     }
 
-    /// The batches that the cluster's state still has. It first forgets those that the tree has folded by the
-    /// transaction `tree`.
-    pub fn unfolded_batches(self, tree: Txid) -> Vec<Arc<LoggedBatch>> {
+    /// The logged batches that no transaction has folded yet. As a side effect, this drops the batches from memory that
+    /// the tree contains as of `tree_txid`, which has to be a transaction that this node's readers see.
+    pub fn unfolded_batches(self, tree_txid: Txid) -> Vec<Arc<LoggedBatch>> {
         let mut batches = self.shared.batches.lock();
-        batches.drop_folded(tree.0);
+        batches.drop_folded(tree_txid.0);
         batches.in_state()
     }
 
@@ -146,23 +152,25 @@ impl<'a> ClusterView<'a> {
             .map_or(0, |last| last.number)
     }
 
-    /// Sets where the queues that send the applications' changes find the records. Only the first call counts.
+    /// Registers the store of this node's records, from which they are taken to be sent to the log. Only the first call
+    /// counts.
     pub fn set_record_store(self, store: Weak<dyn RecordStore>) {
         let _ = self.shared.pending.context.record_store.set(store);
     }
 
-    /// Sets where the output gate finds the drafts. Only the first call counts.
+    /// Registers the object that commits the drafts when held output waits for them. Only the first call counts.
     pub fn set_draft_source(self, source: Weak<dyn DraftSource>) {
         let _ = self.shared.pending.context.draft_source.set(source);
     }
 
-    /// Counts a write to the open file at this path, if its application has an output gate. Call it with the draft's
-    /// lock.
+    /// Counts a write to the open file at this path, so that later output of its application waits for that write. It
+    /// does nothing unless the application's output is held back. Call it with the lock of the file's draft.
     pub fn add_draft_write(self, path: &[u8]) {
-        if let Some(changes) =
-            self.own_epoch(path).and_then(|epoch| self.shared.pending.counted_queue(epoch))
+        // An epoch has a counted queue only if its application's output is held back.
+        if let Some(epoch) = self.own_epoch(path)
+            && let Some(queue) = self.shared.pending.counted_queue(epoch)
         {
-            changes.add_draft_write();
+            queue.add_draft_write();
         }
     }
 
@@ -181,8 +189,9 @@ impl<'a> ClusterView<'a> {
         self.shared.commit_pending(path, timeout).await
     }
 
-    /// Sends these records, and returns whether all of them are committed, or set aside because their epoch has ended.
-    /// It can be awaited on any executor.
+    /// Sends these records to the log, and returns whether all of them are decided. A record is decided when it is
+    /// committed, or when its epoch has ended and it was moved out of the cluster's data. It can be awaited on any
+    /// executor.
     pub async fn commit_records(
         self,
         records: &[UncommittedRecords],
@@ -190,18 +199,18 @@ impl<'a> ClusterView<'a> {
         self.shared.commit_records(records).await
     }
 
-    /// Runs `add`, which makes a record of this epoch, in order with the application's pending commits. The argument of
-    /// `add` says whether the record follows a pending commit.
+    /// Calls `add`, which makes a record of this epoch. If the application's output is held back, the record is also
+    /// counted, in order with the pending commits. The argument of `add` says whether a pending commit precedes the record.
     pub fn add_record<T>(self, epoch: u64, add: impl FnOnce(bool) -> T) -> T {
-        let Some(changes) = self.shared.pending.counted_queue(epoch) else {
+        let Some(queue) = self.shared.pending.counted_queue(epoch) else {
             let follows_commit = false;
             return add(follows_commit);
         };
-        changes.add_record(add)
+        queue.add_record(add)
     }
 
-    /// Sets the function that says whether a process has lost a file lock, and so must not commit. Only the first call
-    /// counts.
+    /// Sets the function that says whether a process has lost an `flock` or `fcntl` lock, which another node may have by
+    /// now. Such a process must not commit. Only the first call counts.
     pub fn set_lost_lock_check(self, lost_locks: LostLockCheck) {
         self.shared.set_lost_lock_check(lost_locks);
     }

@@ -1,8 +1,12 @@
 //! `litefs-py run`, which runs an application's guard by hand, and the helper commands that every guard uses.
 //!
 //! A *guard* is the process that supervises one application on one machine. It starts the application only while the
-//! cluster has given this machine the *grant*, the right to run it. The logic is in the crate `guard`, which reaches
-//! the node through [`ApiNode`]. `litefs-py app guard` shares [`open_guard_process`] and [`serve`] with this command.
+//! cluster has given this machine the *grant*, the right to run it. The application's *payload* is what runs: a command,
+//! systemd units or a Compose project. The logic is in the crate `guard`, which reaches the node through [`ApiNode`].
+//!
+//! Usually an application is added to the cluster with `litefs-py app add`, which stores its *definition* for all
+//! machines and manages its updates (*releases*). Its guards then run as `litefs-py app guard`, which shares
+//! [`open_guard_process`] and [`serve`] with this command. `litefs-py run` takes everything from its command line.
 //!
 //! The helper commands are hidden:
 //!
@@ -33,7 +37,7 @@ use node::ApiNode;
 
 /// The arguments of `litefs-py run`.
 #[derive(Debug, clap::Args)]
-#[command(group = clap::ArgGroup::new("payload").required(true), mut_args = hide_options_of_definition)]
+#[command(group = clap::ArgGroup::new("payload").required(true), mut_args = hide_options_of_app_add)]
 pub struct Args {
     /// The name of the application.
     name: String,
@@ -46,8 +50,9 @@ pub struct Args {
     command: Vec<OsString>,
 }
 
-/// Hides the options that only `app add` takes. They are still parsed, so that the error can say what to use instead.
-fn hide_options_of_definition(argument: clap::Arg) -> clap::Arg {
+/// Hides the options that only `app add` takes, which `OF_DEFINITION` lists. They are still parsed, so that the error can
+/// say what to use instead.
+fn hide_options_of_app_add(argument: clap::Arg) -> clap::Arg {
     let is_hidden = argument.get_long().is_some_and(|name| Options::OF_DEFINITION.contains(&name));
     if is_hidden { argument.hide(true) } else { argument }
 }
@@ -58,6 +63,7 @@ pub struct WatchdogArgs {
     // The soft limit of open files for the application.
     #[arg(long)]
     open_files: Option<u64>,
+    // Whether to run the whole application, a further instance of it, or only the command that prepares a release.
     #[arg(long, value_parser = from_json::<Task>)]
     task: Task,
     /// Run what the guard of this application has installed, instead of a command.
@@ -66,10 +72,13 @@ pub struct WatchdogArgs {
     // The socket on which the commands of `app exec` arrive.
     #[arg(long)]
     exec_socket: Option<PathBuf>,
+    // How to start the application's process.
     #[command(flatten)]
     launch: guard::Launch,
+    // For a test clone of an application: the files and the network that it gets in place of the original's.
     #[arg(long, value_parser = from_json::<Isolation>)]
     isolation: Option<Isolation>,
+    // The command to run, unless `--application` is given.
     #[arg(last = true)]
     command: Vec<OsString>,
 }
@@ -85,7 +94,8 @@ fn from_json<T: serde::de::DeserializeOwned>(text: &str) -> serde_json::Result<T
     serde_json::from_str(text)
 }
 
-/// The arguments of `run-permit`.
+/// The arguments of `run-permit`. A guard that was started by hand passes `--until-forgotten`, and the guard of an added
+/// application passes `--application`. The value of either is the application's name.
 #[derive(Debug, clap::Args)]
 pub struct PermitArgs {
     // The permit, a file that exists only while this machine has the grant.
@@ -170,7 +180,7 @@ pub async fn serve(
     Box::pin(guard::run(settings, process, || tracing::info!("{ready}"))).await
 }
 
-/// Runs `run-watchdog`. Its *payload* is what the application consists of: a command, systemd units or a Compose project.
+/// Runs `run-watchdog`.
 pub fn run_watchdog(args: &WatchdogArgs) -> Result<(), Failure> {
     // If this fails, the application only has a higher limit than it was meant to have.
     let _ = setrlimit(
@@ -208,17 +218,11 @@ pub fn run_exec(ExecArgs { running }: &ExecArgs) -> Result<(), Failure> {
     })
 }
 
-/// Runs `run-permit`, which succeeds if the service may start. It is the service's `ExecCondition`, and systemd skips the
-/// start if that exits with a code from 1 to 254 (`systemd.service(5)`).
+/// Runs `run-permit`, which succeeds if the service may start, and prepares that start. It is the service's
+/// `ExecCondition`, and systemd skips the start if that exits with a code from 1 to 254 (`systemd.service(5)`).
 pub fn check_permit(args: &PermitArgs) -> Result<(), Failure> {
-    let is_forgotten = |name: &String| {
-        let asked = block_on(async {
-            let client = args.target.client().await?;
-            client.send(&Barrier { timeout: Timeout::DEFAULT }).await?;
-            Ok(client.send(&GetApplication { name: name.clone(), after: None }).await)
-        });
-        matches!(asked, Ok(Err(ClientError::Refused { code: StatusCode::NOT_FOUND, .. })))
-    };
+    // While a new release is tested, a firewall keeps clients away from it. Its rules name the service's control group,
+    // which exists only from now on, so the start waits until the guard has updated them.
     if let Some(name) = &args.application {
         guard::holding::await_firewall(name).map_err(|error| {
             Failure::new(Exit::OsError, format!("cannot ask the guard of {name}: {error}"))
@@ -226,22 +230,39 @@ pub fn check_permit(args: &PermitArgs) -> Result<(), Failure> {
     }
     let why = "this service belongs to litefs-py run, and this is not its active machine; use litefs-py app";
     let may_start = guard::is_permitted(&args.permit)
-        || args.until_forgotten.as_ref().is_some_and(is_forgotten);
+        || args.until_forgotten.as_ref().is_some_and(|name| is_removed(&args.target, name));
     if !may_start {
         return Err(Failure::new(Exit::NoPermission, why));
     }
-    // Record the versions of the service's packages, which fails if they are older than those that have run this data.
-    // A service with a root directory of its own cannot see the payload, and its guard then records them a little
-    // later.
-    let payload =
-        args.application.as_deref().and_then(|name| Payload::installed(name).ok().flatten());
-    Ok(payload.iter().try_for_each(Payload::record_software)?)
+    // Record the versions of the service's packages beside the application's data. That fails if a package is older than
+    // the recorded one, which may have migrated the data. A service with `RootDirectory=` cannot read the guard's file
+    // that describes the payload. It skips this step, and the guard records the versions a little later.
+    if let Some(name) = &args.application
+        && let Ok(Some(payload)) = Payload::installed(name)
+    {
+        payload.record_software()?;
+    }
+    Ok(())
+}
+
+/// Returns whether the cluster has no application of this name, so that its service needs no permit any more. It is false
+/// if the node cannot be asked.
+fn is_removed(target: &Target, name: &str) -> bool {
+    let is_unknown = block_on(async {
+        let client = target.client().await?;
+        // The barrier makes the node catch up with the cluster, so that its answer is not stale.
+        client.send(&Barrier { timeout: Timeout::DEFAULT }).await?;
+        let answer = client.send(&GetApplication { name: name.to_owned(), after: None }).await;
+        Ok(matches!(answer, Err(ClientError::Refused { code: StatusCode::NOT_FOUND, .. })))
+    });
+    is_unknown.unwrap_or(false)
 }
 
 /// Runs `litefs-py cleanup`, which also removes the guard's firewall rules.
 pub fn clean_up(CleanupArgs { name }: &CleanupArgs) -> Result<(), Failure> {
-    let cleaned = guard::clean_up(name).map(|()| guard::holding::remove_firewall(name));
-    cleaned.map_err(|error| {
+    guard::clean_up(name).map_err(|error| {
         Failure::new(Exit::OsError, format!("cannot clean up after {name}: {error}"))
-    })
+    })?;
+    guard::holding::remove_firewall(name);
+    Ok(())
 }

@@ -93,26 +93,22 @@ pub fn run(args: &Args) -> Result<(), Failure> {
     let mut progress = StatusLine::default();
     while let Some(version) = version_of(&args.file) {
         let is_current = || version_of(&args.file) == Some(version);
-        // The boolean says whether to go on.
-        let followed = read(&args.file).and_then(|seed| {
-            if seed.has_expired() && args.config.exists() {
+        let followed = match read(&args.file) {
+            Ok(seed) if seed.has_expired() && args.config.exists() => {
                 progress.report("done: the seed has expired");
-                return Ok(false);
+                break;
             }
-            follow(args, seed, &mut progress, is_current).map(|()| true)
-        });
-        match followed {
-            Ok(true) => {}
-            Ok(false) => break,
-            Err(failure) => {
-                progress.report(&failure.message);
-                std::thread::sleep(2 * POLL_INTERVAL);
-            }
+            Ok(seed) => follow(args, seed, &mut progress, is_current),
+            Err(failure) => Err(failure),
+        };
+        if let Err(failure) = followed {
+            progress.report(&failure.message);
+            std::thread::sleep(2 * POLL_INTERVAL);
         }
     }
     if let Ok(config) = load_config(&args.config) {
-        // Nothing will be added any more, so the list of applications that are still to be added is cleared. The
-        // directory may be gone.
+        // The node reports the applications in this list as not added yet (see `add_applications`). Nothing will be
+        // added any more, so the list is cleared. An error is ignored, because the directory may be gone.
         let _ = not_added::write(&config.data_dir, &NotAdded::new());
     }
     Ok(())
@@ -144,6 +140,7 @@ fn follow(
         return Err(Failure::new(Exit::Data, why));
     }
     let local = Arc::new(LocalMachine::new(seed, SeedOrigin::File, machine, &args.config)?);
+    // A thread answers the other machines until this is dropped.
     let _listening = local.listen()?;
     let mut is_done = false;
     while is_current() && !local.seed.has_expired() {
@@ -165,11 +162,11 @@ fn follow(
 
 /// Finds this machine in the seed: by the name in its configuration, by `--name`, or else by its MAC or IP address.
 fn find_local_machine(args: &Args, seed: &Seed) -> Result<Machine, Failure> {
-    let configured = args.config.exists().then(|| load_config(&args.config)).transpose()?;
-    let Some(name) = configured.map(|it| it.node.name).or_else(|| args.name.clone()) else {
+    let config = if args.config.exists() { Some(load_config(&args.config)?) } else { None };
+    let Some(name) = config.map(|config| config.node.name).or_else(|| args.name.clone()) else {
         return Ok(machine::identify(seed)?.clone());
     };
-    let entry = seed.machines.iter().find(|one| one.name == name).cloned();
+    let entry = seed.machines.iter().find(|machine| machine.name == name).cloned();
     entry.ok_or_else(|| {
         Failure::new(
             Exit::Data,
@@ -183,17 +180,19 @@ fn set_up_machine(seed: &Seed, machine: &Machine) -> Result<(), Failure> {
     let failed = |what: &str, error: &dyn std::fmt::Display| {
         Failure::new(Exit::OsError, format!("cannot {what}: {error}"))
     };
-    if machine::configure(seed, machine, Path::new("/"))? {
+    let has_network_changed = machine::configure(seed, machine, Path::new("/"))?;
+    if has_network_changed {
         tool::output(tool::command("networkctl").arg("reload"))
-            .map_err(|it| failed("set the address", &it))?;
+            .map_err(|error| failed("set the address", &error))?;
     }
     rustix::system::sethostname(machine.name.as_bytes())
-        .map_err(|it| failed("set the host name", &it))
+        .map_err(|error| failed("set the host name", &error))
 }
 
 /// Takes the next step. Returns what the machine waits for, or `None` if nothing is left.
 fn advance(local: &LocalMachine, progress: &mut StatusLine) -> Result<Option<String>, Failure> {
     if local.state().map_err(|why| Failure::new(Exit::Config, why))? == State::Blank {
+        // `enter` founds or joins the cluster, which writes the node's configuration.
         if let EnterOutcome::Waiting(why) = enter(local)? {
             return Ok(Some(why));
         }
@@ -228,22 +227,24 @@ fn add_witness(local: &LocalMachine, status: &Status) -> Result<(), Failure> {
     })
 }
 
-/// Adds the seed's applications that the cluster lacks. Returns what this machine waits for, if it leaves that to
-/// another.
+/// Adds the seed's applications that the cluster lacks. If another machine has that job, it returns a text that says so.
+/// A failure does not keep the other applications from being tried, and the last one is returned.
 fn add_applications(
     local: &LocalMachine,
     progress: &mut StatusLine,
 ) -> Result<Option<String>, Failure> {
+    // This also starts the service with which this machine runs applications.
     let missing = seeded::serve_and_list_missing(&local.seed, &local.target)?;
     let data_dir = load_config(&local.target.config)?.data_dir;
-    // This file has the reason why each application is not added yet, which the node reports as a problem.
+    // A file in the data directory has the reason why each application is not added yet. The node reports those reasons
+    // as problems of the cluster.
     let mut reasons = not_added::read(&data_dir);
-    let report = |reasons: &NotAdded| {
+    let save_reasons = |reasons: &NotAdded| {
         not_added::write(&data_dir, reasons)
             .map_err(|error| file_failure("write to", &data_dir, &error))
     };
     reasons.retain(|name, _| missing.iter().any(|(other, _)| *other == name));
-    report(&reasons)?;
+    save_reasons(&reasons)?;
     let Some((first, _)) = missing.first() else { return Ok(None) };
     // Only the first member in the seed's order adds applications, so that two machines do not add the same one.
     let earlier = local.seed.machines.iter().take_while(|other| **other != local.machine);
@@ -251,12 +252,13 @@ fn add_applications(
     if let Some((adder, _)) = states.iter().find(|(_, state)| *state == Ok(State::Member)) {
         return Ok(Some(format!("waiting for {} to add {first}", adder.name)));
     }
+    // This machine adds them.
     for (name, _) in &missing {
         reasons
             .entry((*name).clone())
             .or_insert_with(|| "it is in the seed, and is being added".to_owned());
     }
-    report(&reasons)?;
+    save_reasons(&reasons)?;
     let mut outcome = Ok(None);
     for (name, application) in missing {
         progress.report(&format!("adding {name}"));
@@ -264,7 +266,7 @@ fn add_applications(
             seeded::add(name, application, &local.seed, &local.target)
         {
             reasons.insert(name.clone(), message.replace(char::is_control, " "));
-            report(&reasons)?;
+            save_reasons(&reasons)?;
             outcome = Err(Failure::new(
                 exit,
                 format!(

@@ -33,6 +33,7 @@ use litefs_py_node::DataDirectory;
 use litefs_py_seed::exchange::{self, Host, State, Step};
 use litefs_py_seed::{Machine, Seed};
 
+/// How long a join token for another machine is valid. That machine uses it at once.
 const TOKEN_VALIDITY: &str = "2m";
 
 /// Where a seed comes from.
@@ -54,13 +55,13 @@ pub struct LocalMachine {
     pub tls: SharedTls,
     /// This machine's entry in the seed.
     pub machine: Machine,
-    /// The way to this machine's node, which may not run yet.
+    /// The address of this machine's node for API requests, and the path of its configuration. The node may not run yet.
     pub target: Target,
     /// Whether this machine is founding or joining right now. It is set before a member is asked for a token. Otherwise
     /// the seed's first machine could take this one for blank, and found a second cluster.
     pub is_entering: AtomicBool,
     /// The lock that this machine holds while it migrates the schema as LiteFS's primary. Meanwhile it gives that role
-    /// to nobody, because a migration that is interrupted may be applied twice in part.
+    /// to nobody, because the next primary would run the interrupted migration again, and apply a part of it twice.
     pub primary_role: Mutex<()>,
 }
 
@@ -91,12 +92,12 @@ impl LocalMachine {
     /// Passes the role of LiteFS's primary to the member `to`, or with `None` to any. Fails while this machine
     /// migrates, and if it is not the primary.
     pub async fn give_up_primary_role(&self, to: Option<&str>) -> Result<(), Failure> {
-        let later = |why: &str| Failure::new(Exit::TryAgain, format!("{} {why}", self.name()));
-        let _role = self.primary_role.try_lock().map_err(|_| later("is migrating"))?;
+        let try_again = |why: &str| Failure::new(Exit::TryAgain, format!("{} {why}", self.name()));
+        let _role = self.primary_role.try_lock().map_err(|_| try_again("is migrating"))?;
         let is_litefs = load_config(&self.target.config)?.engine == EngineKind::Litefs;
         // A replica would pass the request on, and so take the role from whichever node has it.
         if !is_litefs || self.status().await?.role != Role::Primary {
-            return Err(later("is not the primary"));
+            return Err(try_again("is not the primary"));
         }
         let body = Json(SwitchoverBody { to: to.map(str::to_owned) });
         self.target.send(&SwitchOver { timeout: Timeout::DEFAULT, body }).await.map(drop)
@@ -107,24 +108,27 @@ impl LocalMachine {
     async fn token_for(&self, machine: &Machine) -> Result<String, Failure> {
         let client = self.target.client().await?;
         let name = &machine.name;
-        let later = |why: String| Err(Failure::new(Exit::TryAgain, why));
+        let try_again = |why: String| Err(Failure::new(Exit::TryAgain, why));
         let members = client.send(&ListMembers {}).await?;
+        // The cluster may still have a member of this name. The order of the arms matters.
         match members.iter().find(|member| member.name == *name) {
             Some(old) if old.reachable => {
-                return later(format!("a member {name} is running at {}", old.address));
+                return try_again(format!("a member {name} is running at {}", old.address));
             }
+            // The removal of the old member has been requested, and is not complete yet.
             Some(MemberStatus { waiting: Some(change), .. })
                 if change.change == MemberChange::Removal =>
             {
-                return later(change.describe(name));
+                return try_again(change.describe(name));
             }
             Some(old) => {
-                // A member may be out of reach for a moment. It is lost only if the machine at its address is a new one.
-                let there = exchange::ask_for_states(&self.tls, [machine].into_iter()).await;
-                let is_new = there.iter().all(|(_, state)| *state == Ok(State::Entering));
-                if old.address != machine.mesh_address() || !is_new {
+                // The old member may only be out of reach for a moment. It is certainly gone if the machine at its
+                // address answers that it is joining right now.
+                let states = exchange::ask_for_states(&self.tls, [machine].into_iter()).await;
+                let is_joining = states.iter().all(|(_, state)| *state == Ok(State::Entering));
+                if old.address != machine.mesh_address() || !is_joining {
                     let address = &old.address;
-                    return later(format!(
+                    return try_again(format!(
                         "the member {name} at {address} may still exist; if it is gone, run litefs-py member remove {name}"
                     ));
                 }
@@ -132,8 +136,9 @@ impl LocalMachine {
                     "{name} has been reinstalled; removing the member that it was"
                 ));
                 let remove = RemoveMember { name: name.clone(), timeout: Timeout::DEFAULT };
+                // `Accepted` means that the removal has only begun.
                 if let Told::Accepted { what } = client.send(&remove).await? {
-                    return later(what);
+                    return try_again(what);
                 }
             }
             None => {}
@@ -147,6 +152,7 @@ impl LocalMachine {
 
     /// Starts to answer the other machines on a thread, until the result is dropped.
     pub fn listen(self: &Arc<Self>) -> Result<Listening, Failure> {
+        // The machines talk on the IP address of the node's own connections (the mesh), but on a separate port.
         let mut address =
             listening_address(self.settings.mesh.listen, &self.machine.mesh_address());
         address.set_port(self.machine.exchange_port());
@@ -172,6 +178,7 @@ impl LocalMachine {
     }
 }
 
+/// The answers to the other machines' requests. Each error is a sentence for the user of the machine that has asked.
 impl Host for LocalMachine {
     fn name(&self) -> &str {
         &self.machine.name
@@ -183,17 +190,18 @@ impl Host for LocalMachine {
         }
         let config = &self.target.config;
         let data_dir = &self.settings.data_dir;
+        // If that cannot be checked, the file counts as present, so that an error never makes the machine blank.
         if config.try_exists().unwrap_or(true) {
-            let cluster = load_config(config).map_err(|it| it.message)?.cluster;
-            let other = || {
-                format!(
+            let cluster = load_config(config).map_err(|failure| failure.message)?.cluster;
+            if cluster != self.seed.cluster {
+                return Err(format!(
                     "{} is a node of the cluster {cluster}, which the seed is not for",
                     self.name()
-                )
-            };
-            return (cluster == self.seed.cluster).then_some(State::Member).ok_or_else(other);
+                ));
+            }
+            return Ok(State::Member);
         }
-        match DataDirectory::read_owner(data_dir).map_err(|it| it.to_string())? {
+        match DataDirectory::read_owner(data_dir).map_err(|error| error.to_string())? {
             None => Ok(State::Blank),
             Some(_) => Err(format!(
                 "{} has a node's data but no configuration; restore {}, or empty {}",
@@ -204,11 +212,12 @@ impl Host for LocalMachine {
         }
     }
 
+    /// Returns a join token for the machine `name`.
     async fn invite(&self, name: &str) -> Result<String, String> {
         let machine =
-            self.seed.machines.iter().find(|one| one.name == name && one.name != self.name());
-        // A machine that this seed does not list is refused. Otherwise, after the loss of its data, this machine would
-        // not ask that member, and could found a second cluster beside it.
+            self.seed.machines.iter().find(|other| other.name == name && other.name != self.name());
+        // A machine that this seed does not list is refused. If this machine lost its data later, it would ask only the
+        // listed machines whether a cluster exists. It would miss the unlisted member, and could found a second cluster.
         let machine = machine.ok_or_else(|| match self.origin {
             SeedOrigin::File => format!("the seed has no other machine {name:?}"),
             SeedOrigin::Peers => {
@@ -221,6 +230,7 @@ impl Host for LocalMachine {
         self.token_for(machine).await.map_err(|failure| failure.message)
     }
 
+    /// Makes the member `name` LiteFS's primary.
     async fn hand_over(&self, name: &str) -> Result<(), String> {
         self.give_up_primary_role(Some(name)).await.map_err(|failure| failure.message)
     }
@@ -250,8 +260,10 @@ pub enum EnterOutcome {
 
 /// Returns whether the node is ready and votes.
 pub fn has_joined(status: &Status) -> bool {
-    let votes =
-        status.members.iter().any(|it| it.id == status.id && it.role != MemberRole::Learner);
+    let votes = status
+        .members
+        .iter()
+        .any(|member| member.id == status.id && member.role != MemberRole::Learner);
     status.not_ready.is_empty() && votes
 }
 
@@ -260,10 +272,13 @@ pub fn enter(local: &LocalMachine) -> Result<EnterOutcome, Failure> {
     let LocalMachine { seed, settings, tls, machine, .. } = local;
     let others = seed.machines.iter().filter(|other| *other != machine);
     let states = block_on(async { Ok(exchange::ask_for_states(tls, others).await) })?;
-    let step = exchange::next_step(machine, &seed.machines[0], &states);
+    // Only the seed's first machine may found the cluster.
+    let founder = &seed.machines[0];
+    let step = exchange::next_step(machine, founder, &states);
     if let Step::Wait(why) = step {
         return Ok(EnterOutcome::Waiting(why));
     }
+    // The seed's settings name secret files, which have to be on this machine before its node starts.
     seed.write_secrets()?;
     let setup = NodeSetup::with_settings(
         machine.name.clone(),
@@ -271,46 +286,43 @@ pub fn enter(local: &LocalMachine) -> Result<EnterOutcome, Failure> {
         local.target.config.clone(),
         settings.clone(),
     );
-    // Containers that have all lost their volumes come back with the data of their backup.
+    // If the containers of `serve` have all lost their volumes, they found the cluster anew with the data of its backup.
     let backup = match (&step, local.origin) {
         (Step::Found, SeedOrigin::Peers) => RestoreArgs::from_own_backup(settings, &seed.cluster)?,
         _ => RestoreArgs::default(),
     };
     local.is_entering.store(true, Ordering::SeqCst);
-    let entered = if let Step::Join(members) = step {
+    let outcome = if let Step::Join(members) = step {
         join_through(local, &members, &setup)
     } else {
-        join::found_cluster(&setup, &seed.cluster, &backup).map(|_| None)
+        join::found_cluster(&setup, &seed.cluster, &backup).map(|_ca_key| EnterOutcome::Done)
     };
     local.is_entering.store(false, Ordering::SeqCst);
-    Ok(entered?.map_or(EnterOutcome::Done, EnterOutcome::Waiting))
+    outcome
 }
 
-/// Asks the members for a join token, and joins through the first that gives one. Returns `None` after joining, or else
-/// the first member's reason for refusing.
+/// Asks the members for a join token, and joins through the first that gives one. If all refuse, the outcome has the
+/// first member's reason.
 fn join_through(
     local: &LocalMachine,
     members: &[&Machine],
     setup: &NodeSetup,
-) -> Result<Option<String>, Failure> {
-    let mut refusal = None;
+) -> Result<EnterOutcome, Failure> {
+    let mut first_refusal = None;
     for member in members {
-        match block_on(async {
+        let answer = block_on(async {
             Ok(exchange::ask_for_invitation(&local.tls, member, local.name()).await)
-        })? {
+        })?;
+        match answer {
             Ok(token) => {
-                return join::join_cluster(
-                    setup,
-                    &join::read_token(&token)?,
-                    &[member.mesh_address()],
-                )
-                .map(|_| None);
+                join::join_cluster(setup, &join::read_token(&token)?, &[member.mesh_address()])?;
+                return Ok(EnterOutcome::Done);
             }
             Err(why) => {
-                refusal =
-                    refusal.or(Some(format!("waiting to join through {}: {why}", member.name)));
+                first_refusal
+                    .get_or_insert(format!("waiting to join through {}: {why}", member.name));
             }
         }
     }
-    Ok(refusal)
+    Ok(first_refusal.map_or(EnterOutcome::Done, EnterOutcome::Waiting))
 }

@@ -69,6 +69,7 @@ impl<'a> MigrationTurn<'a> {
 }
 
 impl Turn for MigrationTurn<'_> {
+    /// Waits until it is this node's turn. It is called again if the turn was lost.
     async fn take(&mut self) {
         match &mut self.exclusion {
             Exclusion::FileLock { path, held } => *held = Some(lock(path.clone()).await),
@@ -83,19 +84,22 @@ impl Turn for MigrationTurn<'_> {
         wait_until_current(self.local).await;
     }
 
+    /// Whether another node has become the primary meanwhile, so that a failed migration has to be repeated. For the loss
+    /// of a file lock, see [`lock`].
     async fn is_lost(&mut self) -> bool {
         matches!(self.exclusion, Exclusion::PrimaryRole { .. })
             && !self.local.status().await.is_ok_and(|status| status.role == Role::Primary)
     }
 
-    async fn end(&mut self, _: i32) {
+    /// Releases the lock after the migration.
+    async fn end(&mut self, _exit_code: i32) {
         match &mut self.exclusion {
             Exclusion::FileLock { held, .. } => *held = None,
             Exclusion::PrimaryRole { held, lender } => {
                 *held = None;
                 if let Some(lender) = lender {
-                    // The lender's application may be running, unlike ours. If this fails, the role stays here, which
-                    // works too.
+                    // The role goes back, because replicas forward their writes to the primary's application. The
+                    // lender's may be running, and this node's has not started yet. After a failure, the role stays here.
                     let _ =
                         timeout(HANDOVER_TIMEOUT, self.local.give_up_primary_role(Some(lender)))
                             .await;
@@ -107,8 +111,8 @@ impl Turn for MigrationTurn<'_> {
 
 /// Waits for the lock on the file at `path`, and returns the file that holds it.
 ///
-/// If this node loses the lock later, the children of this process can no longer write (docs/reference/files.md, "A lost
-/// lock"), so a migration cannot go on without it.
+/// The node can lose the lock later, if it is cut off from the cluster. The mount then refuses all writes of this
+/// process's children (docs/reference/files.md, "A lost lock"), so a migration cannot go on without the lock.
 async fn lock(path: PathBuf) -> File {
     let mut progress = StatusLine::default();
     progress.report("waiting for the turn to migrate");

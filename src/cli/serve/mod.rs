@@ -6,7 +6,7 @@
 //! 1. [`Setup`] turns the list of peers and their shared secret into a *seed*, the description from which machines
 //!    without data form a cluster by themselves. If the container's volume is still empty, `serve` founds or joins the
 //!    cluster.
-//! 2. It starts the node as a child process, and waits until that has all data.
+//! 2. It starts the node as a child process, and waits until the node has caught up with the cluster.
 //! 3. [`application`] runs the schema migration, one node at a time ([`MigrationTurn`]), and then the application.
 //!    Meanwhile, [`Monitor`] reports the container's problems to the node.
 //! 4. After a signal, or when the node or the application has ended for good, it stops the application and then the node.
@@ -82,6 +82,7 @@ pub fn run(args: &Args) -> Result<(), Failure> {
     Ok(())
 }
 
+/// Takes the steps that the module's comment lists.
 async fn serve(args: &Args) -> Result<End, Failure> {
     // This comes first, because the kernel drops the signals for which a container's first process has no handler.
     let mut terminations = listen_for(SignalKind::terminate())?;
@@ -92,6 +93,8 @@ async fn serve(args: &Args) -> Result<End, Failure> {
             _ = interrupts.recv() => End::Stopped,
         }
     };
+
+    // Found or join the cluster. From here on, the other containers get answers to their questions.
     let setup = Setup::new(args)?;
     let local = &setup.local;
     let _listening = local.listen()?;
@@ -100,6 +103,8 @@ async fn serve(args: &Args) -> Result<End, Failure> {
         end = until_stopped() => return Ok(end),
     }
     let config = setup.renew_config()?;
+
+    // Start the node. With `--restart`, it is started again after a crash.
     let mut turn = MigrationTurn::new(local, &config);
     let mut monitor = Monitor::new(local, &config, setup.health.clone())?;
     share_output_with(&setup.user);
@@ -112,20 +117,24 @@ async fn serve(args: &Args) -> Result<End, Failure> {
         local.target.config.clone().into(),
     ];
     let mut node = program("the node", &words, &User::current())?;
+    // The node inherits the file into which the monitor writes the container's problems.
     monitor.problems.give_to(&mut node.command);
     let node = node.start()?;
 
+    // Run the application until it or the node ends, or a signal comes. The closure builds each of the application's
+    // processes. Through the channel, the monitor learns whether the application is preparing, running or has failed.
     let mut application =
         Application::new(|name: &str, words: &Vec<OsString>| program(name, words, &setup.user));
-    let (phase, phases) = watch::channel(Phase::Preparing);
+    let (phase_sender, phase_receiver) = watch::channel(Phase::Preparing);
     let run_application = async {
         wait_until_current(local).await;
-        application::run(&mut application, args, config.engine, &mut turn, &phase).await?;
+        // This restarts the application after a failure, and returns `Ok` only when it has exited with 0.
+        application::run(&mut application, args, config.engine, &mut turn, &phase_sender).await?;
         Ok(End::Exited { what: "the application", code: 0 })
     };
     let end = tokio::select! {
         end = run_application => end,
-        never = monitor.run(phases) => match never {},
+        never = monitor.run(phase_receiver) => match never {},
         exit = node.wait() => Ok(End::Exited { what: "the node", code: exit.code() }),
         end = until_stopped() => Ok(end),
     };
@@ -133,14 +142,13 @@ async fn serve(args: &Args) -> Result<End, Failure> {
     // With LiteFS, replicas forward their writes to the primary's application, so that role moves before the
     // application stops. If this fails, the node tries again when it stops.
     let _ = timeout(HANDOVER_TIMEOUT, local.give_up_primary_role(None)).await;
-    // The application stops before the node, whose mount it uses. SIGUSR1 tells the node that its stop is not planned.
+    // The application stops before the node, whose mount it uses.
     application.stop(Signal::TERM, STOP_TIMEOUT).await;
+    // This releases the lock of a migration that was cut short.
     drop(turn);
-    node.stop(
-        if matches!(end, Ok(End::Stopped)) { Signal::TERM } else { Signal::USR1 },
-        STOP_TIMEOUT,
-    )
-    .await;
+    // SIGUSR1 stops the node too, but tells it that the stop is not planned.
+    let signal = if matches!(end, Ok(End::Stopped)) { Signal::TERM } else { Signal::USR1 };
+    node.stop(signal, STOP_TIMEOUT).await;
     end
 }
 
@@ -149,15 +157,17 @@ async fn serve(args: &Args) -> Result<End, Failure> {
 fn program(name: &str, words: &[OsString], user: &User) -> Result<Program, StartError> {
     let mut command = child_command(words).map_err(StartError::for_program(name))?;
     command.env_remove(SECRET_VARIABLE).stdin(Stdio::null());
+    // This only sets the command's user. It does not start it.
     user.run(&mut command);
     Ok(Program::new(name, command).with_own_group())
 }
 
 /// Lets the user open `/dev/stdout` and `/dev/stderr`, as runc does for the user of a container (`fixStdioPermissions`).
-/// A file keeps its owner, and so does a terminal that is not the container's own.
+/// It changes the owner of a pipe, or of the terminal if this is the container's first process. Files keep their owners.
 fn share_output_with(user: &User) {
     for output in [std::io::stdout().as_fd(), std::io::stderr().as_fd()] {
-        let is_pipe = fstat(output).is_ok_and(|it| FileType::from_raw_mode(it.st_mode).is_fifo());
+        let is_pipe =
+            fstat(output).is_ok_and(|stat| FileType::from_raw_mode(stat.st_mode).is_fifo());
         if !user.is_current()
             && (is_pipe || (std::process::id() == 1 && output.is_terminal()))
             && let Err(error) = fchown(output, Some(user.uid), None)
@@ -178,6 +188,7 @@ async fn become_member(local: &Arc<LocalMachine>) -> Result<(), Failure> {
                 Duration::ZERO,
             ),
             Ok(EnterOutcome::Waiting(why)) => (why, 2 * POLL_INTERVAL),
+            // These are the ways in which a join fails that may succeed later.
             Err(Failure {
                 exit: Exit::TryAgain | Exit::Unavailable | Exit::NoPermission,
                 message,
@@ -193,8 +204,8 @@ async fn become_member(local: &Arc<LocalMachine>) -> Result<(), Failure> {
 /// How often `serve` asks the node while it waits for something.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Waits until the node has all data, and most peers have joined its cluster. Before that, the application would show an
-/// empty database, or accept writes that only the first node has.
+/// Waits until the node has caught up with the cluster, and a majority of the peers has joined. Before that, the
+/// application would show an empty database, or accept writes that only the founding node has.
 async fn wait_until_current(local: &LocalMachine) {
     let mut progress = StatusLine::default();
     loop {
@@ -214,6 +225,7 @@ async fn check_current(local: &LocalMachine) -> Result<(), &'static str> {
     if 2 * voters <= local.seed.machines.len() {
         return Err("most peers have joined");
     }
+    // A barrier returns when the node has applied all that the cluster has committed.
     local
         .target
         .send(&Barrier { timeout: Timeout::DEFAULT })

@@ -47,13 +47,14 @@ enum ApplicationHealth {
 
 /// The checks of one container, with their results so far.
 pub struct Monitor<'a> {
+    /// This container, with its list of peers and the way to ask its node.
     local: &'a LocalMachine,
     engine: EngineKind,
     /// The health check, if `--health` has given a URL.
     health: Option<Health>,
     /// The directory beneath the mount, which was opened before anything was mounted on it. It is `None` if that was
     /// impossible.
-    bare_directory: Option<File>,
+    directory_beneath_mount: Option<File>,
     /// The file in memory from which the node reads the problems.
     pub problems: ContainerProblems,
     state: ApplicationHealth,
@@ -75,8 +76,8 @@ impl<'a> Monitor<'a> {
             failures_max: FAILURES_MAX,
         });
         let mount = &config.mount.path;
-        // The mount of a killed node cannot be opened, and neither can the directory beneath it.
-        let bare_directory = match mount.try_exists() {
+        // If a killed node has left its mount behind, the check fails, and the directory beneath cannot be opened.
+        let directory_beneath_mount = match mount.try_exists() {
             Ok(false) => {
                 std::fs::create_dir_all(mount)
                     .map_err(|error| file_failure("make", mount, &error))?;
@@ -93,7 +94,7 @@ impl<'a> Monitor<'a> {
             local,
             engine,
             health,
-            bare_directory,
+            directory_beneath_mount,
             problems,
             state: ApplicationHealth::Starting,
             failures: 0,
@@ -104,7 +105,8 @@ impl<'a> Monitor<'a> {
     pub async fn run(&mut self, mut phases: watch::Receiver<Phase>) -> Infallible {
         loop {
             let phase = *phases.borrow_and_update();
-            self.judge(phase).await;
+            self.update_state(phase).await;
+            // The status is `None` if the node does not answer.
             let status =
                 timeout(CHECK_TIMEOUT, self.local.status()).await.ok().and_then(Result::ok);
             let mut problems = Vec::from_iter(match &self.state {
@@ -131,7 +133,7 @@ impl<'a> Monitor<'a> {
     }
 
     /// Updates the state of the application from the phase of its process.
-    async fn judge(&mut self, phase: Phase) {
+    async fn update_state(&mut self, phase: Phase) {
         self.state = match phase {
             Phase::Preparing => ApplicationHealth::Starting,
             Phase::MigrationFailed { code } => ApplicationHealth::Failing(format!(
@@ -152,6 +154,7 @@ impl<'a> Monitor<'a> {
                 self.state.clone()
             };
         };
+        // The other fields serve kinds of checks that `serve` does not have. A URL needs none of them.
         let check =
             Check { checks: None, health, to: &[], proxy_protocol: false, environment: &[] };
         let Err(error) = check.run().await else {
@@ -172,10 +175,10 @@ impl<'a> Monitor<'a> {
         }
     }
 
-    /// Returns a problem if there are files beneath the mount. Docker does not see the mount, so `docker cp` writes
-    /// beneath it, and reports success.
+    /// Returns a problem if there are files in the directory beneath the mount. Docker does not see the mount, so
+    /// `docker cp` writes into that directory, and reports success.
     fn hidden_files(&self) -> Option<SafetyProblem> {
-        let directory = self.bare_directory.as_ref()?;
+        let directory = self.directory_beneath_mount.as_ref()?;
         let mut entries = rustix::fs::Dir::read_from(directory).ok()?.flatten();
         let entry = entries.find(|entry| ![c".", c".."].contains(&entry.file_name()))?;
         let name = self.local.name();
@@ -183,6 +186,7 @@ impl<'a> Monitor<'a> {
             "{name} has files beneath its mount, such as {:?}, which are neither visible nor replicated",
             entry.file_name()
         );
+        // The user can reach the hidden directory only through this process's descriptor.
         let path = format!("/proc/{}/fd/{}/", std::process::id(), directory.as_raw_fd());
         let problem = SafetyProblem::new(ProblemKind::ApplicationUnprotected, name, text);
         Some(SafetyProblem { application: None, ..problem }.with_next_step(format!(
@@ -194,8 +198,10 @@ impl<'a> Monitor<'a> {
     /// volume, this node would not ask that member whether the cluster exists, and could found a second one.
     fn unlisted_members(&self, status: &Status) -> Option<SafetyProblem> {
         let peers = &self.local.seed.machines;
-        let unlisted =
-            status.members.iter().find(|it| peers.iter().all(|peer| peer.name != it.name))?;
+        let unlisted = status
+            .members
+            .iter()
+            .find(|member| peers.iter().all(|peer| peer.name != member.name))?;
         let name = self.local.name();
         let text = format!("the peers of {name} lack the member {}", unlisted.name);
         let problem =
@@ -212,16 +218,17 @@ impl<'a> Monitor<'a> {
     async fn pass_on_primary_role(&self, status: &Status) {
         let has_problem = |name: &str| {
             let mut problems = status.safety.problems.iter();
-            problems.any(|it| {
-                it.subject == name
-                    && (is_application_problem(it) || it.kind == ProblemKind::MemberNotReady)
+            problems.any(|problem| {
+                problem.subject == name
+                    && (is_application_problem(problem)
+                        || problem.kind == ProblemKind::MemberNotReady)
             })
         };
-        let successor = status.members.iter().find(|it| {
-            it.id != status.id
-                && it.reachable
-                && it.role != MemberRole::Learner
-                && !has_problem(&it.name)
+        let successor = status.members.iter().find(|member| {
+            member.id != status.id
+                && member.reachable
+                && member.role != MemberRole::Learner
+                && !has_problem(&member.name)
         });
         if let Some(successor) = successor {
             // It fails unless this node is the primary.

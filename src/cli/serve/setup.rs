@@ -97,7 +97,7 @@ impl Setup {
         let seed = Seed::from_peers(&args.cluster, &args.peers, &secret, &config)?;
         let name = args.name.clone().unwrap_or_else(host_name);
         let machine =
-            seed.machines.iter().find(|it| it.name == name).cloned().ok_or_else(|| {
+            seed.machines.iter().find(|peer| peer.name == name).cloned().ok_or_else(|| {
                 let why =
                     format!("{name:?} is not among the peers; correct --name or the host name");
                 Failure::new(Exit::Usage, why)
@@ -113,11 +113,13 @@ impl Setup {
         Ok(Self { local, user, health, engine })
     }
 
-    /// Writes the present settings and the peers' addresses into the configuration of a member, and returns the result.
-    /// The node's identity, its certificates and its engine stay as they are.
+    /// Rewrites the configuration file of a node that is a member already, with the settings and the peers' addresses of
+    /// this start. The node's identity, its certificates and its engine stay as they are. Returns the configuration that
+    /// the node will run with.
     pub fn renew_config(&self) -> Result<Config, Failure> {
         let LocalMachine { seed, settings, machine, target, .. } = &*self.local;
         let path = &target.config;
+        // These parts are kept from the stored file. `load_own_config` ignores the file of overrides beside it.
         let Config { cluster, node, mut members, bootstrap, engine, mesh, .. } =
             load_own_config(path)?;
         let refuse = |why: String| Err(Failure::new(Exit::Config, why));
@@ -140,10 +142,14 @@ impl Setup {
             }
         }
         let mut config = Config { cluster, node, members, bootstrap, engine, ..settings.clone() };
+        // The paths of the certificates are kept too. Only their period of validity comes from the new settings.
         config.mesh.tls = TlsSettings { validity: settings.mesh.tls.validity, ..mesh.tls };
         config.check().map_err(|error| config_failure(path, &error))?;
-        let text = config::show_changed(&config).map_err(|it| file_failure("write", path, &it))?;
+        // The file gets only the settings that differ from the defaults.
+        let text =
+            config::show_changed(&config).map_err(|error| file_failure("write", path, &error))?;
         write_private(path, &text).map_err(|error| file_failure("write", path, &error))?;
+        // Reading it back applies the overrides.
         load_config(path)
     }
 }
@@ -183,9 +189,9 @@ fn secret(file: Option<&Path>, user: &User) -> Result<Secret, Failure> {
 
 /// Reads a file, and refuses it if the group, other users or the application's user could read it too.
 fn read_private(file: &Path, user: &User) -> Result<Vec<u8>, Failure> {
-    let found = file.metadata().map_err(|error| file_failure("read", file, &error))?;
-    let belongs_to_application = found.uid() == user.uid && !user.is_current();
-    if found.mode() & 0o044 != 0 || belongs_to_application {
+    let metadata = file.metadata().map_err(|error| file_failure("read", file, &error))?;
+    let belongs_to_application = metadata.uid() == user.uid && !user.is_current();
+    if metadata.mode() & 0o044 != 0 || belongs_to_application {
         let why = format!(
             "others can read {}, which lets a machine join: give it to the node's user, and chmod 600 it",
             file.display()
@@ -198,6 +204,7 @@ fn read_private(file: &Path, user: &User) -> Result<Vec<u8>, Failure> {
 /// Reads the file of `--settings`, and applies the other options. The mount belongs to `user` unless the file names an
 /// owner.
 fn settings(args: &Args, user: &User) -> Result<Settings, Failure> {
+    // This is what error messages name as the origin of the settings.
     let source = args.settings.as_deref().unwrap_or(Path::new("the options"));
     let invalid = |error| config_failure(source, &error);
     let mut settings: Settings = match &args.settings {

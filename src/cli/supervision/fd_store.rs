@@ -31,6 +31,7 @@ pub struct FdStore {
     /// The path of the socket, for the daemon's `NOTIFY_SOCKET`. It leads through `/proc/PID/fd` and the open
     /// directory, because the path of a socket must be short.
     pub address: PathBuf,
+    /// The directory of the socket, which has to stay open for `address` to be valid.
     _directory: std::fs::File,
     stored: Arc<Mutex<Vec<OwnedFd>>>,
 }
@@ -50,11 +51,11 @@ impl FdStore {
         }
         let socket = UnixDatagram::bind(&address)?;
         let stored = Arc::new(Mutex::new(Vec::new()));
-        let all = Arc::clone(&stored);
+        let stored_for_thread = Arc::clone(&stored);
         // The thread ends with this process.
         std::thread::Builder::new().name("fd-store".into()).spawn(move || {
             while let Ok((message, sent)) = receive(&socket) {
-                apply_notification(&message, sent, &mut all.lock());
+                apply_notification(&message, sent, &mut stored_for_thread.lock());
             }
         })?;
         Ok(Self { address, _directory: directory, stored })
@@ -89,6 +90,7 @@ impl FdStore {
         if !ancillary.push(SendAncillaryMessage::ScmRights(&descriptors)) {
             return Err(io::Error::other("there are too many descriptors"));
         }
+        // Descriptors can only be sent together with at least one byte.
         sendmsg(&ours, &[IoSlice::new(b"\n")], &mut ancillary, SendFlags::empty())?;
         Ok(Some((theirs.into(), stored.len())))
     }

@@ -46,9 +46,10 @@ pub struct ChildArgs {
 pub fn node_program(config: &Path, fd_store: &FdStore) -> Result<Program, StartError> {
     let build = || {
         let program =
-            std::env::var_os(PROGRAM_VARIABLE).map_or_else(own_program, |it| Ok(it.into()))?;
+            std::env::var_os(PROGRAM_VARIABLE).map_or_else(own_program, |path| Ok(path.into()))?;
         let words = [&program, Path::new("node"), "--config".as_ref(), config];
         let mut command = command_with(&words, fd_store.hand_out()?)?;
+        // The node then sends its descriptors to the store, as it would to systemd.
         command
             .env("NOTIFY_SOCKET", &fd_store.address)
             .env("FDSTORE", fd_store::DESCRIPTORS_MAX.to_string());
@@ -62,14 +63,15 @@ pub fn unmanaged_command(arguments: &[&OsStr]) -> io::Result<Command> {
     command_with(&[&[own_program()?.as_os_str()], arguments].concat(), None)
 }
 
-/// Builds the `dev-child` command that executes `words`. `stored` is what [`FdStore::hand_out`] has returned.
+/// Builds the `dev-child` command that executes `words`. `stored` is what [`FdStore::hand_out`] has returned: the socket
+/// from which the child receives the descriptors, and their number.
 fn command_with(
     words: &[impl AsRef<OsStr>],
     stored: Option<(OwnedFd, usize)>,
 ) -> io::Result<Command> {
     let (input, descriptors) = match stored {
         Some(stored) => stored,
-        // This reads as empty like /dev/null, which a container may not have.
+        // A socket whose other end is closed reads as empty, like /dev/null, which a container may not have.
         None => (UnixStream::pair()?.1.into(), 0),
     };
     let mut command = child_command_inheriting(descriptors, words)?;
@@ -103,6 +105,7 @@ pub fn run_child(args: &ChildArgs) -> Failure {
         Err(error) => return failed(&error),
     };
     let failure = failed(&command.exec());
+    // The descriptors had to stay open until `exec`, which has only returned because it failed.
     drop(stored);
     failure
 }

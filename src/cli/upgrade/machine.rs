@@ -73,11 +73,23 @@ impl Poller {
     }
 }
 
-/// Turns a temporary failure into an inner `Err` with the reason to wait. Any other failure stays the outer `Err`.
-fn defer_temporary<T>(result: Result<T, Failure>) -> Result<Result<T, String>, Failure> {
-    match result {
-        Err(Failure { exit: Exit::Unavailable | Exit::TryAgain, message }) => Ok(Err(message)),
-        result => result.map(Ok),
+/// The result of a request that may have to be repeated.
+enum Attempt<T> {
+    Done(T),
+    /// The request has failed for this temporary reason.
+    TryLater(String),
+}
+
+impl<T> Attempt<T> {
+    /// Turns a temporary failure into [`Self::TryLater`]. Any other failure stays an error.
+    fn from_result(result: Result<T, Failure>) -> Result<Self, Failure> {
+        match result {
+            Ok(value) => Ok(Self::Done(value)),
+            Err(Failure { exit: Exit::Unavailable | Exit::TryAgain, message }) => {
+                Ok(Self::TryLater(message))
+            }
+            Err(failure) => Err(failure),
+        }
     }
 }
 
@@ -128,9 +140,9 @@ impl Machine {
     ) -> Result<(), Failure> {
         let mut poller = self.poller();
         loop {
-            match defer_temporary(obstacle())? {
-                Ok(None) => return Ok(()),
-                Ok(Some(why)) | Err(why) => poller.wait(why)?,
+            match Attempt::from_result(obstacle())? {
+                Attempt::Done(None) => return Ok(()),
+                Attempt::Done(Some(why)) | Attempt::TryLater(why) => poller.wait(why)?,
             }
         }
     }
@@ -151,11 +163,31 @@ impl Machine {
         })
     }
 
-    /// Takes all steps of the upgrade. `held` is the claim of an earlier attempt, with which this machine has its turn
-    /// already.
+    /// Returns whether the node answers, works, and is ready for requests.
+    fn is_ready(&self) -> bool {
+        // `stuck` has a reason if the node's process needs a restart.
+        let status = self.target.send_blocking(&GetStatus {});
+        status.is_ok_and(|status| status.stuck.is_none() && status.not_ready.is_empty())
+    }
+
+    /// Returns whether the node answers and works, even if it is not ready for requests.
+    fn is_responsive(&self) -> bool {
+        self.target.send_blocking(&GetStatus {}).is_ok_and(|status| status.stuck.is_none())
+    }
+
+    /// Waits until the cluster can do without this machine.
+    fn wait_until_stop_is_safe(&self) -> Result<(), Failure> {
+        self.wait_for(|| {
+            let check = self.check_stop()?;
+            Ok((!check.can_stop).then(|| check.reasons.join("; ")))
+        })
+    }
+
+    /// Takes all steps of the upgrade. `earlier_claim` is the claim of an earlier attempt that has failed or was
+    /// interrupted. With that, this machine has its turn already.
     pub fn upgrade(
         &self,
-        held: Option<UpgradeClaim>,
+        earlier_claim: Option<UpgradeClaim>,
         mut command: Command,
         reboots: bool,
     ) -> Result<(), Failure> {
@@ -167,28 +199,22 @@ impl Machine {
         }
         // An earlier attempt may have broken the node. The cluster does not rely on it then, so the stop check and the
         // drain are skipped, and the command gets the chance to repair it.
-        let is_ready = || {
-            self.target
-                .send_blocking(&GetStatus {})
-                .is_ok_and(|it| it.stuck.is_none() && it.not_ready.is_empty())
-        };
-        let is_down = held.is_some() && !is_ready();
-        let claim = match held {
+        let was_broken = earlier_claim.is_some() && !self.is_ready();
+        let claim = match earlier_claim {
             Some(claim) => claim,
-            None => {
-                self.wait_for_turn().or_else(|failure| self.remove_claim().and(Err(failure)))?
-            }
-        };
-        let can_stop = || {
-            self.wait_for(|| {
-                let check = self.check_stop()?;
-                Ok((!check.can_stop).then(|| check.reasons.join("; ")))
-            })
+            None => match self.wait_for_turn() {
+                Ok(claim) => claim,
+                Err(failure) => {
+                    // The machine is unchanged, so it must not keep the others waiting.
+                    self.remove_claim()?;
+                    return Err(failure);
+                }
+            },
         };
         self.during_turn(&claim, || {
             self.store_claim(&claim, UpgradeStage::Running)?;
-            if !is_down {
-                can_stop()?;
+            if !was_broken {
+                self.wait_until_stop_is_safe()?;
                 self.drain(&claim)?;
             }
             eprint_line(&format!("upgrading {}", self.name));
@@ -205,13 +231,11 @@ impl Machine {
             if !reboots {
                 return self.finish(&claim, "is upgraded");
             }
-            // Another machine may have failed while the command ran, so the stop check is repeated if the node can
-            // still answer it.
-            if is_ready()
-                || (!is_down
-                    && self.target.send_blocking(&GetStatus {}).is_ok_and(|it| it.stuck.is_none()))
-            {
-                can_stop()?;
+            // Another machine may have failed while the command ran, so the stop check is repeated if the cluster may rely
+            // on this node. That is so if the node is ready now. It is also so if the node was not broken before the
+            // command and still responds, because it may then be unready only through that other failure.
+            if self.is_ready() || (!was_broken && self.is_responsive()) {
+                self.wait_until_stop_is_safe()?;
             }
             self.store_claim(&claim, UpgradeStage::Rebooting)?;
             eprint_line(&format!("rebooting; {SERVICE} finishes the upgrade"));
@@ -223,55 +247,45 @@ impl Machine {
     /// Waits until it is this machine's turn, and returns the stored claim.
     fn wait_for_turn(&self) -> Result<UpgradeClaim, Failure> {
         let mut poller = self.poller();
-        // The claim that this machine has stored so far, and the machines that were last seen in their own turns.
+        // The claim that this machine has stored, if any.
         let mut claim = None;
-        let mut holders = BTreeMap::new();
+        // The machines that were last seen in their turns.
+        let mut upgrading = BTreeMap::new();
         loop {
-            let next = defer_temporary(self.check_stop())?.map(|mut check| {
-                let next = next_step(&self.name, &check);
-                check.upgrades.retain(|_, stage| *stage != UpgradeStage::Asking);
-                if check.upgrades.keys().any(|holder| !holders.contains_key(holder)) {
-                    // Another machine has begun its turn. The timeout starts over, because it applies to each of them.
-                    holders = check.upgrades;
-                    poller.began = Instant::now();
+            let step = match Attempt::from_result(self.check_stop())? {
+                Attempt::TryLater(why) => TurnStep::Wait { keeps_claim: false, why },
+                Attempt::Done(check) => {
+                    let step = next_step(&self.name, &check);
+                    let mut upgrading_now = check.upgrades;
+                    upgrading_now.retain(|_, stage| *stage != UpgradeStage::Asking);
+                    if upgrading_now.keys().any(|machine| !upgrading.contains_key(machine)) {
+                        // Another machine has begun its turn. The timeout starts over, because it applies to each turn.
+                        upgrading = upgrading_now;
+                        poller.began = Instant::now();
+                    }
+                    step
                 }
-                next
-            });
-            match (
-                next.unwrap_or_else(|why| TurnStep::Wait { keeps_claim: false, why }),
-                claim.take(),
-            ) {
-                (TurnStep::Go, Some(stored)) => return Ok(stored),
-                // The node does not report the claim that was stored.
-                (TurnStep::Claim, Some(_)) => {
+            };
+            match step {
+                TurnStep::Go => match claim {
+                    Some(claim) => return Ok(claim),
+                    // The node reports a claim that this run has not stored. It is replaced, and checked again.
+                    None => claim = Some(self.claim_turn()?),
+                },
+                // The claim is stored, but the node does not report it.
+                TurnStep::Claim if claim.is_some() => {
                     let why = "the running node is older than this command; restart it first";
                     return Err(Failure::new(Exit::Unavailable, why));
                 }
-                (TurnStep::Go | TurnStep::Claim, None) => {
-                    let status = self.target.send_blocking(&GetStatus {})?;
-                    // The applications that can run here now, because their supervisor (guard) is up, have to be able
-                    // to afterwards.
-                    let guarded =
-                        status.applications.into_iter().filter(|it| it.guards.contains(&self.name));
-                    let stage = UpgradeStage::Asking;
-                    let was_drained = status.drained.contains(&self.name);
-                    let stored = UpgradeClaim {
-                        stage,
-                        applications: guarded.map(|it| it.name).collect(),
-                        was_drained,
-                    };
-                    self.store_claim(&stored, stage)?;
-                    claim = Some(stored);
-                }
-                (TurnStep::Wait { keeps_claim, why }, stored) => {
-                    if keeps_claim {
-                        claim = stored;
-                    } else if stored.is_some() {
+                TurnStep::Claim => claim = Some(self.claim_turn()?),
+                TurnStep::Wait { keeps_claim, why } => {
+                    if !keeps_claim && claim.is_some() {
+                        claim = None;
                         self.remove_claim()?;
                     }
                     poller.wait(why)?;
                 }
-                (TurnStep::GiveUp(why), _) => {
+                TurnStep::GiveUp(why) => {
                     return Err(Failure::new(
                         Exit::Unavailable,
                         format!("{} is not upgraded: {why}", self.name),
@@ -281,24 +295,52 @@ impl Machine {
         }
     }
 
+    /// Stores and returns a claim with the stage `Asking`. The claim also records the state that [`Self::finish`] has to
+    /// find again: which applications can run on this machine, and whether it is drained.
+    fn claim_turn(&self) -> Result<UpgradeClaim, Failure> {
+        let status = self.target.send_blocking(&GetStatus {})?;
+        // An application can run on the machines on which its *guard*, the supervising process, is up.
+        let applications = status
+            .applications
+            .into_iter()
+            .filter(|application| application.guards.contains(&self.name))
+            .map(|application| application.name)
+            .collect();
+        let was_drained = status.drained.contains(&self.name);
+        let claim = UpgradeClaim { stage: UpgradeStage::Asking, applications, was_drained };
+        self.store_claim(&claim, UpgradeStage::Asking)?;
+        Ok(claim)
+    }
+
     /// Drains this machine, and returns when its applications run elsewhere. If that fails, the machine is undrained,
     /// so that they can come back, unless an operator had drained it before.
     fn drain(&self, claim: &UpgradeClaim) -> Result<(), Failure> {
-        // With LiteFS there are no applications, and a node that stops hands over the leadership by itself.
-        if !self.target.running_config()?.has_files() {
+        // If the cluster replicates with LiteFS instead of the built-in engine, it has no applications, and a node that
+        // stops hands over the leadership by itself.
+        let is_built_in_engine = self.target.running_config()?.has_files();
+        if !is_built_in_engine {
             return Ok(());
         }
-        let applications = || self.target.send_blocking(&ListApplications {});
-        let own = applications()?.into_iter().filter(|it| {
-            matches!(it.state, ApplicationState::Running | ApplicationState::Starting)
-        });
-        let own: Vec<_> =
-            own.filter(|it| it.node.as_ref() == Some(&self.name)).map(|it| it.name).collect();
+        let list_applications = || self.target.send_blocking(&ListApplications {});
+        let runs_here = |application: &ApplicationStatus| {
+            matches!(application.state, ApplicationState::Running | ApplicationState::Starting)
+                && application.node.as_ref() == Some(&self.name)
+        };
+        let to_move: Vec<_> = list_applications()?
+            .into_iter()
+            .filter(runs_here)
+            .map(|application| application.name)
+            .collect();
         eprint_line(&format!("draining {}", self.name));
+        // Repeat the request until it succeeds, and each of those applications runs again or was stopped.
         let drained = self.wait_for(|| {
-            let mut obstacle = defer_temporary(self.ask_to_drain())?.err();
-            for ApplicationStatus { name, state, .. } in
-                applications()?.iter().filter(|it| own.contains(&it.name))
+            let mut obstacle = match Attempt::from_result(self.ask_to_drain())? {
+                Attempt::Done(()) => None,
+                Attempt::TryLater(why) => Some(why),
+            };
+            for ApplicationStatus { name, state, .. } in list_applications()?
+                .iter()
+                .filter(|application| to_move.contains(&application.name))
             {
                 match state {
                     ApplicationState::Running | ApplicationState::Stopped => {}
@@ -314,7 +356,7 @@ impl Machine {
             Ok(obstacle)
         });
         if drained.is_err() && !claim.was_drained {
-            // The first failure is the one to report.
+            // A failure to undrain is only printed, because the failure of the drain is the one to return.
             if let Err(failure) = self.wait_for(|| self.ask_to_undrain().map(|()| None)) {
                 eprint_line(&format!("{} is still drained: {}", self.name, failure.message));
             }
@@ -330,9 +372,14 @@ impl Machine {
             if let Some(why) = status.stuck.as_ref().or(status.not_ready.first()) {
                 return Ok(Some(format!("the node is not ready: {why}")));
             }
-            let mut own =
-                status.applications.iter().filter(|it| claim.applications.contains(&it.name));
-            if let Some(application) = own.find(|it| !it.guards.contains(&self.name)) {
+            // Each application that could run here before the upgrade needs its guard on this machine again.
+            let mut expected = status
+                .applications
+                .iter()
+                .filter(|application| claim.applications.contains(&application.name));
+            if let Some(application) =
+                expected.find(|application| !application.guards.contains(&self.name))
+            {
                 let member = status.members.iter().find(|member| member.name == self.name);
                 let fault = member.and_then(|member| member.disk.as_ref()?.fault.as_deref());
                 return Ok(Some(format!(
@@ -367,8 +414,9 @@ pub enum TurnStep {
 
 /// Decides what the machine `name` does next. `check` has to be newer than the last change of this machine's claim.
 pub fn next_step(name: &str, check: &StopCheck) -> TurnStep {
-    let mut others = check.upgrades.clone();
-    let has_claimed = others.remove(name).is_some();
+    let mut other_claims = check.upgrades.clone();
+    let has_claimed = other_claims.remove(name).is_some();
+    // `unknown` lists the members that have not answered. Each may have a claim, and may be rebooting right now.
     let silent = check.unknown.iter().map(|other| format!("{other} does not answer"));
     let why = if check.can_stop {
         silent.collect::<Vec<_>>().join("; ")
@@ -380,15 +428,17 @@ pub fn next_step(name: &str, check: &StopCheck) -> TurnStep {
             "the cluster has fewer than three members, so it cannot serve meanwhile".to_owned(),
         )
     } else if let Some((other, stage)) =
-        others.iter().find(|(_, stage)| **stage == UpgradeStage::Failed)
+        other_claims.iter().find(|(_, stage)| **stage == UpgradeStage::Failed)
     {
         TurnStep::GiveUp(stage.describe(other))
-    } else if !check.can_stop || !check.unknown.is_empty() || !others.is_empty() {
+    } else if !check.can_stop || !check.unknown.is_empty() || !other_claims.is_empty() {
         cov_mark::hit!(upgrade_waits_for_the_others);
-        // Of machines that ask at the same time, only the one with the first name keeps its claim.
-        let yields =
+        // Of machines that ask at the same time, only the one whose name sorts first keeps its claim. So this machine
+        // keeps its claim if all other claimants are going to withdraw theirs.
+        let will_withdraw =
             |(other, stage): (&String, _)| stage == &UpgradeStage::Asking && other.as_str() > name;
-        TurnStep::Wait { keeps_claim: !others.is_empty() && others.iter().all(yields), why }
+        let keeps_claim = !other_claims.is_empty() && other_claims.iter().all(will_withdraw);
+        TurnStep::Wait { keeps_claim, why }
     } else if has_claimed {
         TurnStep::Go
     } else {

@@ -79,6 +79,7 @@ fn command(given: &[OsString]) -> Result<Command, Failure> {
 
 pub fn run(args: &Args) -> Result<(), Failure> {
     let config = load_config(&args.config)?;
+    // This file lock only keeps a second command on this machine out. Other machines are kept out by the claim.
     let path = config.data_dir.join("upgrade.lock");
     let lock = match File::create(&path) {
         // The node has never run.
@@ -104,32 +105,37 @@ pub fn run(args: &Args) -> Result<(), Failure> {
         target: Target::for_config(&litefs_py_guard::normalize(&args.config)),
         timeout: args.timeout,
     };
-    let held =
+    let mut stored_claim =
         UpgradeClaim::read(&machine.data_dir).map_err(|error| machine.claim_failure(&error))?;
     // An interrupted command that was only asking for its turn has changed nothing, so its claim is dropped.
-    if held.as_ref().is_some_and(|claim| claim.stage == UpgradeStage::Asking) {
+    if stored_claim.as_ref().is_some_and(|claim| claim.stage == UpgradeStage::Asking) {
         machine.remove_claim()?;
+        stored_claim = None;
     }
-    match held.filter(|claim| claim.stage != UpgradeStage::Asking) {
+    // The order of the arms matters. A systemd service runs this command with `--after-reboot` at every boot.
+    match stored_claim {
         None if args.finish || args.after_reboot => {
             print("this machine has no unfinished upgrade\n")
         }
-        // The machine went down in the middle of the upgrade, or that had failed already. The service still succeeds,
-        // because a failed unit would also fail the next `nixos-rebuild switch`.
+        // The machine went down in the middle of the upgrade, or the upgrade had failed before. The command still
+        // succeeds, because a failed unit would also fail the next `nixos-rebuild switch`.
         Some(claim) if args.after_reboot && claim.stage != UpgradeStage::Rebooting => {
             machine.store_claim(&claim, UpgradeStage::Failed)?;
             print(&(UpgradeStage::Failed.describe(&machine.name) + "\n"))
         }
+        // This is the planned reboot. `during_turn` marks the claim as failed if the machine does not serve again.
         Some(claim) if args.after_reboot => {
             machine.during_turn(&claim, || machine.finish(&claim, "is upgraded"))
         }
-        // The operator accepts the machine as it is, even if an application that could run here before no longer can.
+        // With `--finish`, the operator accepts the machine as it is. So the claim's list of applications that have to be
+        // able to run here again is emptied.
         Some(claim) if args.finish => machine.during_turn(&claim, || {
             machine.finish(
                 &UpgradeClaim { applications: Vec::new(), ..claim.clone() },
                 "has given up its turn",
             )
         }),
-        held => machine.upgrade(held, command(&args.command)?, args.reboot),
+        // Begin an upgrade, or repeat one that has failed or was interrupted.
+        stored_claim => machine.upgrade(stored_claim, command(&args.command)?, args.reboot),
     }
 }

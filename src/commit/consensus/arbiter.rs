@@ -1,18 +1,24 @@
 //! The Raft leader's side of the cluster-wide write locks: decides which node may write which database next.
 //!
-//! Before SQLite gets its write lock on any node, that node asks the leader's [`Arbiter`] for the database's lock. It
-//! keeps the lock until the arbiter *recalls* it, because another node is waiting. Each request has a *ticket*, which
-//! identifies it so that a repeated call keeps its place in the queue. All proposals of transactions also pass through
-//! the arbiter, which counts them as *in flight* until they are applied.
+//! Before SQLite gets its write lock on any node, that node asks the leader's [`Arbiter`] for the database's lock:
 //!
-//! The lock table itself is a pure state machine ([`WriteLocks`]). The arbiter connects it to a clock and the network,
-//! and creates a new one for each term. The table is only in the leader's memory, and safety does not depend on it:
-//! each transaction names the state of the database on which it is based, and the log refuses a stale one. The lock
-//! only spares writers that refusal.
+//! 1. Node A calls [`Arbiter::request`] with a *ticket*, which identifies the request, so that a repeated call keeps its
+//!    place in the queue. The answer *grants* the lock, and has the index of the last log entry that changed the
+//!    database. A applies the log up to that entry, and then lets its program write.
+//! 2. A sends each transaction through [`Arbiter::propose`]. The proposal is *in flight* until the leader has applied
+//!    it ([`Arbiter::proposal_finished`]).
+//! 3. A keeps the lock after its program has unlocked. When node B requests the lock, the arbiter *recalls* it from A.
+//! 4. A calls [`Arbiter::release`]. B gets the lock once no proposal for the database is in flight, because B would
+//!    otherwise begin on a stale state.
 //!
-//! A leader grants a lock only after it has applied the first entry of its term, after the other nodes have had time to
-//! report the locks that they hold, and while no proposal for that database is in flight. Otherwise two nodes could
-//! hold one lock, or a holder could begin on a stale state.
+//! The decisions are made by the *table* ([`WriteLocks`]), a pure state machine that returns the grants and recalls to
+//! send. The arbiter connects the table to a clock and the network, and creates a new one for each term. The table is
+//! only in the leader's memory, and safety does not depend on it: each transaction names the state of the database on
+//! which it is based, and the log refuses a stale one. The lock only spares writers that refusal.
+//!
+//! A holder can disappear in two ways. If its daemon has ended ([`Arbiter::handle_daemon_exit`]), its locks are kept
+//! for a short time, because the next daemon can continue the open transactions ([`Arbiter::node_returned`]). If the node
+//! has been silent for too long ([`Arbiter::handle_unreachable_node`]), its locks are freed at once.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::{Arc, Weak};
@@ -40,7 +46,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(25);
 /// A recall that has arrived is repeated this often, until the lock is released.
 const RECALL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How often the leader looks for orphaned proposals and tries to settle them.
+/// How often the leader looks for orphaned proposals, in order to abandon them.
 const SETTLE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// While a quorum answers, a proposer repeats its proposal every second. After this much silence the proposal is
@@ -52,11 +58,12 @@ pub trait LocalHolder: Send + Sync {
     /// Asks this node to release a lock that it holds in `term`, because somebody waits for it.
     fn recall(&self, term: u64, database: &DatabaseName, ticket: Ticket);
 
-    /// Returns the locks that this node holds. From now on it holds them from the leader of `term`.
+    /// Returns the locks that this node holds. The node also notes that they belong to the leader of `term` from now on.
     fn held(&self, term: u64) -> Vec<(DatabaseName, Ticket)>;
 
-    /// Whether `node` may change the database. In the directory of an application that runs on one machine at a time,
-    /// only the node that has the right to run it may.
+    /// Whether `node` may change the database. This is unrelated to the write lock: a database in the directory of an
+    /// application that runs on one machine at a time may be changed only by the node on which the application runs.
+    // RENAME is_granted -> may_write
     fn is_granted(&self, _node: NodeId, _database: &DatabaseName) -> bool {
         true
     }
@@ -65,8 +72,9 @@ pub trait LocalHolder: Send + Sync {
 /// Looks up the index of the last log entry that changed a database, as this node has applied it.
 pub type LastIndex = Arc<dyn Fn(&DatabaseName) -> u64 + Send + Sync>;
 
-/// A method of the table that takes the locks which a node reports to hold.
-type ReclaimStep = fn(&mut WriteLocks, Duration, NodeId, &[(DatabaseName, Ticket)]) -> Reclaimed;
+/// The method of the table that handles a node's report of its locks. There is one for the start of a term, and one for
+/// the time after the node's daemon has restarted.
+type ReportHandler = fn(&mut WriteLocks, Duration, NodeId, &[(DatabaseName, Ticket)]) -> Reclaimed;
 
 /// Identifies a node's request in the queue of a database's write lock.
 #[derive(PartialEq, Eq, Hash)]
@@ -88,6 +96,7 @@ struct LeaderTerm {
     table: WriteLocks,
     /// The calls that wait for a lock. Each is sent the index of the database's last entry when it is granted.
     waiting_calls: HashMap<QueuedRequest, oneshot::Sender<u64>>,
+    /// The proposals that are in flight.
     proposals: HashMap<TransactionId, InFlight>,
 }
 
@@ -103,9 +112,9 @@ struct InFlight {
 /// # Life cycle
 /// Each node has one for as long as it runs, and [`Self::run`] follows the leadership. When this node has applied the
 /// first entry of its own term, the arbiter makes an empty table, and asks all nodes which locks they hold. It grants
-/// locks once they have answered, or their time is up. When the term ends, the table is dropped, and the requests that
-/// wait get [`LockAnswer::NotLeader`]. Only the early proposals, and what it knows about the nodes' restarts, outlive a
-/// term.
+/// locks once they have answered, or their time is up, because two nodes could otherwise hold one lock. When the term
+/// ends, the table is dropped, and the requests that wait get [`LockAnswer::NotLeader`]. Only the fields `early`,
+/// `exited_at` and `return_times` outlive a term.
 ///
 /// # Invariants
 /// - In the table, a database's lock has at most one holder. A request of another term changes nothing.
@@ -113,14 +122,14 @@ struct InFlight {
 ///   base.
 /// - A proposal does not stay in flight for ever. If its node stops repeating it, the arbiter proposes an *abandon*
 ///   entry, after which the log refuses the transaction unless it has it already.
-/// - A grant names the last entry that changed the database, which the holder has to apply first.
-/// - The table's actions are performed after its mutex is released.
+/// - The table's actions are performed after the mutex `leading` is released.
 pub struct Arbiter {
+    /// The Raft cluster, through which the arbiter proposes and calls other nodes.
     group: SharedGroup,
     runtime: Handle,
     clock: Arc<dyn Clock>,
     last_index: LastIndex,
-    holder: Weak<dyn LocalHolder>,
+    local_holder: Weak<dyn LocalHolder>,
     /// The state of the term that this node leads. It is `None` on a follower.
     leading: Mutex<Option<LeaderTerm>>,
     /// The proposals that arrived before `leading` was set. Lock `leading` first if both are needed.
@@ -132,7 +141,7 @@ pub struct Arbiter {
     return_times: Mutex<HashMap<NodeId, Duration>>,
     /// Notified when the table's next deadline changes.
     deadline_changed: Notify,
-    /// Notified when a node is gone, so that its proposals are settled at once.
+    /// Notified when a node is gone, so that its proposals are abandoned at once.
     orphaned: Notify,
     weak_self: Weak<Arbiter>,
 }
@@ -143,14 +152,14 @@ impl Arbiter {
         runtime: Handle,
         clock: Arc<dyn Clock>,
         last_index: LastIndex,
-        holder: Weak<dyn LocalHolder>,
+        local_holder: Weak<dyn LocalHolder>,
     ) -> Arc<Self> {
         Arc::new_cyclic(|this| Self {
             group,
             runtime,
             clock,
             last_index,
-            holder,
+            local_holder,
             leading: Mutex::new(None),
             early: Mutex::default(),
             exited_at: Mutex::default(),
@@ -165,13 +174,14 @@ impl Arbiter {
     pub async fn run(self: Arc<Self>) {
         let mut leadership = self.group.leadership();
         loop {
-            let now = *leadership.borrow_and_update();
-            let term = now.ready.then_some(now.term);
-            let current = self.leading.lock().as_ref().map(|leading| leading.term);
-            if term != current {
+            let latest = *leadership.borrow_and_update();
+            // `ready` means that this node leads, and has applied the first entry of its term.
+            let term = latest.ready.then_some(latest.term);
+            let term_of_table = self.leading.lock().as_ref().map(|leading| leading.term);
+            if term != term_of_table {
                 *self.leading.lock() = None;
                 if let Some(term) = term {
-                    self.begin(term);
+                    self.begin_term(term);
                 }
             }
             tokio::select! {
@@ -200,16 +210,17 @@ impl Arbiter {
     }
 
     /// Begins a term that this node leads. All nodes may report the locks that they hold before any is granted.
-    fn begin(self: &Arc<Self>, term: u64) {
+    fn begin_term(self: &Arc<Self>, term: u64) {
         let others = self.group.others();
         let mut members: BTreeSet<NodeId> = others.iter().copied().collect();
         members.insert(self.group.own_id());
         let now = self.clock.now();
         let mut table = WriteLocks::new(term, members, now + RECLAIM_TIME);
-        for (node, ended) in &*self.exited_at.lock() {
-            table.node_left(*ended, *node, self.return_time(*node));
+        // The table has to know which nodes are restarting, to give their next daemons time to report.
+        for (node, exited_at) in &*self.exited_at.lock() {
+            table.node_left(*exited_at, *node, self.return_time(*node));
         }
-        let held = self.holder.upgrade().map_or_default(|holder| holder.held(term));
+        let own_locks = self.local_holder.upgrade().map_or_default(|holder| holder.held(term));
         let actions = {
             let mut leading = self.leading.lock();
             // Proposals that reached this leader earlier are in flight too.
@@ -222,13 +233,14 @@ impl Arbiter {
                 table.proposal_started(&proposal.database);
             }
             let mut actions = table.first_entry_applied(now);
-            actions.extend(table.reclaim(now, self.group.own_id(), &held).actions);
+            // This node reports its own locks directly. The other nodes are asked below.
+            actions.extend(table.reclaim(now, self.group.own_id(), &own_locks).actions);
             *leading = Some(LeaderTerm { term, table, waiting_calls: HashMap::new(), proposals });
             actions
         };
         self.perform(term, actions);
         let arbiter = Arc::clone(self);
-        self.runtime.spawn(async move { arbiter.settle_orphaned(term).await });
+        self.runtime.spawn(async move { arbiter.abandon_orphaned(term).await });
         for node in others {
             let arbiter = Arc::clone(self);
             self.runtime.spawn(async move { arbiter.collect_held_locks(term, node).await });
@@ -242,9 +254,9 @@ impl Arbiter {
             Ok(databases) => {
                 self.reclaim_locks(term, node, databases, WriteLocks::reclaim).await;
             }
-            // The node is dead or partitioned, so its earlier locks are free. If it is alive after all, the log checks
-            // the base of its next commit. It keeps the locks that it got in this term, because a starting node can
-            // make calls before it can answer them.
+            // The node is dead or partitioned, so the locks that it had from earlier leaders are free. If it is alive
+            // after all, the log still refuses a commit that it makes on a stale state. The node keeps the locks that it
+            // got in this term, because a starting node can make calls before it can answer them.
             Err(error) => {
                 tracing::debug!(node = node.0, %error, "a node did not report the locks that it holds");
                 self.with_table(term, |table, now| table.stop_awaiting_report(now, node));
@@ -252,23 +264,23 @@ impl Arbiter {
         }
     }
 
-    /// Gives the table the locks that a node reports to hold, by calling `take`, and recalls those that it cannot keep.
+    /// Gives the table the locks that a node reports to hold, and recalls those that the table does not let it keep.
     async fn reclaim_locks(
         &self,
         term: u64,
         node: NodeId,
-        claims: Vec<(DatabaseName, Ticket)>,
-        take: ReclaimStep,
+        reported: Vec<(DatabaseName, Ticket)>,
+        handle_report: ReportHandler,
     ) {
         let mut lost = Vec::new();
         self.with_table(term, |table, now| {
-            let reclaimed = take(table, now, node, &claims);
+            let reclaimed = handle_report(table, now, node, &reported);
             lost = reclaimed.lost;
             reclaimed.actions
         });
         // Tell the node which locks it has lost. If the recall does not arrive and another node writes, the log refuses
-        // this node's next commit because of its base.
-        for (database, ticket) in claims.into_iter().filter(|(name, _)| lost.contains(name)) {
+        // this node's next commit, which is based on a stale state.
+        for (database, ticket) in reported.into_iter().filter(|(name, _)| lost.contains(name)) {
             tracing::info!(node = node.0, %database, "a lock was not reclaimed");
             let request = LockTicket { term, database, ticket };
             if let Err(error) = RecallCall::call(&*self.group, node, &request, CALL_TIMEOUT).await {
@@ -285,8 +297,8 @@ impl Arbiter {
         }
     }
 
-    /// Runs one step of the table and performs its actions. Returns false, and does nothing, unless this node leads
-    /// `term`.
+    /// Calls `step` with the table and the current time, and then performs the actions that it returns. Returns false,
+    /// and does nothing, unless this node leads `term`.
     fn with_table(
         &self,
         term: u64,
@@ -295,7 +307,7 @@ impl Arbiter {
         let now = self.clock.now();
         let actions = match self.leading.lock().as_mut() {
             Some(leading) if leading.term == term => {
-                self.step(&mut leading.table, |table| step(table, now))
+                self.step_locked(&mut leading.table, |table| step(table, now))
             }
             _ => return false,
         };
@@ -303,9 +315,9 @@ impl Arbiter {
         true
     }
 
-    /// Runs one step of a locked table, and wakes [`Self::until_deadline`] if the deadline has changed. Every step that
-    /// may set a deadline goes through here.
-    fn step(
+    /// The part of [`Self::with_table`] that runs under the mutex: calls `step`, and wakes [`Self::until_deadline`] if
+    /// the table's deadline has changed. Every step that may set a deadline has to go through here.
+    fn step_locked(
         &self,
         table: &mut WriteLocks,
         step: impl FnOnce(&mut WriteLocks) -> Vec<Action>,
@@ -318,6 +330,7 @@ impl Arbiter {
         actions
     }
 
+    /// Sends the grants and recalls on which the table has decided.
     fn perform(&self, term: u64, actions: Vec<Action>) {
         for action in actions {
             match action {
@@ -334,28 +347,24 @@ impl Arbiter {
     /// Answers the call that waits for the lock which the table has granted.
     fn grant(&self, term: u64, database: &DatabaseName, node: NodeId, ticket: Ticket) {
         let index = (self.last_index)(database);
+        // The node has to apply the entry `index` before it writes, so messages to it must not wait for a batch.
         self.group.expedite(node);
-        let waiting_calls =
-            self.leading.lock().as_mut().filter(|leading| leading.term == term).and_then(
-                |leading| {
-                    leading.waiting_calls.remove(&QueuedRequest {
-                        database: database.clone(),
-                        node,
-                        ticket,
-                    })
-                },
-            );
+        let request = QueuedRequest { database: database.clone(), node, ticket };
+        let waiting_call = match self.leading.lock().as_mut() {
+            Some(leading) if leading.term == term => leading.waiting_calls.remove(&request),
+            _ => None,
+        };
         // The node's call may just have ended. Then it asks again with the same ticket and learns that it is the
         // holder, or the leader notices that it is silent.
-        if let Some(waiting_calls) = waiting_calls {
-            let _gone = waiting_calls.send(index);
+        if let Some(waiting_call) = waiting_call {
+            let _gone = waiting_call.send(index);
         }
     }
 
     /// Asks the holder in the background to release its lock. Another node is asked again until it has done so.
     fn recall(&self, term: u64, database: DatabaseName, node: NodeId, ticket: Ticket) {
         if node == self.group.own_id() {
-            let holder = Weak::clone(&self.holder);
+            let holder = Weak::clone(&self.local_holder);
             self.runtime.spawn_blocking(move || {
                 if let Some(holder) = holder.upgrade() {
                     holder.recall(term, &database, ticket);
@@ -366,8 +375,8 @@ impl Arbiter {
         let Some(arbiter) = self.weak_self.upgrade() else { return };
         self.runtime.spawn(async move {
             let request = LockTicket { term, database: database.clone(), ticket };
-            // The table recalls each hold only once, and the node sends its release only once. That release can be
-            // lost, and a daemon that has just started does not know the leader yet.
+            // The recall is repeated, because the table emits it only once and the node sends only one release for it.
+            // That release can be lost, and a daemon that has just started does not know the leader yet.
             while arbiter.holds(term, &database, node, ticket) {
                 match RecallCall::call(&*arbiter.group, node, &request, CALL_TIMEOUT).await {
                     Ok(()) => tokio::time::sleep(RECALL_INTERVAL).await,
@@ -396,12 +405,13 @@ impl Arbiter {
         node: NodeId,
         ticket: Ticket,
     ) -> LockAnswer {
-        // The lock could not be recalled from a node that is unreachable. Without a quorum, the node could not commit
-        // anyway.
+        // No lock goes to a node that the leader cannot call, because it could not be recalled from there. Nor is one
+        // granted while the leader has no contact with a quorum, because the node could not commit anyway.
         if !self.group.reaches(node) || !self.group.in_touch() {
             tokio::time::sleep(RETRY_DELAY).await;
             return LockAnswer::Waiting;
         }
+        // The call is registered before the table sees the request, because the table may grant the lock at once.
         let (sender, receiver) = oneshot::channel();
         {
             let mut leading = self.leading.lock();
@@ -415,25 +425,30 @@ impl Arbiter {
         if !self.with_table(term, |table, now| table.request(now, &database, node, ticket)) {
             return LockAnswer::NotLeader;
         }
-        self.revoke_if_fenced(term, &database, node);
+        self.revoke_if_holder_may_not_write(term, &database, node);
         match timeout(LOCK_CALL_TIME, receiver).await {
             Ok(Ok(index)) => LockAnswer::Granted { index },
             Ok(Err(_term_ended)) => LockAnswer::NotLeader,
             Err(_waiting) => {
-                self.forget_request(term, &QueuedRequest { database, node, ticket });
+                self.forget_waiting_call(term, &QueuedRequest { database, node, ticket });
                 LockAnswer::Waiting
             }
         }
     }
 
-    /// Takes the lock away from its holder if that node may no longer change the database, because the application has
-    /// moved. That happens even if a program there is in the middle of a transaction, or the new instance could not
-    /// write.
-    fn revoke_if_fenced(&self, term: u64, database: &DatabaseName, asking: NodeId) {
+    /// Takes the lock away from its holder if the database's application has moved away from the holder's node. Unlike a
+    /// recall, this does not wait for a transaction there to end, because the application could not write on its new
+    /// machine meanwhile. `requester` is the node that has just asked for the lock.
+    fn revoke_if_holder_may_not_write(
+        &self,
+        term: u64,
+        database: &DatabaseName,
+        requester: NodeId,
+    ) {
         let held = self.leading.lock().as_ref().and_then(|leading| leading.table.hold(database));
         let Some((node, ticket)) = held else { return };
-        let Some(holder) = self.holder.upgrade() else { return };
-        if node == asking || holder.is_granted(node, database) {
+        let Some(local_holder) = self.local_holder.upgrade() else { return };
+        if node == requester || local_holder.is_granted(node, database) {
             return;
         }
         self.release(term, database, node, ticket);
@@ -453,7 +468,8 @@ impl Arbiter {
         });
     }
 
-    fn forget_request(&self, term: u64, request: &QueuedRequest) {
+    /// Forgets a call that has timed out. Its request stays in the table's queue.
+    fn forget_waiting_call(&self, term: u64, request: &QueuedRequest) {
         if let Some(leading) = self.leading.lock().as_mut().filter(|leading| leading.term == term) {
             leading.waiting_calls.remove(request);
         }
@@ -474,9 +490,10 @@ impl Arbiter {
         self.leading.lock().as_ref().map(|leading| leading.table.status())
     }
 
-    /// Records that a node was waiting for a lock when the previous `leader` died. A program on that leader may have
-    /// held it, so the lock is reserved for its next daemon. Returns false if this node does not lead `term`, or not
-    /// yet.
+    /// Keeps a lock for the node of the previous `leader` while its daemon restarts. A node calls this if it was waiting
+    /// for the lock when that daemon ended: a program on the previous leader's node may then hold the lock, and cannot
+    /// report it yet. Returns false if this node does not lead `term`, or not yet.
+    // RENAME was_waited_for -> keep_for_previous_leader
     pub fn was_waited_for(&self, term: u64, database: &DatabaseName, leader: NodeId) -> bool {
         self.with_table(term, |table, now| {
             table.was_waited_for(now, database, leader);
@@ -490,16 +507,19 @@ impl Arbiter {
     }
 
     /// Frees the locks of a node that has been silent for too long, or is no longer a member.
+    // RENAME node_lost -> handle_unreachable_node
     pub fn node_lost(&self, node: NodeId) {
         self.exited_at.lock().remove(&node);
-        self.node_gone(node, WriteLocks::node_lost);
+        self.handle_departure(node, WriteLocks::node_lost);
     }
 
-    /// Records that a node's daemon has ended. The next daemon may start soon.
+    /// Records that a node's daemon has ended. The node keeps its locks for its [`Self::return_time`], because the next
+    /// daemon may start soon.
+    // RENAME node_left -> handle_daemon_exit
     pub fn node_left(&self, node: NodeId) {
         self.exited_at.lock().entry(node).or_insert_with(|| self.clock.now());
         let wait = self.return_time(node);
-        self.node_gone(node, |table, now, node| table.node_left(now, node, wait));
+        self.handle_departure(node, |table, now, node| table.node_left(now, node, wait));
     }
 
     /// Sets how long a node's locks are kept for its next daemon. Zero means that no daemon can resume its
@@ -508,6 +528,7 @@ impl Arbiter {
         self.return_times.lock().insert(node, time);
     }
 
+    /// How long the locks of this node are kept after its daemon has ended.
     fn return_time(&self, node: NodeId) -> Duration {
         self.return_times.lock().get(&node).copied().unwrap_or(CRASH_RETURN_TIME)
     }
@@ -538,7 +559,7 @@ impl Arbiter {
     }
 
     /// Tells the table by `step` that a node is gone, and marks the node's proposals as orphaned.
-    fn node_gone(
+    fn handle_departure(
         &self,
         node: NodeId,
         step: impl FnOnce(&mut WriteLocks, Duration, NodeId) -> Vec<Action>,
@@ -558,10 +579,11 @@ impl Arbiter {
 
     /// Abandons orphaned proposals for as long as this node leads `term`.
     ///
-    /// No lock of a database is granted while one of its transactions is in flight. A proposer repeats its proposal
-    /// until the log has decided it. If it stops, the leader abandons the transaction for it. A transaction that is
-    /// already in the log comes before the abandon entry, and so still counts.
-    async fn settle_orphaned(&self, term: u64) {
+    /// No lock of a database is granted while one of its transactions is in flight, so a proposal must not stay
+    /// undecided. Its proposer repeats it until the log has decided it. If the proposer dies, the leader proposes
+    /// [`Command::Abandon`] in its place. If the transaction is in the log already, it comes before the abandon entry,
+    /// and so still counts.
+    async fn abandon_orphaned(&self, term: u64) {
         loop {
             let _either = timeout(SETTLE_INTERVAL, self.orphaned.notified()).await;
             let Some(ids) = self.orphaned_proposals(term) else { return };
@@ -592,7 +614,8 @@ impl Arbiter {
         let mut leading = self.leading.lock();
         let leading = leading.as_mut().filter(|leading| leading.term == term)?;
         if !has_quorum {
-            // Proposers stop repeating meanwhile, and no abandon entry could be committed.
+            // Without a quorum, live proposers stop repeating too, and no abandon entry could be committed. So nothing
+            // counts as orphaned, and the timeouts start over.
             for proposal in leading.proposals.values_mut() {
                 if let Some(last_proposed) = &mut proposal.last_proposed {
                     *last_proposed = now;
@@ -600,10 +623,10 @@ impl Arbiter {
             }
             return Some(Vec::new());
         }
-        let orphaned = |proposal: &InFlight| {
+        let is_orphaned = |proposal: &InFlight| {
             proposal.last_proposed.is_none_or(|last| now.saturating_sub(last) >= ORPHANED_AFTER)
         };
-        let orphaned = leading.proposals.iter().filter(|(_, proposal)| orphaned(proposal));
+        let orphaned = leading.proposals.iter().filter(|(_, proposal)| is_orphaned(proposal));
         let mut ids: Vec<_> = orphaned.map(|(id, _)| *id).collect();
         ids.sort_unstable();
         Some(ids)
@@ -625,7 +648,8 @@ impl Arbiter {
         queued
     }
 
-    /// Counts a transaction as in flight.
+    /// Counts a transaction as in flight. If it is counted already, only its orphan timeout starts over. If `term` has no
+    /// table yet, the transaction is kept in `early`.
     fn proposal_started(&self, term: u64, id: TransactionId, database: &DatabaseName) {
         let last_proposed = Some(self.clock.now());
         let mut leading = self.leading.lock();
@@ -642,7 +666,7 @@ impl Arbiter {
     /// Stops counting a transaction as in flight, because it was applied or never will be.
     pub fn proposal_finished(&self, id: TransactionId) {
         let now = self.clock.now();
-        let mut done = None;
+        let mut term_and_actions = None;
         {
             let mut leading = self.leading.lock();
             self.early.lock().remove(&id);
@@ -650,10 +674,10 @@ impl Arbiter {
                 && let Some(InFlight { database, .. }) = leading.proposals.remove(&id)
             {
                 let step = |table: &mut WriteLocks| table.proposal_finished(now, &database);
-                done = Some((leading.term, self.step(&mut leading.table, step)));
+                term_and_actions = Some((leading.term, self.step_locked(&mut leading.table, step)));
             }
         }
-        if let Some((term, actions)) = done {
+        if let Some((term, actions)) = term_and_actions {
             self.perform(term, actions);
         }
     }

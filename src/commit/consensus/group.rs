@@ -58,7 +58,7 @@ pub struct Leadership {
     pub ready: bool,
 }
 
-/// This node's membership in the Raft group.
+/// This node's access to the Raft cluster.
 pub trait Group: Send + Sync + 'static {
     /// This node's id.
     fn own_id(&self) -> NodeId;
@@ -89,7 +89,7 @@ pub trait Group: Send + Sync + 'static {
     /// leader. Without contact, a commit on this node would not be decided soon.
     fn in_touch(&self) -> bool;
 
-    /// For how long this node has not been in touch, if it can tell that more exactly than [`Self::in_touch`].
+    /// For how long this node has had no such contact. The default only distinguishes "not at all" from "for ever".
     fn silence(&self) -> Duration {
         if self.in_touch() { Duration::ZERO } else { Duration::MAX }
     }
@@ -129,7 +129,7 @@ pub trait Group: Send + Sync + 'static {
     ) -> BoxFuture<'_, Result<(), GroupError>>;
 
     /// Fetches a database from another node, as of the entry `at_least` or later, to replace a damaged copy.
-    /// `incarnation` says which life of the name is meant.
+    /// `incarnation` tells the database from an earlier, deleted one of the same name.
     fn fetch_database(
         &self,
         from: NodeId,
@@ -144,7 +144,8 @@ pub trait Group: Send + Sync + 'static {
     /// How far this node is behind the leader, in milliseconds; 0 on the leader.
     fn lag_ms(&self) -> i64;
 
-    /// Makes the log's commit index durable, so that no file gets ahead of what the log replays. It blocks the thread.
+    /// Syncs the log's commit index to disk, and blocks the thread meanwhile. Call it before committed pages are written
+    /// into a database file, so that after a power loss the file has nothing that the log does not replay.
     fn sync_committed_mark(&self) -> std::io::Result<()>;
 }
 
@@ -173,12 +174,12 @@ impl Transport for dyn Group + '_ {
 /// Waits for a call to the leader, and cancels it if the leadership changes.
 pub(crate) async fn unless_changed<T>(
     leadership: &mut watch::Receiver<Leadership>,
-    ask: impl Future<Output = Result<T, GroupError>>,
+    call: impl Future<Output = Result<T, GroupError>>,
 ) -> Result<T, GroupError> {
     tokio::select! {
-        answer = ask => answer,
+        answer = call => answer,
         Ok(()) = leadership.changed() => {
-            // The caller has to see the change too.
+            // `changed` has marked the change as seen. That is undone, so that the caller's own wait wakes up too.
             leadership.mark_changed();
             Err(GroupError::LeaderChanged)
         }

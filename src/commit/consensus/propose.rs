@@ -1,22 +1,26 @@
 //! Puts a command into the Raft log, and waits for its *verdict*: the state machine's decision to accept or refuse it.
 //!
-//! Each COMMIT of this node goes through the [`Proposer`], which gives it an id and sends it to the leader. If no
-//! answer comes, or the leader changes, the same id is proposed again to the current leader. That is always safe,
-//! because the state machine never judges an id twice. The thread that applies the log delivers the verdict
-//! ([`Proposer::decide`]).
+//! Each COMMIT of this node goes through the [`Proposer`]:
 //!
-//! A proposer that gives up proposes [`Command::Abandon`] for the same id instead, and whichever of the two comes first
-//! in the log counts. So an outcome can be unknown for a while, but not for ever. It gives up in two cases:
+//! 1. [`Proposer::submit`] gives the command an id, and starts a task for it ([`Proposer::drive`]).
+//! 2. The task sends the command to the leader. If no verdict comes, or the leader changes, it sends the same command
+//!    again. That is always safe, because the state machine never judges an id twice.
+//! 3. The thread that applies the log calls [`Proposer::decide`], which passes the verdict to the caller's [`OnEvent`].
+//!
+//! A command that was sent cannot be taken back. To give it up, the task proposes [`Command::Abandon`] for the same id,
+//! and whichever of the two comes first in the log decides the verdict. So an outcome can be unknown for a while, but
+//! not for ever. The task gives up in three cases:
 //!
 //! - A leader that it can reach does not commit the proposal. The caller goes on waiting for the verdict.
-//! - Its [`WaitLimit`] is reached, because the caller is killed or a timeout has passed. The caller then gets an answer
-//!   before the verdict, and the transaction is *indeterminate*.
+//! - The calling program has lost a file lock ([`WaitLimit::may_propose`]). It also goes on waiting for the verdict.
+//! - The [`WaitLimit`] is reached, because the calling program is killed or a timeout has passed. The caller then gets
+//!   [`Event::TimedOut`] before the verdict, and the transaction is *indeterminate*: it may still be committed.
 //!
 //! # Rules
 //! - **Only the applied log gives a verdict.** It comes from this node's own applied log, and the leader's answer only
-//!   confirms that the proposal arrived. Each proposal is also fenced to a term: a leader appends it only in the term
-//!   for which it was sent. Without this, a leader pauses, another one is elected, and the writer is told that it
-//!   failed. Then the first leader is elected again and appends the transaction.
+//!   confirms that the proposal arrived. Each proposal also names a term, and a leader appends it only in that term.
+//!   Without this, a leader could pause while another one is elected and the writer is told that it failed. If the first
+//!   leader were then elected again, it would append the failed transaction.
 
 use std::collections::{HashMap, VecDeque};
 use std::pin::pin;
@@ -102,27 +106,31 @@ struct OpenProposal {
     timed_out: bool,
     /// The database that the command changes, or the first of several.
     database: Option<DatabaseName>,
+    /// The command is the first transaction of a new database.
     creates_database: bool,
-    /// Its pages are not in this node's files: they come from the log, as another node's do.
-    is_external: bool,
+    origin: Origin,
 }
 
 /// Tracks the proposals that this daemon has made since it started.
 pub struct Proposer {
+    /// The Raft cluster.
     group: SharedGroup,
+    /// Tracks when a quorum has last answered.
     pub(crate) contact: QuorumContact,
     runtime: Handle,
     /// The number of this start of the daemon.
     boot: Boot,
     ids: TransactionIds,
+    /// The proposals that have no verdict yet. A proposal's task stops sending once its id is removed from here.
     waiting: Mutex<HashMap<TransactionId, OpenProposal>>,
     /// How many transactions have become indeterminate.
     indeterminate: AtomicU64,
-    /// The most recent indeterminate transactions.
-    open_outcomes: Mutex<VecDeque<Indeterminate>>,
+    /// The most recent indeterminate transactions, for the status. One stays in the list after its late verdict.
+    recent_indeterminate: Mutex<VecDeque<Indeterminate>>,
+    /// See [`Self::set_arbiter`].
     arbiter: OnceLock<Weak<Arbiter>>,
-    /// Notified when a proposal gets its verdict.
-    settled: Notify,
+    /// Notified when any proposal gets its verdict.
+    any_decided: Notify,
 }
 
 impl Proposer {
@@ -135,14 +143,14 @@ impl Proposer {
             boot,
             waiting: Mutex::default(),
             indeterminate: AtomicU64::new(0),
-            open_outcomes: Mutex::default(),
+            recent_indeterminate: Mutex::default(),
             arbiter: OnceLock::new(),
-            settled: Notify::new(),
+            any_decided: Notify::new(),
         }
     }
 
-    /// Sets the arbiter, the leader's table of write locks. While this node leads, its own proposals go through that,
-    /// like those of other nodes.
+    /// Sets the arbiter, which grants the write locks while this node leads. The leader's own proposals go through the
+    /// arbiter like those of other nodes, because it has to know of all undecided transactions.
     pub(crate) fn set_arbiter(&self, arbiter: &Arc<Arbiter>) {
         let _already = self.arbiter.set(Arc::downgrade(arbiter));
     }
@@ -156,8 +164,8 @@ impl Proposer {
         self.ids.take()
     }
 
-    /// Moves the next id beyond this node's last one in `state`. Call it when that state takes the place of log
-    /// entries, as a snapshot does.
+    /// Makes sure that no id is used again which the state machine's `state` already knows from this node. Call it when
+    /// a state takes the place of log entries, as a snapshot does.
     pub(crate) fn note_state(&self, state: &State) {
         if let Some(id) = state.last_transaction_of(self.group.own_id()) {
             self.ids.note_used(id);
@@ -166,8 +174,9 @@ impl Proposer {
 
     /// Builds a command for a new id with `make`, and proposes it until there is a verdict.
     ///
-    /// If there is a `preparation`, the command is proposed only after that has returned true. `on_event` is called
-    /// from the thread that applies the log, or from a timer for the other events.
+    /// `preparation` is work that has to succeed first, such as sending a large transaction to the other nodes. If it
+    /// returns false, the caller gets [`Event::NotProposed`]. `on_event` is called from the thread that applies the log
+    /// for a verdict, and from a task for the other events.
     pub fn submit(
         self: &Arc<Self>,
         preparation: Option<BoxFuture<'static, bool>>,
@@ -180,8 +189,8 @@ impl Proposer {
         };
         let proposer = Arc::clone(self);
         self.runtime.spawn(async move {
-            // The transaction gets its id afterwards. This node may commit thousands of others meanwhile, and the log
-            // would refuse such an old id as forgotten.
+            // The transaction gets its id only after the preparation. This node may commit thousands of others meanwhile,
+            // and the log refuses an id that is older than the verdicts that it still keeps.
             let is_prepared = tokio::select! {
                 biased;
                 is_prepared = preparation => is_prepared,
@@ -196,8 +205,8 @@ impl Proposer {
     }
 
     /// Like [`Self::submit`], for a command whose pages may not be in this node's files, such as an import or a group
-    /// of commits. When it is accepted, this node applies it like another node's transaction, unless `on_event` has put
-    /// it into the files.
+    /// of commits. If the command is accepted, this node applies it from the log like another node's transaction, unless
+    /// `on_event` has written the pages into the files.
     pub(crate) fn submit_external(
         self: &Arc<Self>,
         make: impl FnOnce(TransactionId) -> Command,
@@ -207,8 +216,9 @@ impl Proposer {
         self.propose(make, limit, on_event, Origin::External);
     }
 
-    /// Asks the log what became of a transaction that this node proposed before it was restarted, by proposing to
-    /// abandon it. So if it is not in the log, it never will be.
+    /// Finds out the verdict on a transaction that the previous daemon has proposed, by proposing to abandon it. If the
+    /// log has the transaction already, `on_event` gets its original verdict. Otherwise the transaction is refused.
+    // RENAME settle -> ask_for_old_verdict
     pub(crate) fn settle(
         self: &Arc<Self>,
         id: TransactionId,
@@ -217,15 +227,15 @@ impl Proposer {
         on_event: OnEvent,
     ) {
         let decided = Arc::new(Notify::new());
-        let waiting = OpenProposal {
+        let proposal = OpenProposal {
             on_event: Arc::new(Mutex::new(on_event)),
             decided: Arc::clone(&decided),
             timed_out: false,
             database,
             creates_database: false,
-            is_external: true,
+            origin: Origin::External,
         };
-        self.waiting.lock().insert(id, waiting);
+        self.waiting.lock().insert(id, proposal);
         let proposer = Arc::clone(self);
         self.runtime.spawn(async move {
             let reached = limit.until_reached();
@@ -244,21 +254,22 @@ impl Proposer {
         let id = self.next_id();
         let command = make(id);
         let decided = Arc::new(Notify::new());
-        let waiting = OpenProposal {
+        let proposal = OpenProposal {
             on_event: Arc::new(Mutex::new(on_event)),
             decided: Arc::clone(&decided),
             timed_out: false,
+            // A database has no incarnation (the id of one life of its name) before its first commit.
             creates_database: command.commit().is_some_and(|commit| commit.incarnation.is_none()),
             database: command.databases().next().cloned(),
-            is_external: origin == Origin::External,
+            origin,
         };
-        self.waiting.lock().insert(id, waiting);
+        self.waiting.lock().insert(id, proposal);
         let proposer = Arc::clone(self);
         self.runtime.spawn(async move {
             let mut reached = pin!(limit.until_reached());
             tokio::select! {
                 biased;
-                () = proposer.until_turn(id) => {}
+                () = proposer.until_within_window(id) => {}
                 () = &mut reached => return proposer.withdraw(id),
             }
             proposer.drive(id, &command, &decided, &limit, reached).await;
@@ -276,6 +287,7 @@ impl Proposer {
         self.deliver_verdict(id, verdict, entry, VerdictSource::Snapshot);
     }
 
+    /// Ends the proposal `id`, and calls its `on_event`. The result is that of [`Self::decide`].
     fn deliver_verdict(
         &self,
         id: TransactionId,
@@ -287,19 +299,20 @@ impl Proposer {
             return false;
         }
         self.ids.note_used(id);
-        let Some(waiting) = self.waiting.lock().remove(&id) else { return false };
-        waiting.decided.notify_one();
+        let Some(proposal) = self.waiting.lock().remove(&id) else { return false };
+        proposal.decided.notify_one();
+        // A verdict shows that a quorum is working.
         self.contact.note_answer();
-        let late = waiting.timed_out;
+        let late = proposal.timed_out;
         if late {
-            self.note_outcome(id, verdict);
+            self.record_late_verdict(id, verdict);
         }
-        self.settled.notify_waiters();
-        (waiting.on_event.lock())(
+        self.any_decided.notify_waiters();
+        (proposal.on_event.lock())(
             id,
             Event::Verdict { verdict, entry, late, in_snapshot: source == VerdictSource::Snapshot },
         );
-        !late && !waiting.is_external
+        !late && proposal.origin == Origin::LocalFiles
     }
 
     /// How many transactions have become indeterminate since the start.
@@ -309,12 +322,12 @@ impl Proposer {
 
     /// The most recent indeterminate transactions, with their outcomes.
     pub fn open_outcomes(&self) -> Vec<Indeterminate> {
-        self.open_outcomes.lock().iter().cloned().collect()
+        self.recent_indeterminate.lock().iter().cloned().collect()
     }
 
     /// Adds a transaction to the list of indeterminate ones.
     fn record_indeterminate(&self, id: TransactionId, database: DatabaseName) {
-        let mut kept = self.open_outcomes.lock();
+        let mut kept = self.recent_indeterminate.lock();
         if kept.len() == OPEN_OUTCOMES_MAX {
             kept.pop_front();
         }
@@ -324,10 +337,10 @@ impl Proposer {
         kept.push_back(Indeterminate { transaction, database, answered_ms, outcome });
     }
 
-    /// Enters the late verdict of an indeterminate transaction into that list.
-    fn note_outcome(&self, id: TransactionId, verdict: Verdict) {
+    /// Enters the late verdict of a transaction into the list of indeterminate ones.
+    fn record_late_verdict(&self, id: TransactionId, verdict: Verdict) {
         let transaction = id.to_string();
-        let mut kept = self.open_outcomes.lock();
+        let mut kept = self.recent_indeterminate.lock();
         if let Some(open) = kept.iter_mut().find(|open| open.transaction == transaction) {
             open.outcome = match verdict {
                 Verdict::Accepted { .. } => Outcome::Committed,
@@ -341,11 +354,12 @@ impl Proposer {
         self.waiting.lock().iter().map(|(id, waiting)| (*id, waiting.database.clone())).collect()
     }
 
-    /// Makes the proposals indeterminate that would create this database. Call it when the database is no longer
-    /// served.
+    /// Sends [`Event::TimedOut`] for each proposal that would create this database. Call it when the local files of the
+    /// database are no longer served, as after its deletion.
     ///
-    /// Such a transaction may still be accepted, as the first one of a new database of this name, and is then applied
-    /// from the log. Transactions on the old database can only be refused.
+    /// Such a proposal may still be accepted, as the first transaction of a new database of this name. Its pages are in
+    /// the old files, so it has to be applied from the log, which [`Self::decide`] asks for after a timeout. The other
+    /// proposals of the old database need no such care, because the log can only refuse them.
     pub(crate) fn time_out_creations(&self, database: &DatabaseName) {
         let ids: Vec<TransactionId> = self
             .waiting
@@ -366,18 +380,18 @@ impl Proposer {
         self.waiting.lock().len()
     }
 
-    /// Waits until this proposal cannot push an older one's verdict out of the state machine, which keeps only the last
-    /// [`KEPT_VERDICTS`] of each node.
-    async fn until_turn(&self, id: TransactionId) {
+    /// Waits until `id` is less than [`SEQUENCE_WINDOW`] ahead of the oldest proposal without a verdict. The state machine
+    /// keeps only the last [`KEPT_VERDICTS`] verdicts of each node, and newer proposals must not push that one's out.
+    async fn until_within_window(&self, id: TransactionId) {
         loop {
-            let settled = self.settled.notified();
+            let any_decided = self.any_decided.notified();
             let is_of_this_boot = |other: &&TransactionId| other.boot == id.boot;
             let oldest =
                 self.waiting.lock().keys().filter(is_of_this_boot).map(|id| id.sequence).min();
-            if oldest.is_none_or(|oldest| id.sequence - oldest.min(id.sequence) < SEQUENCE_WINDOW) {
+            if oldest.is_none_or(|oldest| id.sequence.saturating_sub(oldest) < SEQUENCE_WINDOW) {
                 return;
             }
-            settled.await;
+            any_decided.await;
         }
     }
 
@@ -389,7 +403,8 @@ impl Proposer {
         }
     }
 
-    /// Proposes the command, and then its abandonment if that is needed, until there is a verdict.
+    /// Proposes the command, and then its abandonment if that is needed, until there is a verdict. `limit_reached` is the
+    /// future of `limit.until_reached()`, which the caller may have started earlier.
     async fn drive(
         &self,
         id: TransactionId,
@@ -398,29 +413,32 @@ impl Proposer {
         limit: &WaitLimit,
         limit_reached: impl Future<Output = ()>,
     ) {
-        let mut reached = pin!(limit_reached.map(|()| self.time_out(id)).fuse());
-        // The command is sent until there is a verdict, or a reason to give it up.
+        // This future sends `Event::TimedOut` to the caller when the limit is reached.
+        let mut times_out = pin!(limit_reached.map(|()| self.time_out(id)).fuse());
+        // First, the command is sent until there is a verdict, or a reason to give it up.
         tokio::select! {
             biased;
-            () = self.repeat(id, command, decided, || limit.may_propose()) => {}
-            () = &mut reached => {}
+            () = self.send_until_decided(id, command, decided, || limit.may_propose()) => {}
+            () = &mut times_out => {}
             () = self.until_stalled() => {}
         }
-        // After a verdict, this ends at once. Otherwise the limit can still be reached while the abandon entry is sent.
+        // Then the abandon entry is sent. If the verdict has come already, `abandoning` ends at once and sends nothing.
         let abandon = Command::Abandon { id };
-        let mut abandoned = pin!(self.repeat(id, &abandon, decided, || true));
-        if !reached.is_terminated() {
+        let may_always_send = || true;
+        let mut abandoning = pin!(self.send_until_decided(id, &abandon, decided, may_always_send));
+        // If the caller has not timed out yet, it can still do so meanwhile.
+        if !times_out.is_terminated() {
             tokio::select! {
                 biased;
-                () = &mut abandoned => return,
-                () = reached => {}
+                () = &mut abandoning => return,
+                () = times_out => {}
             }
         }
-        abandoned.await;
+        abandoning.await;
     }
 
-    /// Returns when this node has been in touch with a leader for [`STALL_TIMEOUT`]. A proposal that has no verdict by
-    /// then may never get one, for example because the leader cannot store its file.
+    /// Returns when this node has had contact with a leader for [`STALL_TIMEOUT`] without a break. A proposal that has no
+    /// verdict by then may never get one, for example because the leader cannot store the file of a large transaction.
     async fn until_stalled(&self) {
         let mut in_touch_for = Duration::ZERO;
         while in_touch_for < STALL_TIMEOUT {
@@ -433,8 +451,8 @@ impl Proposer {
         }
     }
 
-    /// Sends the command to each leader, again and again, until there is a verdict or it may not be sent any more.
-    async fn repeat(
+    /// Sends the command to the current leader, again and again, until there is a verdict or `may_send` returns false.
+    async fn send_until_decided(
         &self,
         id: TransactionId,
         command: &Command,
@@ -443,18 +461,20 @@ impl Proposer {
     ) {
         let mut leadership = self.group.leadership();
         while self.waiting.lock().contains_key(&id) && may_send() {
+            // The file of a large transaction is removed after a while if no log entry names it, unless it is renewed.
             if let Some(staged) =
                 command.commit().and_then(|it| StagedPayload::from_payload(&it.payload))
             {
                 staged.keep(&self.group);
             }
-            let now = *leadership.borrow_and_update();
-            // A round ends with the verdict, with a change of the leader, or after this time.
-            let round = match now.leader {
+            let latest = *leadership.borrow_and_update();
+            // Send the command once, and choose how long to wait before the next attempt.
+            let delay = match latest.leader {
                 None => REPEAT_DELAY,
                 Some(leader) => {
                     // A frozen leader never answers, so the call is cancelled when there is a new one.
-                    match unless_changed(&mut leadership, self.send(leader, now, command)).await {
+                    match unless_changed(&mut leadership, self.send(leader, latest, command)).await
+                    {
                         Ok(()) => REPEAT_DELAY,
                         Err(error) => {
                             tracing::debug!(%id, leader = leader.0, %error, "the leader did not accept a proposal");
@@ -464,7 +484,8 @@ impl Proposer {
                 }
             };
             let pause = async {
-                sleep(round).await;
+                sleep(delay).await;
+                // This returns at once while a quorum answers. Without one, repeating the command is useless.
                 let _ended_by_time =
                     timeout(SILENT_REPEAT_DELAY, self.contact.until_quorum_returns()).await;
             };
@@ -481,12 +502,14 @@ impl Proposer {
     /// Sends [`Event::TimedOut`] to the caller, unless it has got that or the verdict already.
     fn time_out(&self, id: TransactionId) {
         let mut waiting = self.waiting.lock();
-        let Some(entry) = waiting.get_mut(&id).filter(|entry| !entry.timed_out) else { return };
-        entry.timed_out = true;
-        if let Some(database) = entry.database.clone() {
+        let Some(proposal) = waiting.get_mut(&id).filter(|proposal| !proposal.timed_out) else {
+            return;
+        };
+        proposal.timed_out = true;
+        if let Some(database) = proposal.database.clone() {
             self.record_indeterminate(id, database);
         }
-        let on_event = Arc::clone(&entry.on_event);
+        let on_event = Arc::clone(&proposal.on_event);
         // This is locked before the map is unlocked, so that a concurrent verdict is delivered after the timeout.
         let mut on_event = on_event.lock();
         drop(waiting);
@@ -498,17 +521,17 @@ impl Proposer {
         on_event(id, Event::TimedOut);
     }
 
-    /// Sends the command once to the leader, for the term of `now`.
+    /// Sends the command once to the leader, for the term of `leadership`.
     async fn send(
         &self,
         leader: NodeId,
-        now: Leadership,
+        leadership: Leadership,
         command: &Command,
     ) -> Result<(), GroupError> {
         if leader == self.group.own_id() {
             let arbiter = self.arbiter.get().and_then(Weak::upgrade);
             let arbiter = arbiter.ok_or(GroupError::Starting)?;
-            return arbiter.propose(now.term, command.clone()).await;
+            return arbiter.propose(leadership.term, command.clone()).await;
         }
         // A new leader fetches a staged file before it answers.
         let staged = command
@@ -516,6 +539,6 @@ impl Proposer {
             .and_then(|commit| StagedPayload::from_payload(&commit.payload))
             .is_some();
         let limit = if staged { STAGING_TIMEOUT } else { CALL_TIMEOUT };
-        ProposeCall::call(&*self.group, leader, &(now.term, command.clone()), limit).await
+        ProposeCall::call(&*self.group, leader, &(leadership.term, command.clone()), limit).await
     }
 }

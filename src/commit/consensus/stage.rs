@@ -2,8 +2,8 @@
 //!
 //! Such a transaction is *staged*: its log entry has only the hash and the length of the file. A node that meets the
 //! entry without the file has to fetch it before it takes any later entry, and so holds up all databases. So the
-//! proposer first asks the other nodes to fetch the file from it. Each answers `Waiting` until it has the file, and is
-//! asked again.
+//! proposer first asks the other nodes to fetch the file from it ([`StagedPayload::distribute`]). Each answers `Waiting`
+//! until it has the file, and is asked again. Only the leader has to get the file before the proposal.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -46,7 +46,7 @@ impl StagedPayload {
         }
     }
 
-    /// Keeps this node's file from being removed, as staged files without a log entry are after a while.
+    /// Postpones the removal of this node's file. A staged file that no log entry names is removed after a while.
     pub fn keep(self, group: &SharedGroup) {
         group.keep_staged(self.sha256, self.len);
     }
@@ -65,7 +65,8 @@ impl StagedPayload {
         self.transfer(group, node).await
     }
 
-    /// Waits for as long as the node reports that it is fetching. A fetch that makes no progress fails by itself.
+    /// Asks `node` to fetch the file, and waits until it has it. This needs no timeout, because the node reports an error
+    /// if its fetch makes no progress.
     async fn transfer(self, group: &SharedGroup, node: NodeId) -> Result<(), GroupError> {
         while self.ask(group, node).await? == Progress::Waiting {}
         Ok(())
@@ -73,14 +74,15 @@ impl StagedPayload {
 
     /// Asks the other nodes to fetch the file. Returns false if the leader does not get it ([`Self::to_leader`]).
     pub async fn distribute(self, group: &SharedGroup, limit: Duration) -> bool {
-        // The nodes that lack the file fetch it with its entry.
+        // A failure here is not fatal: a follower that lacks the file fetches it when it gets the log entry.
         self.to_quorum(group).await;
         self.to_leader(group, limit).await
     }
 
-    /// Sends the file to all reachable nodes. Once a quorum has it, this waits for the slower nodes for at most the
-    /// same time again. It also returns when all transfers have ended, with or without a quorum.
+    /// Sends the file to all reachable nodes. If it takes 10 s until a quorum has the file, the slower nodes get at most
+    /// another 10 s. This also returns when all transfers have ended, with or without a quorum.
     async fn to_quorum(self, group: &SharedGroup) {
+        // A transfer yields its node if it succeeds, and `None` if it fails.
         let send = async |node: NodeId| self.transfer(group, node).await.ok().map(|()| node);
         let began = Instant::now();
         let quorum = group.write_quorum_set();
@@ -88,9 +90,10 @@ impl StagedPayload {
         let mut transfers: FuturesUnordered<_> = reachable.map(send).collect();
         let mut holders = BTreeSet::from([group.own_id()]);
         while !quorum.is_met(|node| holders.contains(&node)) {
-            let Some(ended) = transfers.next().await else { return };
-            holders.extend(ended);
+            let Some(new_holder) = transfers.next().await else { return };
+            holders.extend(new_holder);
         }
+        // `count` only serves to drive the remaining transfers to their ends.
         let _ = timeout(began.elapsed(), transfers.count()).await;
     }
 
@@ -107,14 +110,16 @@ impl StagedPayload {
         let mut deadline = Instant::now() + limit;
         let mut leadership = group.leadership();
         loop {
-            let now = *leadership.borrow_and_update();
-            if now.leader == Some(group.own_id()) {
+            let leader = leadership.borrow_and_update().leader;
+            if leader == Some(group.own_id()) {
                 return true;
             }
+            // Without a leader, there is nothing to retry before the leadership changes.
             let mut retry_at = deadline;
-            if let Some(leader) = now.leader {
-                let answer = self.ask(group, leader);
-                match timeout_at(deadline, unless_changed(&mut leadership, answer)).await {
+            if let Some(leader) = leader {
+                let call = self.ask(group, leader);
+                // The outer result is the deadline's, and the inner one the call's.
+                match timeout_at(deadline, unless_changed(&mut leadership, call)).await {
                     Ok(Ok(Progress::Done)) => return true,
                     Ok(Ok(Progress::Waiting)) => {
                         deadline = Instant::now() + limit;
@@ -124,10 +129,10 @@ impl StagedPayload {
                         tracing::debug!(leader = leader.0, %error, "a file was not staged");
                         retry_at = deadline.min(Instant::now() + RETRY_DELAY);
                     }
-                    Err(_over) => return false,
+                    Err(_elapsed) => return false,
                 }
             }
-            let _changed_or_over = timeout_at(retry_at, leadership.changed()).await;
+            let _changed_or_elapsed = timeout_at(retry_at, leadership.changed()).await;
             if Instant::now() >= deadline {
                 return false;
             }

@@ -3,16 +3,17 @@
 //! Without a quorum, that wait can be long. [`WaitLimit`] says what ends it early, and [`Callers`] finds out when the
 //! waiting program is being killed.
 //!
-//! The kernel cannot end a process before its FUSE requests are answered, so a pidfd would never become readable. It
-//! reports only the first signal of a request, fatal or not (`request_wait_answer`, fs/fuse/dev.c). So one thread reads
-//! the pending signals from `/proc` for all waiting calls, usually one file for each process. It sleeps in proportion
-//! to its work, and ends with the last call.
+//! The kernel cannot end a process before its FUSE requests are answered, so a pidfd would never become readable.
+//! `FUSE_INTERRUPT` does not help either: the kernel sends it only for the first signal during a request, fatal or not
+//! (`request_wait_answer`, fs/fuse/dev.c). So one thread polls `/proc` for the pending signals of all waiting callers.
+//! Most of its passes ([`Round`]) read only one file for each process. The thread sleeps in proportion to its work, and
+//! ends when no call waits.
 //!
 //! # Rules
 //! - **No answer before the verdict.** A call whose change may still be committed gets no answer before its verdict.
-//!   Only the death of the caller, the end of the daemon or the operator's timeout ends that wait, and Ctrl-C that of a
-//!   `close` or an `fsync`. An exit counts as a `close`. Without this, a COMMIT fails during an outage and is committed
-//!   afterwards, and the program pays twice.
+//!   Only the death of the caller, the end of the daemon or the operator's timeout ends that wait. Ctrl-C also ends the
+//!   wait of a `close` or an `fsync`, and the exit of a process counts as a `close`. Without this, a COMMIT could fail
+//!   during an outage and be committed afterwards, and a program that repeats it would make the change twice.
 
 use std::collections::BTreeMap;
 use std::future::pending;
@@ -30,15 +31,15 @@ use litefs_py_base::procfs::{self, Interruption};
 /// Makes a future that ends when the caller that waits has been killed.
 pub type UntilKilled = Arc<dyn Fn() -> BoxFuture<'static, ()> + Send + Sync>;
 
-/// The conditions that end the wait for a verdict early. The outcome of the proposal is then open, so a program's call
-/// has a timeout only if the operator has set one.
+/// The conditions that end the wait for a verdict early. The caller then cannot know whether its change is committed,
+/// so a program's call has a timeout only if the operator has set one.
 #[derive(Clone)]
 pub struct WaitLimit {
     pub timeout: Option<Duration>,
     /// Watches the waiting program. It is `None` if no program waits.
     pub until_killed: Option<UntilKilled>,
-    /// Says whether the caller's lock on an ordinary file has expired. Its proposal is then given up, and it still
-    /// waits for the verdict.
+    /// Says whether the program has lost an `flock` or `fcntl` lock, which happens when its node is cut off from the
+    /// cluster for too long. That does not end the wait, but the proposal is not sent again ([`Self::may_propose`]).
     pub has_lost_lock: Option<Arc<dyn Fn() -> bool + Send + Sync>>,
 }
 
@@ -80,10 +81,11 @@ pub const CALLER_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// The longest pause between two rounds.
 const SLEEP_MAX: Duration = Duration::from_secs(5);
 
-/// After a quick round, the thread sleeps for this many times as long as the round took.
+/// After a quick round, the thread sleeps for this many times as long as the round took. So these rounds use about 2 %
+/// of a core.
 const SLEEP_FACTOR: u32 = 50;
 
-/// A thorough round is repeated after this many times its duration.
+/// A thorough round is repeated after this many times its duration. So these rounds use about 0.5 % of a core.
 const THOROUGH_FACTOR: u32 = 200;
 
 /// The thread that waits for a call, by its id. The id is 0 for a thread outside the daemon's PID namespace.
@@ -95,6 +97,7 @@ pub enum Caller {
 }
 
 impl Caller {
+    /// The id of the caller's process.
     fn process(self) -> u32 {
         match self {
             Self::Thread(id) => procfs::process_and_parent(id).map_or(id, |(process, _)| process),
@@ -116,7 +119,7 @@ struct Waiter {
     caller: Caller,
     /// The caller's process, once it has been looked up.
     process: Option<u32>,
-    /// The mildest interruption that ends the wait.
+    /// Milder interruptions than this one are ignored. `CtrlC` is milder than `Death`.
     mildest: Interruption,
     answer: oneshot::Sender<Interruption>,
 }
@@ -124,7 +127,7 @@ struct Waiter {
 /// How closely one pass over all waiters looks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Round {
-    /// The round skips the processes whose first thread shows no sign of a signal.
+    /// The round skips the processes whose main thread has no pending signal and has not exited.
     Quick,
     /// The round also finds a signal that only the waiting thread has got.
     Thorough,
@@ -144,7 +147,7 @@ pub struct Callers(Arc<Mutex<NewWaiters>>);
 impl Callers {
     /// Waits for an interruption that is at least as severe as `mildest`. It can be awaited on any executor.
     pub async fn until_interrupted(&self, caller: Caller, mildest: Interruption) -> Interruption {
-        // The daemon cannot see this caller.
+        // The caller is in another PID namespace, where the daemon cannot watch it.
         if matches!(caller, Caller::Thread(0) | Caller::Process(0)) {
             return pending().await;
         }
@@ -156,6 +159,7 @@ impl Callers {
         }
     }
 
+    /// Registers a waiter, and starts the watching thread unless it is running.
     fn add(&self, waiter: Waiter) {
         let mut arrivals = self.0.lock();
         arrivals.waiters.push(waiter);
@@ -163,6 +167,7 @@ impl Callers {
             return;
         }
         let this = self.clone();
+        // The wrapper makes a panic of the thread known to the daemon.
         let watch = panics::watch(move || this.watch());
         match std::thread::Builder::new().name("callers".into()).spawn(watch) {
             Ok(_) => arrivals.has_thread = true,
@@ -175,23 +180,25 @@ impl Callers {
     /// The body of the watching thread, which runs rounds until nobody waits.
     fn watch(&self) {
         let mut waiters = Vec::new();
-        let mut thorough_at = Instant::now();
+        let mut next_thorough_round = Instant::now();
         while self.take_new_waiters(&mut waiters) {
             let began = Instant::now();
-            let round = if began >= thorough_at { Round::Thorough } else { Round::Quick };
+            let round = if began >= next_thorough_round { Round::Thorough } else { Round::Quick };
             answer_interrupted(&mut waiters, round);
             let took = began.elapsed();
-            std::thread::sleep(match round {
+            let pause = match round {
                 Round::Quick => (took * SLEEP_FACTOR).clamp(CALLER_POLL_INTERVAL, SLEEP_MAX),
                 Round::Thorough => {
-                    thorough_at = began + took * THOROUGH_FACTOR;
+                    next_thorough_round = began + took * THOROUGH_FACTOR;
                     CALLER_POLL_INTERVAL
                 }
-            });
+            };
+            std::thread::sleep(pause);
         }
     }
 
-    /// Brings the list up to date. Returns false if nobody waits, and the thread has to end.
+    /// Adds the new waiters to `waiters`, and removes those whose calls have ended. Returns false if nobody waits, and
+    /// the thread has to end.
     fn take_new_waiters(&self, waiters: &mut Vec<Waiter>) -> bool {
         let mut arrivals = self.0.lock();
         waiters.append(&mut arrivals.waiters);
@@ -204,21 +211,24 @@ impl Callers {
 /// Answers and removes the waiters that are interrupted. It asks `/proc` about each process and each caller at most
 /// once.
 fn answer_interrupted(waiters: &mut Vec<Waiter>, round: Round) {
+    // These two maps cache the answers of `/proc` during the round, by process and by caller.
     let mut may_have_signal = BTreeMap::new();
     let mut interruptions = BTreeMap::new();
     for mut waiter in std::mem::take(waiters) {
         let caller = waiter.caller;
         let process = *waiter.process.get_or_insert_with(|| caller.process());
-        let is_read = round == Round::Thorough
+        let needs_closer_look = round == Round::Thorough
             || *may_have_signal.entry(process).or_insert_with(|| procfs::may_have_signal(process));
-        let found = if is_read {
+        let interruption = if needs_closer_look {
             *interruptions.entry(caller).or_insert_with(|| caller.interruption())
         } else {
             None
         };
-        match found {
-            // The call may have ended meanwhile.
-            Some(found) if found >= waiter.mildest => _ = waiter.answer.send(found),
+        match interruption {
+            Some(interruption) if interruption >= waiter.mildest => {
+                // Sending fails if the call has ended meanwhile.
+                let _ = waiter.answer.send(interruption);
+            }
             _ => waiters.push(waiter),
         }
     }

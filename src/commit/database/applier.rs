@@ -35,38 +35,43 @@ impl<'a> Applier<'a> {
 
     /// Writes one transaction into the files. The gate has given the daemon the write lock for it.
     pub fn apply(self, queued: &Queued) -> Result<(), StoreError> {
-        // A large transaction is not inside its log entry, but staged in a file. Its progress is shown in the status.
+        // A small transaction is inside its log entry. A large one is *staged*: the entry only names its file.
         let reader = open_payload(self.storage.shared(), &queued.payload)?;
         let Payload::Staged { len, .. } = queued.payload else {
-            return self.write(queued, reader, &|_, _| Ok(()));
+            let ignore_progress: Progress<'_> = &|_, _| Ok(());
+            return self.write(queued, reader, ignore_progress);
         };
+        // A staged transaction takes long. As a job, its progress shows in the status, and a stop can cancel it.
         let job = self.storage.shared().work.begin(self.storage.name());
         let reader = Arc::clone(&job).reading(WorkStage::Unpacking, reader, len);
         self.write(queued, reader, &|done, bytes| job.report(WorkStage::Writing, done, bytes))
     }
 
-    /// Writes the pages of the LTX file `reader`, and checks that they lead to the position (transaction number and
-    /// checksum) that the log entry names.
+    /// Writes the pages from `reader`, which are in LTX, LiteFS's file format for a transaction. Then checks that they
+    /// lead to the position (transaction number and checksum) that the log entry names.
     fn write(
         self,
         queued: &Queued,
         reader: impl Read,
         progress: Progress<'_>,
     ) -> Result<(), StoreError> {
-        let serving = self.state.lock().gate.is_open_to_applications();
-        let appends = serving && self.storage.mode() == JournalMode::Wal;
-        if appends && queued.page_size == self.storage.store().page_size() {
-            // No application can begin a checkpoint during the append, but one may have begun earlier. Its SQLite
-            // may have the WAL-reset bug, so the WAL is not restarted beneath it. We cannot wait for it either: it may
-            // be waiting for the very lock that this node has to catch up for.
+        // While the log is replayed at the start, there are no readers, so the pages go straight into the database file.
+        let is_serving = self.state.lock().gate.is_open_to_applications();
+        let uses_wal = is_serving && self.storage.mode() == JournalMode::Wal;
+        if uses_wal && queued.page_size == self.storage.store().page_size() {
+            // No application can begin a checkpoint during the append, but one may have begun earlier. Its SQLite may
+            // have the WAL-reset bug, in which a restart of the WAL during a checkpoint corrupts the database. So the WAL
+            // is not restarted then. Waiting for the checkpoint could deadlock: it may be waiting for the write lock,
+            // which no application gets before this transaction is applied.
             let may_restart = !self.state.lock().gate.locks().is_app_checkpointing();
             self.storage.store().append(reader, queued.entry, may_restart)?;
         } else {
-            if appends {
-                // A WAL has pages of one size.
+            if uses_wal {
+                // The transaction changes the page size. A WAL has pages of one size, so it is checkpointed and ended.
                 self.storage.store().exclusive_use().end_wal()?;
             }
             self.storage.store().apply_in_place_with(reader, queued.entry, progress)?;
+            // The transaction may have changed the journal mode in the first page.
             self.storage.mode_may_have_changed()?;
         }
         let found = self.storage.store().head();
@@ -86,8 +91,9 @@ impl<'a> Applier<'a> {
     /// If the files of a database that is not served yet are damaged, it is marked as *lost*, and is later fetched from
     /// another node. Any other failure stops the process, because a committed entry can be neither skipped nor refused.
     pub fn handle_failure(self, queued: &Queued, error: &StoreError) {
-        if self.storage.shared().work.was_ended(self.storage.name()) {
-            // A stop of the node has cancelled the work. The applier keeps its locks, so nobody sees a part of the
+        let was_cancelled = self.storage.shared().work.was_ended(self.storage.name());
+        if was_cancelled {
+            // A stop of the node has cancelled the job. The applier keeps its locks, so nobody sees a part of the
             // transaction, and no later one is applied.
             return;
         }
@@ -99,14 +105,17 @@ impl<'a> Applier<'a> {
         }
         if state.gate.life == LifeStage::Serving || !error.is_damage() {
             drop(state);
+            // This exits the process.
             self.storage.log().stop_after_quorum("applying", error);
         }
         tracing::error!(database = %self.storage.name(), %error, "its files are not what the log says");
-        // The entry may be the database's first, so the incarnation may be unknown so far.
+        // The fetch needs the incarnation, which tells this database from earlier ones of the same name. The gate does
+        // not know it yet if this entry is the database's first.
         state.gate.incarnation = Some(queued.incarnation);
-        state.gate.mark_lost(
-            u64::from(self.storage.store().pages()) * u64::from(self.storage.store().page_size()),
-        );
+        let former_bytes =
+            u64::from(self.storage.store().pages()) * u64::from(self.storage.store().page_size());
+        state.gate.mark_lost(former_bytes);
+        // Wake those who wait for this entry, so that they check the database's state again.
         self.state.notify_applied();
     }
 
@@ -120,8 +129,9 @@ impl<'a> Applier<'a> {
         }
         let behind_ms = behind.as_millis();
         let resizes = state.gate.next_resizes(self.storage.store().page_size());
-        if (self.storage.is_wal() && !resizes)
-            || !self.storage.log().is_due("a read transaction that is in the way")
+        let readers_can_block = !self.storage.is_wal() || resizes;
+        // `is_due` limits the rate of the warnings with this label.
+        if !readers_can_block || !self.storage.log().is_due("a read transaction that is in the way")
         {
             return;
         }

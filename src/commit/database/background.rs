@@ -10,12 +10,15 @@
 //!   of databases and only a limited number of file descriptors.
 //! - **Switching a new database to WAL mode.**
 //!
-//! # Rules
-//! The *tree* is the internal database that stores the mount's directories and ordinary files.
+//! `with_state` runs a closure under the database's mutex. The closure leaves answers and further work in `deferred`,
+//! which runs after the mutex is released. `step` and `step_locked` pass an event to the gate.
 //!
-//! - **The tree goes first.** A node applies another node's transaction only when readers of its tree see all earlier
-//!   entries of the log. In a snapshot, the tree is sent last and installed first. Without this, a small database
-//!   catches up faster than the tree, and a reader finds the row of an upload but gets ENOENT for its file.
+//! # Rules
+//! - **The tree goes first.** The *tree* is the internal database that stores the mount's directories and ordinary files.
+//!   A node applies another node's transaction only when readers of its tree see all earlier entries of the log. In a
+//!   snapshot, the tree is sent last and installed first. For example, an application saves an uploaded file, and then
+//!   inserts a row with the file's name. Without this rule, a reader on another node could find the row, and get ENOENT
+//!   for the file.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -47,7 +50,8 @@ impl Database {
         }
     }
 
-    /// Applies the queue, as the task for which `is_apply_scheduled` was set.
+    /// Applies the queue. The flag `is_apply_scheduled` says that a call of this method is on its way, so that no second
+    /// one is scheduled. It is cleared first, so that an entry that arrives from now on schedules a new call.
     pub(super) fn apply_as_scheduled(self: &Arc<Self>) {
         self.is_apply_scheduled.store(false, Ordering::SeqCst);
         self.apply_queued();
@@ -63,23 +67,27 @@ impl Database {
             }
             count(&self.shared.counters.applied);
             self.with_state(|state, deferred| {
+                // Set a read mark of the wal-index to the WAL's new end, which saves the next reader two lock requests.
                 state.lock_caches.offer_read_mark(&self.storage, state.gate.locks(), None);
                 let incarnation = queued.incarnation;
                 let index = queued.entry.index;
                 self.step_locked(state, Event::Applied { incarnation, index }, deferred);
+                // At the start, a thread waits for the end of the log's replay before it lets applications in.
                 if !state.gate.is_open_to_applications() && state.gate.is_replayed() {
                     self.state.notify_replayed();
                 }
                 deferred.checkpoint |= self.checkpointer.is_due(&self.storage);
-                // This thread goes on with the queue.
+                // The gate may have asked for a task that applies the next entry, but this loop does that itself.
                 deferred.apply = false;
             });
         }
     }
 
     /// Returns true if the log entry `index` has to wait, because readers of the tree do not see all earlier entries
-    /// yet. Applying continues when they do. No thread waits meanwhile, because a node may have thousands of databases.
+    /// yet. In that case it also schedules a task that continues the applying when they do. No thread waits meanwhile,
+    /// because a node may have thousands of databases.
     fn waits_for_tree(self: &Arc<Self>, index: u64) -> bool {
+        // `lagging` lists the databases whose readers are behind the log. If the tree is not among them, nothing waits.
         let Some(tree) = self.lagging.tree() else { return false };
         if self.name.is_tree() || tree.state.shows(index) {
             return false;
@@ -94,8 +102,9 @@ impl Database {
         true
     }
 
-    /// Returns true if this is the tree, and the kernel may still have cached names that the next entry changes (see
-    /// [`crate::sole_writer`]). Applying continues when that cache has expired.
+    /// Returns true if this is the tree, and its next entry has to wait for the kernel's cache of names to expire. The
+    /// kernel may cache names while only this node can change them, and that has just ended ([`crate::sole_writer`]). In
+    /// that case it also sets a timer that continues the applying.
     fn waits_for_kernel(self: &Arc<Self>) -> bool {
         let left = if self.name.is_tree() { self.shared.cache_time_left() } else { None };
         let Some(left) = left else { return false };
@@ -107,7 +116,7 @@ impl Database {
     /// something is in the way, or the node has stopped.
     fn next_to_apply(self: &Arc<Self>) -> Option<Queued> {
         let first_of = |state: &State| state.gate.queue.front().map(|next| next.entry.index);
-        // The tree is asked without this database's mutex, which its readers need.
+        // The tree is asked while this database's mutex is free, because this database's readers need that mutex.
         let first = first_of(&self.state.lock());
         if first.is_some_and(|index| self.waits_for_tree(index) || self.waits_for_kernel()) {
             return None;
@@ -116,16 +125,17 @@ impl Database {
             if self.shared.stopped.load(Ordering::Acquire) {
                 return None;
             }
-            // The queue has changed since the checks above, so they have to be repeated for its new first entry.
+            // If the queue has changed since the checks above, they have to be repeated for its new first entry.
             if first_of(state) != first {
                 deferred.apply = true;
                 return None;
             }
             let page_size = self.store.page_size();
             let resizes = state.gate.next_resizes(page_size);
-            // A change of the page size excludes all readers, so the read locks that programs have cached are taken
-            // back.
-            self.recall(state, |_| resizes.then_some(READ_LOCKS), deferred);
+            // Programs with this project's SQLite library keep their read locks between transactions. A change of the
+            // page size excludes all readers, so those locks are taken back from every owner.
+            let locks_to_recall = resizes.then_some(READ_LOCKS);
+            self.recall(state, |_owner| locks_to_recall, deferred);
             let next = state.gate.begin_to_apply(self.storage.gate_mode(), page_size);
             if next.is_none() {
                 Applier::new(&self.storage, &self.state).warn_of_blocking_readers(state);
@@ -145,10 +155,11 @@ impl Database {
     /// Runs a checkpoint for the application that has asked for SQLite's checkpoint lock, and then grants that lock.
     /// `id` is its lock request.
     pub(super) fn checkpoint_for(self: &Arc<Self>, id: RequestId) {
-        // The application may write the same pages into the file, which must not get ahead of what the log replays
-        // after a power loss. So it gets its lock only after a successful checkpoint, and never while one is running.
+        // With the lock, the application's SQLite copies pages from the WAL into the file too. The file must not get ahead
+        // of what the Raft log replays after a power loss, and only the daemon's checkpoint ensures that. So the
+        // application gets the lock only after the daemon's checkpoint has succeeded, and never while one is running.
         let lock = self.checkpointer.try_lock_for(self.shared.settings.current().lock_wait);
-        let done = match lock {
+        let outcome = match lock {
             Some(lock) => self.file_upkeep().run_checkpoint(&lock),
             None => Err(StoreError::Busy {
                 name: self.name.clone(),
@@ -156,12 +167,13 @@ impl Database {
             }),
         };
         self.with_state(|state, deferred| {
-            if let Err(error) = done {
+            if let Err(error) = outcome {
                 checkpoint::log_failure(&self.storage, &error);
                 if let Some((_, reply)) = state.requests.take(id) {
                     deferred.answer(reply, Err(Errno(libc::EAGAIN)));
                 }
             } else if let Some(request) = state.requests.find(id) {
+                // This makes the application's first write to the file sync the log's commit index again.
                 state.set_marked_at(None);
                 self.step_locked(state, Event::Checkpointed { id, request }, deferred);
             }
@@ -174,8 +186,8 @@ impl Database {
         self.schedule_idle_check(state);
     }
 
-    /// Schedules a check for idleness without recording a use. Copying the database is not a use, so that a later copy
-    /// finds the file complete.
+    /// Schedules a check for idleness without recording a use. This is for a program that only copied the file, such as
+    /// `cp`. Its copy must not postpone the emptying of the WAL, so that a later copy finds the file complete.
     pub(super) fn schedule_idle_check(&self, state: &mut State) {
         let is_gone = state.gate.life == LifeStage::Deleted;
         if !is_gone && state.handles.is_empty() && state.idle.arm() {
@@ -186,7 +198,7 @@ impl Database {
     /// Runs when the idle timer fires. It starts closing the database, or waits again if there was a use meanwhile.
     fn close_if_idle(self: &Arc<Self>) {
         let mut state = self.state.lock();
-        // If the database is in use, the end of that use schedules the next check.
+        // Either the database is in use, and the end of that use schedules the next check, or it is closed already.
         if !state.is_idle() || self.file_upkeep().is_at_rest() {
             state.idle.disarm();
             return;
@@ -202,6 +214,7 @@ impl Database {
 
     /// Empties the WAL, closes the files and releases the cluster's write lock. It blocks the thread.
     fn close_idle(self: &Arc<Self>) {
+        // `bring_to_rest` empties the WAL and closes the files. `is_at_rest` says whether that is done.
         if let Err(error) = self.file_upkeep().bring_to_rest() {
             checkpoint::log_failure(&self.storage, &error);
             if !matches!(error, StoreError::Busy { .. }) {
@@ -213,8 +226,10 @@ impl Database {
             if !state.is_idle() {
                 return;
             }
-            // The cluster's lock is released, because each grant makes the leader go through all locks that are held.
+            // This event releases the cluster-wide write lock. Idle locks cost the leader time, because it goes through all
+            // held locks whenever it grants one.
             self.step_locked(state, Event::Idle, deferred);
+            // If the database could not be closed, this schedules another attempt.
             if !self.file_upkeep().is_at_rest() {
                 self.note_use(state);
             }
@@ -222,17 +237,22 @@ impl Database {
     }
 
     /// Switches a new database to WAL mode while nobody uses it ([`super::journal_mode`]). The daemon changes the
-    /// header in a transaction of its own, which is replicated like an application's.
+    /// header in a transaction of its own, which is replicated like an application's. The gate calls the switch a
+    /// *conversion*.
     pub(super) fn switch_to_wal(self: &Arc<Self>) {
+        // An SQLite extension that reserves bytes in each page may keep a checksum there, which the change would break.
         if self.storage.check_reserved_bytes() {
             return self.step(Event::ConversionEnds);
         }
         self.with_state(|state, deferred| {
+            // Begin the transaction as an application with a rollback journal would, with the daemon as its writer.
             let pid = std::process::id();
+            // The flag forbids the commit of an application that was replaced, and may be left over from such a writer.
             self.is_writer_fenced.store(false, Ordering::SeqCst);
             self.step_locked(state, Event::ConversionBegins { pid }, deferred);
             let tracker = WriteTracker::journal(&self.storage);
             state.transaction = Some(OpenTransaction::new(self.store.head(), tracker));
+            // Write the new header into the overlay, where uncommitted pages wait, and commit it.
             match self.wal_switch.begin(&self.store) {
                 Ok(commit) => {
                     let this = Arc::clone(self);
@@ -240,6 +260,7 @@ impl Database {
                         let runtime = this.shared.runtime.clone();
                         runtime.spawn_blocking(move || this.end_wal_switch(result.is_ok()));
                     }));
+                    // `commit` expects the file operation that completes the transaction. The daemon has no journal to end.
                     let withheld = Withheld::Journal { end: JournalEnd::None, commit, answer };
                     self.commit(state, withheld, deferred);
                 }

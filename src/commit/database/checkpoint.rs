@@ -13,12 +13,11 @@
 //! and closing them when they are idle.
 //!
 //! # Rules
-//! A *pending* commit is in the WAL although the log has not accepted it yet. The frames of such commits are the
-//! *tail*.
-//!
-//! - **No checkpoint while there is a tail.** While a database has a tail, the daemon holds SQLite's checkpoint lock.
-//!   So nothing is copied into the database file, the WAL is not restarted, and no program gets the database to itself.
-//!   Without this, the file gets pages that the log lacks, or a pending frame is overwritten before it is sent.
+//! - **No checkpoint while there is a tail.** Some commits are written to the WAL before the Raft log has accepted them,
+//!   for example with write-behind. They are *pending*, and their frames are the *tail* of the WAL. While a database has
+//!   a tail, the daemon holds SQLite's checkpoint lock. So nothing is copied into the database file, the WAL is not
+//!   restarted, and no program gets the database to itself. Without this, the file gets pages that the log lacks, or a
+//!   pending frame is overwritten before it is sent.
 
 use std::fmt;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -42,7 +41,7 @@ const WAL_READS_MAX: u32 = 1000;
 pub struct Checkpointer {
     running: Mutex<()>,
     /// How many frames the WAL had at the last checkpoint.
-    tried_frames: AtomicU32,
+    frames_at_last_checkpoint: AtomicU32,
     /// How often applications have read from the WAL since then.
     wal_reads: AtomicU32,
 }
@@ -61,26 +60,31 @@ impl Checkpointer {
         reads.is_multiple_of(WAL_READS_MAX)
     }
 
-    /// Whether enough frames are waiting. Frames that a reader kept the last checkpoint from copying do not count.
+    /// Whether the WAL has enough new frames for a checkpoint. Frames that a reader kept the last checkpoint from copying
+    /// do not count, or that reader would cause a checkpoint after every commit.
     pub fn is_due(&self, storage: &Storage) -> bool {
-        storage.mode() == JournalMode::Wal
-            && storage.store().wal().backfill().is_ok_and(|(frames, backfilled)| {
-                // If the WAL has fewer frames than at the last checkpoint, it was restarted since.
-                let tried = self.tried_frames.load(Ordering::Acquire);
-                let tried = if tried > frames { 0 } else { tried };
-                frames.saturating_sub(backfilled.max(tried))
-                    >= storage.shared().settings.current().checkpoint_frames
-            })
+        if storage.mode() != JournalMode::Wal {
+            return false;
+        }
+        // `backfilled` is how many of the WAL's `frames` are in the database file already.
+        let Ok((frames, backfilled)) = storage.store().wal().backfill() else { return false };
+        let at_last_checkpoint = self.frames_at_last_checkpoint.load(Ordering::Acquire);
+        let was_wal_restarted = frames < at_last_checkpoint;
+        let old_frames =
+            if was_wal_restarted { backfilled } else { backfilled.max(at_last_checkpoint) };
+        frames.saturating_sub(old_frames) >= storage.shared().settings.current().checkpoint_frames
     }
 
-    /// Whether another checkpoint would be useless, because the WAL is long although one has just run. Readers or other
-    /// writers keep the WAL from being restarted then, and SQLite asks for another checkpoint after each commit
-    /// (`sqlite3WalDefaultHook`, main.c).
+    /// Whether another checkpoint would be useless, because the WAL is long but has hardly grown since the last one.
+    /// Readers or other writers keep the WAL from being restarted then, and SQLite asks for another checkpoint after
+    /// each commit (`sqlite3WalDefaultHook`, main.c).
     pub fn is_futile(&self, storage: &Storage) -> bool {
         let due_frames = storage.shared().settings.current().checkpoint_frames;
-        let tried = self.tried_frames.load(Ordering::Acquire);
+        let at_last_checkpoint = self.frames_at_last_checkpoint.load(Ordering::Acquire);
         storage.store().wal().backfill().is_ok_and(|(frames, _)| {
-            frames >= due_frames && (tried..tried + due_frames / 4).contains(&frames)
+            let small_growth = due_frames / 4;
+            frames >= due_frames
+                && (at_last_checkpoint..at_last_checkpoint + small_growth).contains(&frames)
         })
     }
 
@@ -113,10 +117,11 @@ impl CheckpointLock<'_> {
         }
         count(&storage.shared().counters.checkpoints);
         let sizes = storage.store().sizes()?;
-        self.checkpointer.tried_frames.store(sizes.frames, Ordering::Release);
+        self.checkpointer.frames_at_last_checkpoint.store(sizes.frames, Ordering::Release);
         self.checkpointer.wal_reads.store(0, Ordering::Relaxed);
         let is_pinned = sizes.backfilled < sizes.frames
             && sizes.wal > storage.shared().settings.current().wal_warn_bytes;
+        // `log().is_due` limits the rate of the warnings with this label.
         if is_pinned && storage.log().is_due("a WAL that is kept") {
             tracing::warn!(
                 database = %storage.name(), bytes = sizes.wal, readers = ?readers(),
@@ -172,16 +177,16 @@ impl<'a> FileUpkeep<'a> {
         Self { storage, state, checkpointer }
     }
 
-    /// Waits up to [`TAIL_TIMEOUT`] for the WAL's tail to end, because nothing is copied while there is one. No further
-    /// commit becomes pending until the result is dropped.
+    /// Waits up to [`TAIL_TIMEOUT`] for the log to decide the pending commits, because nothing is copied while there are
+    /// any. Until the returned guard is dropped, new commits wait for the log instead of becoming pending.
     pub fn without_tail(self) -> Suspension {
         let shared = self.storage.shared();
         let name = self.storage.name();
         let suspension = shared.pending.suspend(Some(name));
         if self.state.lock().gate.tail != Tail::Empty {
-            // This makes write-behind send its commits now.
+            // The call alone makes write-behind send its commits now, so the returned future is not needed.
             drop(shared.pending.commit_before(name.as_str().as_bytes()));
-            // If the tail stays, the caller finds the database busy.
+            // Waiting is useless without a quorum. If the tail stays, the caller's checkpoint finds the database busy.
             self.wait_until(Instant::now() + TAIL_TIMEOUT, |gate| {
                 !matches!(gate.tail, Tail::Pending { .. }) || !shared.has_recent_quorum()
             });
@@ -195,27 +200,32 @@ impl<'a> FileUpkeep<'a> {
         while !condition(&state.gate) && self.state.wait_for_step(&mut state, deadline) {}
     }
 
-    /// Runs a passive checkpoint, and restarts the WAL if a queue of writers keeps it from ever being restarted.
+    /// Runs a passive checkpoint, and then [`Self::restart_busy_wal`].
     pub fn run_checkpoint(self, lock: &CheckpointLock<'_>) -> Result<(), StoreError> {
         let _no_tail = self.without_tail();
         lock.run(self.storage, || self.state.lock().gate.locks().reader_pids())?;
         self.restart_busy_wal()
     }
 
-    /// A writer restarts the WAL only if a checkpoint has copied all of it (`walRestartLog`, wal.c). Writers that queue
-    /// leave no time for that, so they are refused for a moment when the WAL has grown long, unless a reader holds it
-    /// back anyway.
+    /// Restarts a WAL that would otherwise grow without limit under a constant stream of writers.
+    ///
+    /// SQLite's writer restarts the WAL only if a checkpoint has copied all of it (`walRestartLog`, wal.c). If writers
+    /// queue, the next one always appends before the checkpoint has caught up. So new writers are refused for a moment.
     fn restart_busy_wal(self) -> Result<(), StoreError> {
         let store = self.storage.store();
         let due_frames = self.storage.shared().settings.current().checkpoint_frames;
         let (frames, backfilled) = store.wal().backfill()?;
-        let has_queue = || store.wal().writer().is_some_and(|writer| writer.has_waiters);
-        if frames / 2 < due_frames || frames - backfilled >= due_frames || !has_queue() {
+        let is_long = frames / 2 >= due_frames;
+        // A checkpoint has just run. If it left this much behind, a reader holds the WAL back, and a pause cannot help.
+        let is_held_by_reader = || frames - backfilled >= due_frames;
+        let do_writers_queue = || store.wal().writer().is_some_and(|writer| writer.has_waiters);
+        if !is_long || is_held_by_reader() || !do_writers_queue() {
             return Ok(());
         }
         let deadline = Instant::now() + WRITERS_PAUSE_MAX;
         self.state.lock().are_writers_paused = true;
         self.wait_until(deadline, |gate| !gate.has_writer());
+        // The restart is busy while readers use the WAL, so it is tried again until the deadline.
         let restarted = loop {
             match store.checkpoints().run(CheckpointMode::Restart) {
                 Ok(done) if done.busy && Instant::now() < deadline => {
@@ -233,16 +243,19 @@ impl<'a> FileUpkeep<'a> {
     pub fn make_durable(self, up_to: EntryId) -> Result<(), StoreError> {
         let lock = self.checkpointer.lock();
         match self.run_checkpoint(&lock) {
-            // A frozen application with a lock must not prevent a purge. The pages are then saved beside the file.
+            // A frozen application with a lock must not prevent a purge. The call below then saves the pages that could
+            // not be copied in a separate file beside the database.
             Err(StoreError::Busy { .. }) => {}
             done => done?,
         }
         self.storage.store().checkpoints().make_durable(up_to, PINNED_BYTES_MAX)
     }
 
-    /// Makes reads of the database file include all transactions of the WAL, unless a program holds a lock. On a local
-    /// disk, the last connection would have copied them there, and tools such as `cp` rely on that.
+    /// Makes reads of the database file alone include all transactions of the WAL, unless a program holds a lock. On a
+    /// local disk, the last connection would have checkpointed at its close, and tools such as `cp` rely on that. No
+    /// checkpoint runs here: the mount only lays the WAL's frames over the file when it is read.
     pub fn complete_main_file(self) -> Result<(), StoreError> {
+        // This returns the mutex's guard, under which no program gets a lock, or `None` if there is nothing to do.
         let keep_programs_out = || {
             let state = self.state.lock();
             let is_unlocked = state.gate.locks().application_locks_on_database().next().is_none();
@@ -276,8 +289,9 @@ impl<'a> FileUpkeep<'a> {
         }
     }
 
+    /// Copies the whole WAL into the database file, and truncates it.
     fn empty_wal(self) -> Result<(), StoreError> {
-        let _one = self.checkpointer.lock();
+        let _lock = self.checkpointer.lock();
         if self.storage.mode() == JournalMode::Wal {
             self.storage.store().checkpoints().run(CheckpointMode::Truncate)?;
             count(&self.storage.shared().counters.checkpoints);
@@ -285,6 +299,8 @@ impl<'a> FileUpkeep<'a> {
         Ok(())
     }
 
+    /// Closes the daemon's descriptors of the database, unless it is in use again. Also removes the wal-index, and a
+    /// journal that is not needed.
     fn close_files(self) -> Result<(), StoreError> {
         let state = self.state.lock();
         if !state.is_idle() {
@@ -294,9 +310,12 @@ impl<'a> FileUpkeep<'a> {
             // The journal modes TRUNCATE and PERSIST leave a journal behind.
             self.storage.store().rollback_journal().remove()?;
         }
-        let closed = self.storage.store().close_files()?;
+        let closed_files = self.storage.store().close_files()?;
         drop(state);
-        closed.as_ref().map_or(Ok(()), OpenFiles::remove_index)
+        match &closed_files {
+            Some(files) => OpenFiles::remove_index(files),
+            None => Ok(()),
+        }
     }
 }
 

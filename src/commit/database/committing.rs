@@ -4,20 +4,25 @@
 //! [`super::file_writes`] recognises it and calls [`Database::commit`]. The operation is then *withheld*, so the
 //! application's thread waits in the kernel while these steps run:
 //!
-//! 1. The COMMIT waits until the WAL has no *tail*, that is, no earlier commits that returned before the log had them.
-//! 2. The changed pages are encoded as an LTX file. A large one is *staged*: sent to the other nodes ahead of its
-//!    entry.
-//! 3. The transaction is proposed to the leader.
-//! 4. This node's applied log accepts or refuses it, which is the *verdict*. If it is accepted, the withheld operation
-//!    is performed and answered. Otherwise the application gets `EIO`, and SQLite rolls back.
+//! 1. [`Database::build_and_propose`] encodes the changed pages in LTX, LiteFS's file format for a transaction. If the
+//!    WAL has a *tail* of earlier commits that the log has not decided yet, as with write-behind, it first waits for them.
+//! 2. [`Database::propose`] sends the transaction to the leader. A large one is *staged*: it goes to the other nodes as a
+//!    file first, and its log entry only names that file.
+//! 3. This node's applied log accepts or refuses the transaction, which is the *verdict* ([`Database::on_event`]).
+//! 4. After an acceptance, [`Database::on_accepted`] performs and answers the withheld operation. After a refusal, the
+//!    application gets `EIO`, and SQLite rolls back.
 //!
-//! Each outcome is also passed to the *gate*, the state machine that has the database's locks. Its `hold` describes the
-//! holder of the write lock. [`CommitStage`] says how far the COMMIT is. The last methods here finish an *inherited*
-//! COMMIT, which the previous daemon proposed before a restart ([`super::restart`]).
+//! Most methods run under the database's mutex, and leave their answers and slow work in `deferred`, which runs when the
+//! mutex is released. `step_locked` reports each outcome to the *gate*, the state machine that has the database's locks.
+//! The gate's `hold` describes the holder of the write lock. [`CommitStage`] says how far the COMMIT is.
+//!
+//! The methods from [`Database::on_resent_operation`] on handle a restart of the daemon in the middle of a COMMIT
+//! ([`super::restart`]). The new daemon *inherits* that COMMIT. It can finish it once two things have come, in either
+//! order: the withheld operation, which the kernel sends again, and the verdict.
 //!
 //! Everything that can fail, such as reserving space and reading the pages, happens before the proposal, because a
 //! committed transaction cannot be taken back. If something fails afterwards nevertheless, the process stops, and the
-//! next start recovers from the log.
+//! next start recovers from the log (`stop_after_quorum`, which does not return).
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -48,8 +53,7 @@ use litefs_py_logic::gate::{self, Phase, Queued, Tail};
 use litefs_py_store::off_worker;
 
 impl Database {
-    /// Withholds the operation that completes a transaction, and proposes the transaction. The caller holds the
-    /// database's mutex, so answers and further work go into `deferred`, which runs when that is released.
+    /// Withholds the operation that completes a transaction, and proposes the transaction.
     pub(super) fn commit(
         self: &Arc<Self>,
         state: &mut State,
@@ -59,6 +63,7 @@ impl Database {
         let Some(transaction) = &mut state.transaction else {
             return deferred.fail(withheld, Errno(libc::EIO));
         };
+        // The journal mode and the change counter in the first page also concern the other nodes, and may need adjusting.
         if let Withheld::Journal { commit, .. } = &mut withheld
             && let Err(error) = transaction.prepare_first_page(&self.store, commit)
         {
@@ -66,7 +71,7 @@ impl Database {
         }
         self.step_locked(state, gate::Event::CommitPoint, deferred);
         if state.stage().is_some_and(|stage| stage.is_inherited()) {
-            return self.take_resent(state, withheld, deferred);
+            return self.on_resent_operation(state, withheld, deferred);
         }
         self.build_and_propose(state, withheld, deferred);
     }
@@ -83,7 +88,7 @@ impl Database {
         };
         if state.gate.tail != Tail::Empty {
             transaction.stage = CommitStage::BehindTail(withheld);
-            return self.propose_after_tail(state.gate.hold.map_or(0, |hold| hold.pid));
+            return self.propose_after_tail(writer_pid(state));
         }
         let base = transaction.base;
         let settings = self.shared.settings.current();
@@ -110,13 +115,14 @@ impl Database {
         drop(self.shared.pending.commit_before(self.name.as_str().as_bytes()));
         let limit = self.wait_limit(pid, self.shared.settings.current().commit_timeout);
         let this = Arc::clone(self);
-        let go_on = move || {
+        let continue_commit = move || {
             this.with_state(|state, deferred| {
                 let withheld = state.stage().and_then(CommitStage::take_behind_tail);
                 let Some(withheld) = withheld else { return };
                 if state.gate.tail == Tail::Empty {
                     return this.build_and_propose(state, withheld, deferred);
                 }
+                // The tail was refused, or is still undecided at the end of the wait.
                 deferred.fail(withheld, Errno(libc::EIO));
                 this.end_failed(state, gate::Event::Refused, deferred);
             });
@@ -128,16 +134,18 @@ impl Database {
                 () = this.state.until_tail_is_decided() => {}
                 () = limit.until_reached() => {}
             }
-            tokio::task::spawn_blocking(panics::watch(go_on));
+            tokio::task::spawn_blocking(panics::watch(continue_commit));
         });
     }
 
-    /// Encodes the transaction on top of the position `base`. Returns `None` if it changes nothing.
+    /// Encodes the transaction on top of the position (transaction number and checksum) `base`. Returns `None` if it
+    /// changes nothing.
     fn build(
         &self,
         base: Position,
         withheld: &Withheld,
     ) -> Result<Option<BuiltTransaction>, Errno> {
+        // The daemon's own switch to WAL mode must not change the file's modification time.
         let keeps_time = self.wal_switch.is_running();
         LtxBuilder {
             storage: &self.storage,
@@ -156,11 +164,15 @@ impl Database {
         built: Result<Option<BuiltTransaction>, Errno>,
         deferred: &mut Deferred,
     ) {
+        // This is `None` if the daemon itself is the writer.
         let program = state.gate.hold.filter(|hold| hold.application().is_some());
         let this = Arc::clone(self);
-        // A program whose lock on an ordinary file has expired must not commit: another node may be doing its work.
+        // A program loses its `flock` and `fcntl` locks on ordinary files if its node is cut off for too long. It must
+        // not commit then, because the lock's next holder on another node may be doing the same work.
         let has_lost_lock =
             move || program.is_some_and(|hold| locking::has_lost_lock(&this.storage, hold.pid));
+
+        // Answer at once if there is nothing to propose.
         let built = match built {
             Ok(Some(_)) if has_lost_lock() => Err(Errno(libc::EIO)),
             built => built,
@@ -171,6 +183,7 @@ impl Database {
             Ok(None) => {
                 self.finish_unchanged(withheld, deferred);
                 self.step_locked(state, gate::Event::NothingChanged, deferred);
+                // Under `locking_mode=EXCLUSIVE`, no lock request announces the next transaction, so it begins here.
                 return exclusive_use::start_over(&self.storage, state, TransactionEnd::Unchanged);
             }
             Err(errno) => {
@@ -181,33 +194,39 @@ impl Database {
         let Some(transaction) = state.transaction.as_mut() else {
             return deferred.fail(withheld, Errno(libc::EIO));
         };
+
+        // Choose how long the writer may wait for the verdict. `None` is no limit.
         let settings = self.shared.settings.current();
         let timeout = match &withheld {
             Withheld::WalWrite { .. } => settings.commit_timeout,
-            // No program waits for the daemon's own transaction, but it keeps all readers out.
+            // The daemon's own transaction always has a limit, because it keeps all readers out.
             Withheld::Journal { end: JournalEnd::None, .. } => Some(settings.unlink_timeout),
             Withheld::Journal { .. } => settings.directory_timeout(),
         };
         // The kernel keeps the directory locked for as long as it waits for an unlink.
         let locks_directory = matches!(withheld, Withheld::Journal { end: JournalEnd::Unlink, .. });
         transaction.stage = CommitStage::Proposed { withheld, change: built.change };
-        let limit = self.wait_limit(state.gate.hold.map_or(0, |hold| hold.pid), timeout);
+        let limit = self.wait_limit(writer_pid(state), timeout);
         let limit = WaitLimit { has_lost_lock: Some(Arc::new(has_lost_lock)), ..limit };
         let bytes = payload_bytes(&built.payload);
+
+        // Collect what has to reach the cluster before the transaction.
         let Prerequisites { preparation, batch } =
             prepare_proposal(&self.shared, &self.name, &built.payload, timeout, locks_directory);
-        // The transaction must not overtake the pending commits of other databases either.
+        // The transaction must not overtake the write-behind commits of other databases either.
         let pending_timeout =
             if locks_directory { timeout.or(Some(STALL_TIMEOUT)) } else { timeout };
         let preparation = self.shared.after_pending(&self.name, pending_timeout, preparation);
+
+        // The proposer calls `make_command` after the preparation, when it has an id for the transaction.
         let database = self.name.clone();
         let incarnation = state.gate.incarnation;
         let this = Arc::clone(self);
-        let make = move |id| {
-            // This is recorded before it can be committed, so that the next daemon can ask for its verdict.
+        let make_command = move |id| {
+            // The id is recorded before it can be committed, so that the next daemon can ask for its verdict.
             restart_state::record_proposal(&this.store, id, built.new);
-            // A writer is fenced when a newer instance of its application takes over, and must not commit then. This is
-            // checked after the id was taken. If the fence comes later, the log refuses that id.
+            // A writer is *fenced* when a newer instance of its application has taken over, and must not commit then.
+            // This is checked after the id was taken, because a fence that comes later makes the log refuse that id.
             if this.is_writer_fenced.load(Ordering::SeqCst) {
                 return Command::Abandon { id };
             }
@@ -226,16 +245,18 @@ impl Database {
                 None => Command::Commit(commit),
             }
         };
+
+        // It calls `on_event` with the outcome.
         let database = Arc::clone(self);
-        let since = Instant::now();
+        let submitted_at = Instant::now();
         let on_event = Box::new(move |id, event| {
-            database.note_commit_wait(since.elapsed());
+            database.note_commit_wait(submitted_at.elapsed());
             if matches!(event, Event::Verdict { verdict: Verdict::Accepted { .. }, .. }) {
                 database.shared.counters.committed_bytes.fetch_add(bytes, Ordering::Relaxed);
             }
             database.on_event(id, event);
         });
-        self.shared.proposer.submit(preparation, make, limit, on_event);
+        self.shared.proposer.submit(preparation, make_command, limit, on_event);
     }
 
     /// Returns what ends the wait of the process `pid` for a verdict: the timeout, or the death of the process. `pid`
@@ -246,8 +267,8 @@ impl Database {
         WaitLimit { timeout, until_killed: Some(Arc::new(until_killed)), has_lost_lock: None }
     }
 
-    /// Ends when the process is being killed. For a process that the daemon cannot see, it never ends, but keeps
-    /// interrupting the writer while no quorum answers.
+    /// Ends when the process is being killed. If `pid` is 0, the daemon cannot see the process's signals, so this never
+    /// ends. It then keeps interrupting the writer while no quorum answers, which lets a killed one die.
     async fn until_killed(self: Arc<Self>, pid: u32) {
         if pid != 0 {
             return self.shared.until_killed(Caller::Process(pid)).await;
@@ -285,15 +306,15 @@ impl Database {
         }
     }
 
-    /// Handles what the proposer reports about the transaction `id`.
+    /// Handles what the proposer reports about the transaction `id`. A verdict is `late` if it follows `TimedOut`.
     fn on_event(self: &Arc<Self>, id: TransactionId, event: Event) {
         self.with_state(|state, deferred| {
             match event {
-                Event::TimedOut => self.outcome_open(state, id, deferred),
+                Event::TimedOut => self.on_timed_out(state, id, deferred),
                 Event::NotProposed => {
                     count(&self.shared.counters.refused);
                     tracing::info!(database = %self.name, "no leader took the transaction in time");
-                    self.refused(state, deferred);
+                    self.on_refused(state, deferred);
                 }
                 Event::Verdict {
                     verdict: Verdict::Accepted { incarnation, .. },
@@ -301,14 +322,15 @@ impl Database {
                     late: false,
                     ..
                 } => {
-                    self.accepted(state, incarnation, entry, deferred);
+                    self.on_accepted(state, incarnation, entry, deferred);
                 }
                 Event::Verdict { verdict: Verdict::Refused(reason), late: false, .. } => {
                     count(&self.shared.counters.refused);
                     tracing::info!(database = %self.name, %id, %reason, "transaction refused");
-                    self.refused(state, deferred);
+                    self.on_refused(state, deferred);
                 }
-                // The application got EIO already. If the transaction was accepted, it is applied like another node's.
+                // The application got EIO already, and the gate only has to learn that the outcome is known. If the
+                // transaction was accepted, it is applied from the log like another node's.
                 Event::Verdict { verdict, late: true, .. } => {
                     tracing::warn!(
                         database = %self.name, %id, ?verdict,
@@ -322,7 +344,7 @@ impl Database {
 
     /// Performs and answers the withheld operation, because the log has accepted the transaction as `entry`.
     /// `incarnation` identifies this life of the database's name, which begins with its first commit.
-    fn accepted(
+    fn on_accepted(
         self: &Arc<Self>,
         state: &mut State,
         incarnation: Incarnation,
@@ -332,28 +354,34 @@ impl Database {
         let withheld = state.stage().and_then(CommitStage::take_proposed);
         let Some((withheld, change)) = withheld else { return };
         count(&self.shared.counters.committed);
-        // An earlier entry in the queue can only belong to a deleted database of this name. A snapshot brings the
-        // verdict without that deletion.
+        // The gate's queue has the committed entries that wait to be applied. An earlier one can only be there if it
+        // belongs to a deleted database of this name, and the verdict came in a snapshot, which skips that deletion.
         state.gate.forget_queued(entry.index);
         match withheld {
             Withheld::WalWrite { offset, data, transaction, reply } => {
                 if self.storage.write_bytes(FileKind::Wal, offset, &data).is_err() {
                     self.storage.log().stop_after_quorum("writing the commit frame", &"see above");
                 }
-                // The store advances its position and checksums. Readers see that once the wal-index is updated.
-                let mut adopted = self.store.history().adopt(&change, entry, transaction.tip);
-                if state.transaction.as_ref().is_some_and(|transaction| transaction.has_own_index) {
+                // The store advances its position and checksums to the `tip`, the transaction's last frame. Readers see
+                // the transaction once the wal-index is updated.
+                let mut recorded = self.store.history().adopt(&change, entry, transaction.tip);
+                // SQLite normally does that update itself. Under `locking_mode=EXCLUSIVE` it may keep the wal-index in
+                // its own memory, and the daemon then updates the shared one.
+                if state.transaction.as_ref().is_some_and(|open| open.has_own_index) {
                     let tip = Some(transaction.tip);
-                    adopted = adopted
+                    recorded = recorded
                         .and_then(|()| self.store.exclusive_use().index_for_application(tip));
                 }
-                if let Err(error) = adopted {
+                if let Err(error) = recorded {
                     self.storage.log().stop_after_quorum("recording a commit", &error);
                 }
+                // Set a read mark of the wal-index in advance, which saves the writer's next transaction two lock requests.
                 self.offer_next_read_mark(state, transaction.tip);
                 deferred.answer(reply, Ok(data.len() as u32));
             }
+            // `off_worker` is tokio's `block_in_place`, because this arm waits for the disk.
             Withheld::Journal { end, answer, .. } => off_worker(|| {
+                // This is `Some` if the transaction sets this node's journal mode, and true if that is not WAL.
                 let leaves_wal =
                     state.transaction.as_ref().and_then(|transaction| transaction.leaves_wal);
                 if let Some(leaves) = leaves_wal {
@@ -361,6 +389,7 @@ impl Database {
                 }
                 // With a rollback journal, the changed pages have waited in the overlay, outside the database file.
                 let written = self.store.overlay().commit(&change, entry);
+                // If the header says WAL now, the writer still reads the file without the WAL until it unlocks.
                 if let Err(error) = written.and_then(|()| state.read_on_without_wal(&self.storage))
                 {
                     self.storage.log().stop_after_quorum("writing the pages", &error);
@@ -368,11 +397,11 @@ impl Database {
                 if end.perform(&self.storage).is_err() {
                     self.storage.log().stop_after_quorum("ending the journal", &"see above");
                 }
-                let is_next =
+                let follows_commit_under_same_lock =
                     state.transaction.as_ref().is_some_and(|transaction| transaction.is_next);
-                if is_next || leaves_wal.is_some() {
-                    // The daemon may have adjusted the first page, but the kernel caches it as the application wrote
-                    // it.
+                if follows_commit_under_same_lock || leaves_wal.is_some() {
+                    // In these two cases `commit` may have adjusted the first page, but the kernel caches it as the
+                    // application wrote it. Invalidating the first byte drops that page before the answer.
                     deferred.task(self, move |database| {
                         database.storage.kernel_cache().invalidate(0, 1);
                         answer.give(Ok(()));
@@ -387,7 +416,7 @@ impl Database {
     }
 
     /// Fails the withheld operation with `EIO`, because the transaction will never be committed.
-    fn refused(self: &Arc<Self>, state: &mut State, deferred: &mut Deferred) {
+    fn on_refused(self: &Arc<Self>, state: &mut State, deferred: &mut Deferred) {
         let withheld = state.stage().and_then(CommitStage::take_proposed);
         if let Some((withheld, _)) = withheld {
             deferred.fail(withheld, Errno(libc::EIO));
@@ -409,7 +438,7 @@ impl Database {
 
     /// Answers `EIO` without a verdict, after the operator's timeout or to a writer that is being killed. The
     /// transaction may still be committed, so the write lock stays held until the log decides.
-    fn outcome_open(
+    fn on_timed_out(
         self: &Arc<Self>,
         state: &mut State,
         id: TransactionId,
@@ -426,8 +455,8 @@ impl Database {
         self.step_locked(state, gate::Event::OutcomeOpen, deferred);
     }
 
-    /// Ends a journal whose transaction changed nothing, and discards the overlay with its uncommitted pages. That also
-    /// drops the kernel's cache of them, so it runs on a thread that no reader waits for.
+    /// Ends a journal whose transaction changed nothing, and discards the overlay with its uncommitted pages. Discarding
+    /// also drops the kernel's cache of those pages, which may block, so it runs as a deferred task.
     pub(super) fn discard_and_end_journal(
         self: &Arc<Self>,
         end: JournalEnd,
@@ -440,9 +469,9 @@ impl Database {
         });
     }
 
-    /// Takes the operation that the previous daemon had withheld, and that the kernel has sent again. An inherited
-    /// COMMIT is finished when both this and the verdict have come, in either order.
-    pub(super) fn take_resent(
+    /// Handles the operation that the previous daemon had withheld, and that the kernel has sent again. It finishes the
+    /// COMMIT if the verdict is here already, and otherwise keeps the operation.
+    pub(super) fn on_resent_operation(
         self: &Arc<Self>,
         state: &mut State,
         withheld: Withheld,
@@ -457,7 +486,9 @@ impl Database {
         }
     }
 
-    /// Takes the verdict on the previous daemon's proposal.
+    /// Handles the verdict on the previous daemon's proposal. It finishes the COMMIT if the kernel has sent the withheld
+    /// operation again already, and otherwise keeps the verdict.
+    // RENAME take_verdict -> on_inherited_verdict
     pub(super) fn take_verdict(
         self: &Arc<Self>,
         state: &mut State,
@@ -473,18 +504,19 @@ impl Database {
         }
     }
 
-    /// Ends an inherited COMMIT that has its verdict, if its writer has gone or has got an error already. If the
-    /// transaction was accepted, it is then applied from the log like another node's.
+    /// Ends an inherited COMMIT that has its verdict, if no operation will be sent again because the writer has gone or
+    /// has got an error already. If the transaction was accepted, it is then applied from the log like another node's.
+    // RENAME settle_unless_awaited -> end_inherited_unless_writer_waits
     pub(super) fn settle_unless_awaited(
         self: &Arc<Self>,
         state: &mut State,
         deferred: &mut Deferred,
     ) {
-        let is_awaited = state
+        let does_writer_wait = state
             .gate
             .hold
             .is_some_and(|hold| hold.application().is_some() && hold.phase != Phase::OutcomeOpen);
-        if !is_awaited && let Some(stage @ CommitStage::Decided(_)) = state.stage() {
+        if !does_writer_wait && let Some(stage @ CommitStage::Decided(_)) = state.stage() {
             *stage = CommitStage::Answered;
             self.end_failed(state, gate::Event::Settled, deferred);
         }
@@ -501,9 +533,9 @@ impl Database {
         let Some(transaction) = &mut state.transaction else { return };
         transaction.stage = CommitStage::Answered;
         match verdict {
-            // A deletion empties the queue, so the transaction can no longer be finished.
+            // If the database was deleted since, its entry is gone from the gate's queue, and the last arm applies.
             Verdict::Accepted { index, .. } if state.gate.life != gate::LifeStage::Deleted => {
-                self.finish_accepted(state, withheld, index, deferred);
+                self.finish_accepted_inherited(state, withheld, index, deferred);
             }
             // The proposal never reached the log. Its frames are still in the WAL, so it can be proposed anew.
             Verdict::Refused(Refusal::Abandoned)
@@ -520,7 +552,7 @@ impl Database {
 
     /// Finishes an inherited transaction that the log entry `index` has committed. That entry is in the gate's queue,
     /// where it cannot be applied because its own writer holds the lock.
-    fn finish_accepted(
+    fn finish_accepted_inherited(
         self: &Arc<Self>,
         state: &mut State,
         withheld: Withheld,
@@ -534,6 +566,7 @@ impl Database {
                 &"its entry is missing",
             );
         };
+        // With a rollback journal, the pages are gone with the previous daemon, and are taken from the log entry.
         if let Withheld::Journal { end, answer, .. } = withheld {
             if let Some(leaves) =
                 state.transaction.as_ref().and_then(|transaction| transaction.leaves_wal)
@@ -544,12 +577,14 @@ impl Database {
                 answer.give(database.finish_journal(&queued, &end));
             });
         }
+        // In WAL mode, the pages are still in the WAL. Encoding them again restores the state in which the previous daemon
+        // waited for the verdict, so the usual path can finish the COMMIT.
         match self.build(base, &withheld) {
             Ok(Some(built)) if built.new == queued.new => {
                 if let Some(transaction) = &mut state.transaction {
                     transaction.stage = CommitStage::Proposed { withheld, change: built.change };
                 }
-                self.accepted(state, queued.incarnation, queued.entry, deferred);
+                self.on_accepted(state, queued.incarnation, queued.entry, deferred);
             }
             _ => self.storage.log().stop_after_quorum(
                 "finishing a COMMIT from before the restart",
@@ -579,9 +614,16 @@ impl Database {
     }
 }
 
+/// The process id of the holder of the write lock. It is 0 if there is no holder, or if the process is outside the
+/// daemon's PID namespace.
+fn writer_pid(state: &State) -> u32 {
+    state.gate.hold.map_or(0, |hold| hold.pid)
+}
+
 /// What has to reach the cluster before a transaction, or together with it.
 struct Prerequisites {
-    /// The work that has to succeed before the transaction is proposed. `None` means that there is none.
+    /// The work that has to succeed before the transaction is proposed, which returns true if it has. `None` means that
+    /// there is no such work.
     preparation: Option<BoxFuture<'static, bool>>,
     /// The earlier changes of ordinary files that go into the transaction's own log entry.
     batch: Option<Batch>,
@@ -589,10 +631,10 @@ struct Prerequisites {
 
 /// Collects the prerequisites of a transaction. The preparation has up to three steps:
 ///
-/// 1. It commits the *records*, the earlier changes of ordinary files, unless they can share the transaction's entry.
-///    Otherwise a row could survive a crash without its file.
-/// 2. If the wait would keep a directory locked without a timeout, it confirms that a quorum answers now.
-/// 3. It sends a staged file to the other nodes.
+/// 1. It commits the application's earlier changes of ordinary files (*records*), unless they can share the
+///    transaction's log entry. Otherwise a row that names a file could survive a crash without that file.
+/// 2. If the wait for the verdict would keep a directory locked without a timeout, it confirms that a quorum answers now.
+/// 3. It sends the file of a staged transaction to the other nodes.
 fn prepare_proposal(
     shared: &Arc<Shared>,
     name: &DatabaseName,
@@ -600,8 +642,10 @@ fn prepare_proposal(
     timeout: Option<Duration>,
     locks_directory: bool,
 ) -> Prerequisites {
-    let (records, batch) = match shared.pending.batch_for_commit(name) {
+    let (commit_records, batch) = match shared.pending.batch_for_commit(name) {
+        // There are no earlier records, or they fit into the transaction's entry.
         Ok(batch) => (None, batch),
+        // These records need log entries of their own.
         Err(earlier) => {
             let shared = Arc::clone(shared);
             let committed = async move { shared.commit_records(&earlier).await.unwrap_or(false) };
@@ -609,23 +653,27 @@ fn prepare_proposal(
         }
     };
     let staged = StagedPayload::from_payload(payload);
-    let confirms = locks_directory && timeout.is_none();
-    if staged.is_none() && (!confirms || shared.contact().is_fresh()) {
-        return Prerequisites { preparation: records, batch };
+    let must_confirm_quorum = locks_directory && timeout.is_none();
+    // `is_fresh` means that a quorum has answered just now.
+    if staged.is_none() && (!must_confirm_quorum || shared.contact().is_fresh()) {
+        return Prerequisites { preparation: commit_records, batch };
     }
     let shared = Arc::clone(shared);
     let preparation = async move {
-        if OptionFuture::from(records).await == Some(false)
-            || (confirms && !shared.contact().confirm().await)
-        {
+        if OptionFuture::from(commit_records).await == Some(false) {
+            return false;
+        }
+        if must_confirm_quorum && !shared.contact().confirm().await {
             return false;
         }
         let Some(staged) = staged else { return true };
         while !staged.distribute(&shared.group, timeout.unwrap_or(STALL_TIMEOUT)).await {
-            // Only a missing quorum is waited for. A leader that is there may never take the file.
+            // The leader has not got the file. This is retried only while the quorum is missing, and only if the COMMIT
+            // may wait without limit. A leader that has a quorum and still refuses the file may never take it.
             if timeout.is_some() || locks_directory || shared.has_recent_quorum() {
                 return false;
             }
+            // A staged file that no log entry names would be removed after a while.
             staged.keep(&shared.group);
         }
         true

@@ -1,12 +1,19 @@
 //! Tracks the transactions of an application that has the database to itself, as with `PRAGMA locking_mode=EXCLUSIVE`.
 //!
 //! Normally, the daemon sees each transaction begin and end by SQLite's write lock. Under such *exclusive use*, the
-//! application takes its locks once and makes many transactions in that one *hold* of the lock. No lock request
-//! announces them, so their boundaries are inferred from the writes. The application may also keep its wal-index in its
-//! own memory, and the daemon then has to update the shared one for it.
+//! application takes its locks once and makes many transactions without unlocking. No lock request announces them, so
+//! the handlers of its file operations call the functions here, with the database's mutex held:
 //!
-//! The handlers of writes and of failed COMMITs call these functions with the database's mutex held. They replace the
-//! [`OpenTransaction`], and tell the *gate*, the state machine that has the database's locks.
+//! - [`begin_next`], at the first write after a commit.
+//! - [`start_over`], when a transaction has ended without a commit.
+//! - [`empty_wal`] and [`continue_after_wal`], when the application truncates or removes the WAL.
+//!
+//! Each replaces the [`OpenTransaction`], whose [`WriteTracker`] works out from the writes which pages change and which
+//! operation commits them. The *gate* is the state machine that has the database's locks, and its `hold` describes the
+//! holder of the write lock.
+//!
+//! Under exclusive use, SQLite may also keep the wal-index in its own memory (`has_own_index`). The daemon then has to
+//! update the shared one, the `-shm` file, on the application's behalf.
 
 use super::open_transaction::{JournalTracker, OpenTransaction, WriteTracker};
 use super::state::State;
@@ -18,11 +25,12 @@ use litefs_py_logic::capture::JournalCapture;
 use litefs_py_logic::gate::Phase;
 use litefs_py_logic::sqlite::locks;
 
-/// Begins another transaction under the same hold, after one that was committed. `file` is the file whose lock a
-/// transaction of that kind would take: the wal-index in WAL mode, or the database with a rollback journal.
+/// Begins another transaction after a committed one, while the writer keeps its lock. `file` stands for the journal mode
+/// of the new transaction: `Shm` for WAL mode and `Database` for a rollback journal, as that file has the write lock.
 pub fn begin_next(storage: &Storage, state: &mut State, file: LockFile) -> Result<(), Errno> {
     let tracker = match state.transaction.as_ref().map(|transaction| &transaction.tracker) {
-        // The application may not have brought the wal-index up to date yet.
+        // A new tracker would read the WAL's end from the wal-index, which the application may not have updated yet.
+        // So the tracker continues from the previous transaction's end.
         Some(WriteTracker::Wal(capture)) if file == LockFile::Shm => {
             WriteTracker::Wal(capture.next())
         }
@@ -35,22 +43,25 @@ pub fn begin_next(storage: &Storage, state: &mut State, file: LockFile) -> Resul
 
 /// Replaces the open transaction with a new one, which keeps what is known about the writer.
 fn track_next_transaction(storage: &Storage, state: &mut State, tracker: WriteTracker) {
-    // The application has its own wal-index if it has switched to WAL mode itself, or had one before.
-    let turned = matches!(
+    // An application that switches to WAL mode during its exclusive use keeps the wal-index in its own memory.
+    let switches_to_wal = matches!(
         (state.transaction.as_ref().map(|transaction| &transaction.tracker), &tracker),
         (Some(WriteTracker::Journal(_)), WriteTracker::Wal(_))
     );
-    let transaction = state.transaction.take();
-    let has_own_index = turned || transaction.as_ref().is_some_and(|before| before.has_own_index);
-    let writes_as = transaction.as_ref().and_then(|before| before.writes_as);
-    let stage = transaction
-        .map(|before| before.stage)
+    let previous = state.transaction.take();
+    let has_own_index =
+        switches_to_wal || previous.as_ref().is_some_and(|previous| previous.has_own_index);
+    // This is the lock owner that the kernel reports for the application's writes.
+    let writes_as = previous.as_ref().and_then(|previous| previous.writes_as);
+    // A COMMIT that the previous daemon proposed before a restart still has to be finished, so its stage is kept.
+    let stage = previous
+        .map(|previous| previous.stage)
         .filter(CommitStage::is_inherited)
         .unwrap_or_default();
     let next = OpenTransaction::new(storage.store().head(), tracker);
     state.transaction =
         Some(OpenTransaction { writes_as, has_own_index, is_next: true, stage, ..next });
-    // Without this record, the next daemon would mistake the new transaction for the committed one.
+    // Without this, a restarted daemon would mistake the new transaction for the committed one.
     state.record_for_restart(storage);
 }
 
@@ -66,22 +77,27 @@ pub enum TransactionEnd {
 /// Starts over from the committed state when a transaction has ended without a commit. It does nothing unless the
 /// writer has exclusive use.
 pub fn start_over(storage: &Storage, state: &mut State, ending: TransactionEnd) {
-    let has_journal = ending == TransactionEnd::Failed;
-    let hold = state.gate.hold;
-    let Some(hold) = hold.filter(|hold| hold.phase == Phase::Writing) else { return };
-    if !state.gate.writes_alone(&hold) {
+    let has_failed = ending == TransactionEnd::Failed;
+    // In any other phase, the gate does not let the writer continue.
+    let Some(hold) = state.gate.hold.filter(|hold| hold.phase == Phase::Writing) else { return };
+    let has_exclusive_use = state.gate.writes_alone(&hold);
+    if !has_exclusive_use {
         return;
     }
-    let tracker = if hold.has_journal() && !has_journal {
-        let capture = JournalCapture::begin(storage.shape(), &[]);
+    let tracker = if hold.has_journal() && !has_failed {
+        // The old journal and its pages are only removed after this call. So the tracker must not read them, and begins
+        // as if there were no journal and no changed page.
+        let no_journal_header = [];
+        let capture = JournalCapture::begin(storage.shape(), &no_journal_header);
         Ok(WriteTracker::Journal(JournalTracker { capture, dirty: false }))
     } else {
         WriteTracker::begin(storage, hold.file)
     };
     match tracker {
         Ok(mut tracker) => {
-            // The failed transaction's pages are still in the overlay until its journal is played back.
-            if has_journal
+            // The failed transaction's pages are still in the overlay, where uncommitted pages wait. The playback of its
+            // journal does not undo all of them, so they count as writes of the next transaction.
+            if has_failed
                 && let WriteTracker::Journal(next) = &mut tracker
                 && let Some(OpenTransaction { tracker: WriteTracker::Journal(failed), .. }) =
                     &mut state.transaction
@@ -99,9 +115,14 @@ pub fn start_over(storage: &Storage, state: &mut State, ending: TransactionEnd) 
 pub fn empty_wal(storage: &Storage, state: &mut State) -> Result<(), Errno> {
     let has_own_index =
         state.transaction.as_ref().is_some_and(|transaction| transaction.has_own_index);
-    let indexed =
-        if has_own_index { storage.store().exclusive_use().forget_frames() } else { Ok(()) };
-    indexed.map_err(|error| storage.log().errno(&error))?;
+    if has_own_index {
+        // The application has emptied only its own wal-index, so the daemon empties the shared one.
+        storage
+            .store()
+            .exclusive_use()
+            .forget_frames()
+            .map_err(|error| storage.log().errno(&error))?;
+    }
     storage.set_len(FileKind::Wal, 0)?;
     let tracker = WriteTracker::begin(storage, LockFile::Shm)?;
     state.gate.next_transaction(LockFile::Shm);
@@ -109,14 +130,16 @@ pub fn empty_wal(storage: &Storage, state: &mut State) -> Result<(), Errno> {
     Ok(())
 }
 
-/// Returns a request for the write lock that an application needs but will not ask for, if there is such an
-/// application.
+/// Returns a request for the write lock on behalf of an application that needs that lock but will not ask for it.
+/// Returns `None` if there is no such application.
 ///
-/// It has locked the database to remove the WAL, which concerns only this node and needs no cluster-wide lock. It keeps
-/// that lock because of `locking_mode=EXCLUSIVE`, and then begins to write with a journal.
+/// This happens when an application leaves WAL mode under `locking_mode=EXCLUSIVE`. It locks the database exclusively to
+/// remove the WAL. That concerns only this node, so the daemon grants it without the cluster-wide write lock. SQLite
+/// then keeps its exclusive lock, and begins to write with a journal without any further request.
 pub fn implicit_write_lock(state: &State) -> Option<LockRequest> {
     let (owner, pid) = state.gate.locks().exclusive_user()?;
-    if state.gate.hold.is_some() || state.journal_choice.reader_without_wal() != Some(owner) {
+    let has_removed_wal = state.journal_choice.reader_without_wal() == Some(owner);
+    if state.gate.hold.is_some() || !has_removed_wal {
         return None;
     }
     let handle = state.handles.database_handle_of(owner)?;
@@ -126,7 +149,8 @@ pub fn implicit_write_lock(state: &State) -> Option<LockRequest> {
     Some(LockRequest { handle, owner, pid, file, range, kind, wait: true })
 }
 
-/// Notes that a writer with exclusive use has no wal-index of its own after all, if this request locks the shared one.
+/// Clears `has_own_index` if the writer with exclusive use locks the `-shm` file. Such a lock shows that it uses the
+/// shared wal-index after all.
 pub fn note_shared_index(state: &mut State, request: LockRequest) {
     if let Some(transaction) =
         state.transaction.as_mut().filter(|transaction| transaction.has_own_index)
@@ -144,8 +168,9 @@ pub fn continue_after_wal(storage: &Storage, state: &mut State, owner: Owner) ->
         // The application was killed meanwhile.
         return Ok(());
     }
+    // Until the application unlocks, it uses the file without a WAL, although the header says WAL.
     state.suspend_wal(storage, Some(owner)).map_err(|error| storage.log().errno(&error))?;
-    let writes = state.gate.hold.is_some_and(|hold| hold.application() == Some(owner));
+    let has_write_lock = state.gate.hold.is_some_and(|hold| hold.application() == Some(owner));
     // The writer needs no further lock to continue with a journal, so its next transaction begins here.
-    if writes { begin_next(storage, state, LockFile::Database) } else { Ok(()) }
+    if has_write_lock { begin_next(storage, state, LockFile::Database) } else { Ok(()) }
 }

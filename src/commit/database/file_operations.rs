@@ -1,16 +1,19 @@
 //! The entry point for the FUSE mount: implements [`DatabaseFiles`] for one database.
 //!
 //! Each method is one operation of a program on the database file, its journal, its WAL or its wal-index (`-shm`), or a
-//! question that the mount asks about them. The trait documents each. Simple ones are answered here, and the others go
-//! to [`locking`], [`file_writes`] and [`syncs`]. The locks are kept by the *gate*, the state machine that decides who
-//! may use the files next. Each change of the open files is recorded, so that a restarted daemon can continue with
-//! them.
+//! question that the mount asks about them. Simple ones are answered here, and the others go to [`locking`],
+//! [`file_writes`] and [`syncs`]. The locks are kept by the *gate*, the state machine that decides who may use the files
+//! next. Each change of the open files is recorded, so that a restarted daemon can continue with them. A method that
+//! needs an `Arc` of the database upgrades `weak_self`, which fails only while the database is being dropped.
+//!
+//! Programs can load this project's library into SQLite. It keeps their locks between transactions to save requests,
+//! and notes in shared memory, the *lock cache*, which of them are really in use.
 //!
 //! # Rules
-//! - **A connection must see the directory.** In WAL mode, a connection can neither begin to read nor write a database
-//!   until its process has looked for a file beside it, after each SHARED lock. SQLite does that when it looks for a
-//!   journal or a WAL, and until then the process is *unproven*. Without this, a container that sees the database file
-//!   alone commits into a WAL of its own, which reaches no node.
+//! - **A connection must see the directory.** If only the database file is bound into a container, SQLite there makes a
+//!   WAL of its own, and its commits reach no node. To detect that, the daemon uses the fact that SQLite looks for a
+//!   journal or a WAL beside the file after each SHARED lock. In WAL mode, a process is *unproven* from that lock until
+//!   the mount has seen such a lookup. An unproven process can neither begin to read nor write the database.
 
 use std::fs::File;
 use std::sync::Arc;
@@ -45,12 +48,12 @@ const PROOF_POLL_INTERVAL: Duration = Duration::from_millis(1);
 const EMPTY_WAL: [u8; wal::HEADER_SIZE / 2] = [0; _];
 
 /// Pads the result of a read of `len` bytes at `offset` with zeros, as far as [`EMPTY_WAL`] reaches.
-fn fill_empty_wal(mut read: Vec<u8>, offset: u64, len: u32) -> Vec<u8> {
-    let end = (EMPTY_WAL.len() as u64).min(offset + u64::from(len)).saturating_sub(offset);
-    if (read.len() as u64) < end {
-        read.resize(end as usize, 0);
+fn fill_empty_wal(mut bytes: Vec<u8>, offset: u64, len: u32) -> Vec<u8> {
+    let min_len = (EMPTY_WAL.len() as u64).min(offset + u64::from(len)).saturating_sub(offset);
+    if (bytes.len() as u64) < min_len {
+        bytes.resize(min_len as usize, 0);
     }
-    read
+    bytes
 }
 
 /// Returns `None` for the files that SQLite does not lock.
@@ -79,8 +82,9 @@ fn unproven_process(database: &Database, handle: Handle) -> Option<u32> {
     state.handles.unproven_reader(state.gate.locks(), handle)
 }
 
-/// Fails if `process` names an unproven process. Writes need this check too, because such a connection writes if it
-/// finds a journal of its own to roll back (`hasHotJournal`, pager.c).
+/// Logs a refusal and fails if `process` is `Some`, which is the result of [`unproven_process`] for an unproven one.
+/// Writes need this check too, because such a connection writes if it finds a journal of its own to roll back
+/// (`hasHotJournal`, pager.c).
 fn refuse_unproven(database: &Database, process: Option<u32>) -> Result<(), Errno> {
     let Some(pid) = process else { return Ok(()) };
     database.storage.log().refuse_foreign_index(pid);
@@ -100,7 +104,8 @@ fn await_proof(database: &Database, pid: u32, deadline: Instant, reply: Reply<()
     }
 }
 
-/// Reads the WAL as it is now, without waiting for uncommitted frames to be decided. Many reads start a checkpoint.
+/// Reads the WAL as it is now, even frames whose commit the Raft log has not decided yet. Reads of the WAL are slower than
+/// cached reads of the database file, so many of them start a checkpoint.
 pub(super) fn read_wal_bytes(database: &Database, offset: u64, len: u32) -> Result<Vec<u8>, Errno> {
     if database.checkpointer.count_wal_read()
         && let Some(this) = database.weak_self.upgrade()
@@ -111,7 +116,7 @@ pub(super) fn read_wal_bytes(database: &Database, offset: u64, len: u32) -> Resu
 }
 
 /// Runs `work` while the daemon does not write to the wal-index: it applies no transaction and runs no checkpoint.
-/// No application has the wal-index open yet.
+/// Applications are not kept out, so call this only before the first one has opened the wal-index.
 ///
 /// # Errors
 /// `Busy` if the transaction that is being applied does not end within `timeout`, or the error of `work`.
@@ -129,9 +134,9 @@ fn while_quiescent(
         }
         std::thread::sleep(Duration::from_millis(1));
     }
-    let done = work();
+    let outcome = work();
     database.step(Event::WorkDone);
-    done
+    outcome
 }
 
 impl DatabaseFiles for Database {
@@ -139,10 +144,12 @@ impl DatabaseFiles for Database {
         self.name.clone()
     }
 
+    /// A number that no other database gets while the daemon runs. The mount derives inode numbers from it.
     fn slot(&self) -> u64 {
         self.slot
     }
 
+    /// The transaction number and checksum that a new reader sees.
     fn position(&self) -> Position {
         self.store.position()
     }
@@ -156,14 +163,20 @@ impl DatabaseFiles for Database {
     }
 
     fn size(&self, kind: FileKind) -> Result<u64, Errno> {
-        // A lost database, whose damaged files are being fetched again, must not look empty. The size of the wal-index
-        // is read without the database's mutex: the daemon itself may ask, through the mount, while it holds that.
-        let lost = if kind == FileKind::Database { self.state.lost_bytes() } else { None };
-        let len = lost.map_or_else(|| self.storage.len_of(kind), Ok)?;
+        // While the damaged files of a database are fetched again from another node, it keeps its former size, so that it
+        // does not look empty. That check takes the database's mutex, and must not be made for the wal-index: the daemon
+        // itself may ask for that size, through the mount, while it holds the mutex.
+        let former_len = if kind == FileKind::Database { self.state.lost_bytes() } else { None };
+        let len = match former_len {
+            Some(len) => len,
+            None => self.storage.len_of(kind)?,
+        };
         Ok(if kind == FileKind::Wal { len.max(EMPTY_WAL.len() as u64) } else { len })
     }
 
+    /// Handles a program's creation of the journal, the WAL or the wal-index.
     fn create_file(&self, kind: FileKind, pid: u32) -> Result<(), Errno> {
+        // A database is "closed" while its files are damaged, or have not caught up with the Raft log.
         self.state.lock().refuse_if_closed(&self.storage)?;
         self.plain_writes().create_companion(kind, pid)
     }
@@ -196,6 +209,7 @@ impl DatabaseFiles for Database {
         state.handles.unproven_readers(state.gate.locks()).into_iter().map(|(_, pid)| pid).collect()
     }
 
+    /// Records that this process has looked for a file beside the database, and so is no longer unproven.
     fn prove_reach(&self, pid: u32) {
         let mut state = self.state.lock();
         for (handle, reader_pid) in state.handles.unproven_readers(state.gate.locks()) {
@@ -210,14 +224,15 @@ impl DatabaseFiles for Database {
         await_proof(self, pid, Instant::now() + timeout, reply);
     }
 
+    /// Handles the last close of a handle, and releases all locks that were taken through it. The kernel names an `owner`
+    /// only for flock(2). Returns false if the handle was closed before.
     fn release(&self, kind: FileKind, handle: Handle, owner: Option<Owner>) -> bool {
-        // The kernel names an owner here for flock(2) only.
+        // These are the lock owners that have used the handle.
         let lockers = self.state.lock().handles.remove(handle);
         let was_open = lockers.is_some();
         let lockers = lockers.unwrap_or_default();
-        let was_used = !lockers.is_empty() || owner.is_some();
+        let was_used_for_locks = !lockers.is_empty() || owner.is_some();
         if let (Some(file), Some(this)) = (lock_file_of(kind), self.weak_self.upgrade()) {
-            // A lock cache lets a program keep its locks between transactions. It ends with its handle.
             this.end_lock_caches(|cache| cache.handle == handle.0);
             for owner in lockers.into_iter().chain(owner) {
                 this.unlock_all(file, handle, owner);
@@ -227,7 +242,8 @@ impl DatabaseFiles for Database {
         state.handles.forget_fence(handle);
         state.record_for_restart(&self.storage);
         state.close_files_if_gone(&self.storage);
-        if was_used {
+        // An idle database is closed after a while. A program that took no lock, such as `cp`, does not postpone that.
+        if was_used_for_locks {
             self.note_use(&mut state);
         } else {
             self.schedule_idle_check(&mut state);
@@ -235,6 +251,7 @@ impl DatabaseFiles for Database {
         was_open
     }
 
+    /// Handles any close by `owner`, which ends that owner's POSIX locks on this file.
     fn flush(&self, kind: FileKind, handle: Handle, owner: Owner) {
         let Some(file) = lock_file_of(kind) else { return };
         let Some(this) = self.weak_self.upgrade() else { return };
@@ -256,20 +273,23 @@ impl DatabaseFiles for Database {
         len: u32,
     ) -> Result<Vec<u8>, Errno> {
         if kind == FileKind::Database {
-            // Only a process in another PID namespace is refused here. One that the mount can see is refused the file's
-            // size instead, because a failed read of a mapping would kill it.
-            refuse_unproven(self, unproven_process(self, handle).filter(|pid| *pid == 0))?;
+            // An unproven process that the mount can see gets an error from `fstat` instead, because a failed read of a
+            // mapping would kill it. So only a process in another PID namespace, whose id is 0, is refused here.
+            let invisible_process = unproven_process(self, handle).filter(|pid| *pid == 0);
+            refuse_unproven(self, invisible_process)?;
         } else if kind == FileKind::Wal {
             return read_wal_bytes(self, offset, len);
         }
         self.storage.read_bytes(kind, offset, len)
     }
 
+    /// Unlike [`Self::read`], this waits if the frame belongs to a commit that the Raft log has not decided yet.
     fn read_wal(&self, read: WalRead, reply: Reply<Vec<u8>>) {
         let Some(this) = self.weak_self.upgrade() else { return reply(Err(Errno(libc::EIO))) };
         this.read_wal_when_decided(read, reply);
     }
 
+    /// Reads from the database file once its corrupt pages are repaired.
     fn read_repaired(&self, offset: u64, len: u32, reply: Reply<Vec<u8>>) {
         let Some(this) = self.weak_self.upgrade() else { return reply(Err(Errno(libc::EIO))) };
         self.shared
@@ -314,15 +334,15 @@ impl DatabaseFiles for Database {
     fn truncate(&self, kind: FileKind, handle: Option<Handle>, len: u64, reply: Reply<()>) {
         let Some(this) = self.weak_self.upgrade() else { return reply(Err(Errno(libc::EIO))) };
         // A truncation by name does not pass the check in `open`.
-        let closed = self.state.lock().refuse_if_closed(&self.storage);
-        if let Err(errno) = closed {
+        let usable = self.state.lock().refuse_if_closed(&self.storage);
+        if let Err(errno) = usable {
             return reply(Err(errno));
         }
         match kind {
             FileKind::Wal => reply(self.plain_writes().wal_truncate(len)),
             FileKind::Database => {
                 let proven =
-                    refuse_unproven(self, handle.and_then(|it| unproven_process(self, it)));
+                    refuse_unproven(self, handle.and_then(|handle| unproven_process(self, handle)));
                 reply(proven.and_then(|()| self.plain_writes().database_truncate(handle, len)));
             }
             FileKind::Journal => file_writes::journal_truncate(&this, len, reply),
@@ -334,10 +354,11 @@ impl DatabaseFiles for Database {
         let Some(this) = self.weak_self.upgrade() else { return reply(Err(Errno(libc::EIO))) };
         match kind {
             FileKind::Journal => file_writes::journal_unlink(&this, pid, reply),
+            // SQLite removes these two files only while it has the database to itself. Anybody else is refused below.
             FileKind::Wal | FileKind::Shm
                 if let Some(owner) = exclusive_user_in(&self.state, pid) =>
             {
-                // The wal-index stays, for whoever comes next.
+                // The removal of the wal-index is only pretended. The file stays for the next connection.
                 if kind == FileKind::Wal {
                     file_writes::end_wal(&this, owner, reply);
                 } else {
@@ -356,16 +377,19 @@ impl DatabaseFiles for Database {
         }
     }
 
+    /// Handles `F_GETLK`.
     fn get_lock(&self, request: LockRequest) -> Option<Conflict> {
         let this = self.weak_self.upgrade()?;
         this.with_state(|state, deferred| {
-            // Locks that programs only keep cached are released first, so that they are not reported as conflicts.
+            // First the gate learns of the lock calls that a lock cache has saved. Then the cached locks in the request's
+            // range are taken back, so that a lock that is not really in use is not reported as a conflict.
             this.update_hold_for(state, request, deferred);
             this.recall(state, lock_caches::affected_by(request), deferred);
             state.gate.locks().conflict(request)
         })
     }
 
+    /// Creates the shared memory of a program's lock cache. Returns `None` if the program gets none.
     fn lock_cache(&self, request: LockRequest) -> Option<File> {
         locking::begin_lock_cache(&self.weak_self.upgrade()?, request)
     }
@@ -379,18 +403,22 @@ impl DatabaseFiles for Database {
         }
     }
 
+    /// The file on disk behind the wal-index, to which the kernel passes accesses directly (FUSE passthrough).
     fn shm_backing(&self) -> Result<ShmBacking, Errno> {
         let files = self.storage.files()?;
         let file = self.storage.log().io(files.shm().try_clone())?;
+        // `keeps` prevents the file from being replaced while it is in use.
         Ok(ShmBacking { file, keeps: files })
     }
 
+    /// Records the number by which the kernel knows the file of [`Self::shm_backing`], for the next daemon.
     fn set_backing_id(&self, id: Option<u32>) {
         let mut state = self.state.lock();
         state.handles.set_backing_id(id);
         state.record_for_restart(&self.storage);
     }
 
+    /// Whether the WAL has transactions that the database file lacks.
     fn has_frames(&self) -> bool {
         self.storage.has_frames()
     }
@@ -399,10 +427,12 @@ impl DatabaseFiles for Database {
         !self.state.lock().handles.is_empty()
     }
 
+    /// Whether SQLite uses the database: a program has locked it, or has one of the files beside it open.
     fn is_used(&self) -> bool {
         self.state.lock().handles.is_used()
     }
 
+    /// Whether no other node can know of the database, because nothing was committed or proposed yet.
     fn is_only_here(&self) -> bool {
         self.state.is_only_here()
     }
@@ -418,6 +448,7 @@ impl DatabaseFiles for Database {
         }
     }
 
+    /// The locks that programs hold on the database file.
     fn main_locks(&self) -> Vec<LockRequest> {
         let state = self.state.lock();
         let request = |held: Lock<Owner>| {
@@ -433,19 +464,25 @@ impl DatabaseFiles for Database {
         self.state.lock().handles.of_kind(kind)
     }
 
+    /// Whether a handle stems from an earlier run of its application, and so must not write.
     fn has_fenced_handle(&self) -> bool {
         !self.state.lock().handles.fenced().is_empty()
     }
 
+    /// The size that the database file has once the WAL is copied into it, or `None` if the WAL has nothing to copy.
     fn complete_size(&self) -> Option<u64> {
+        // The WAL's tail has the commits that the Raft log has not decided yet. If there are any, the last one counts.
         let pages = self.store.history().tail().map_or(self.store.pages(), |tail| tail.tip.pages);
         self.has_frames().then(|| u64::from(pages) * u64::from(self.store.page_size()))
     }
 
+    /// Whether a program that reads only the database file, such as `cp`, gets all transactions. It does if the WAL has
+    /// nothing to copy, or if the mount lays all frames over the file.
     fn is_main_file_complete(&self) -> bool {
         !self.has_frames() || self.store.wal().is_all_shown().unwrap_or(false)
     }
 
+    /// Makes [`Self::is_main_file_complete`] true, unless a program holds a lock on the database.
     fn complete_main_file(&self, reply: Reply<()>) {
         if self.is_main_file_complete() || self.database_use() == DatabaseUse::Locked {
             return reply(Ok(()));
@@ -465,21 +502,26 @@ impl DatabaseFiles for Database {
         self.commit_time().map(|time| time.unix_ms)
     }
 
+    /// The backing id and the number of open handles of the wal-index, which a restarted daemon takes over.
     fn inherited_backing(&self) -> Option<(u32, u64)> {
         self.state.lock().handles.backing_in_use()
     }
 
+    /// Makes the daemon map the wal-index through the mount. On a kernel without FUSE passthrough, that is the only way to
+    /// share its memory with the applications.
     fn use_shm(&self, through_mount: File) -> Result<(), Errno> {
         let Some(this) = self.weak_self.upgrade() else { return Err(Errno(libc::EIO)) };
-        // The daemon must not write meanwhile: no application here would see what is written to the old mapping after
-        // the new one was read. Its next transaction would then be based on older pages than the daemon assumes.
-        let used =
+        // The daemon must not write to the old mapping after its content was copied to the new one. Applications would
+        // miss that write, and base their next transaction on older pages than the daemon assumes.
+        let remapped =
             while_quiescent(&this, SHM_TIMEOUT, || self.store.handles().use_shm(through_mount));
-        used.map_err(|error| self.storage.log().errno(&error))
+        remapped.map_err(|error| self.storage.log().errno(&error))
     }
 
+    /// Gives the database the means to invalidate the kernel's page cache.
     fn use_cache(&self, cache: Arc<dyn KernelCache>) {
         self.storage.set_kernel_cache(Arc::clone(&cache));
+        // The store needs that too, and a way to take SQLite's locks for the daemon's own connections.
         self.store.ports().connect(self.daemon_locks(), cache);
     }
 }

@@ -6,10 +6,13 @@
 //! before it is committed. All other operations are checked and performed at once. A journal that ends without a
 //! changed page, as after a ROLLBACK, is not a transaction.
 //!
-//! Two kinds of commits are written at once and stay *pending* until the log decides: those of an application with
-//! write-behind ([`super::tail`]), and those that join a group ([`super::group_commits`]).
+//! In two cases, the commit frame is written at once, and the commit stays *pending* until the log decides. With
+//! write-behind ([`super::tail`]), the COMMIT returns before a quorum has it. In a group commit
+//! ([`super::group_commits`]), several transactions share one log entry, and each writer waits for the log later.
 //!
-//! [`super::file_operations`] calls these functions for the FUSE mount, and each answers through its `reply`.
+//! [`super::file_operations`] calls these functions for the FUSE mount, and each answers through its `reply`. Under the
+//! database's mutex (`with_state`), answers go into `deferred`, which sends them when the mutex is released.
+//! `plain_writes()` has the operations that cannot be a commit point.
 
 use std::sync::Arc;
 
@@ -24,8 +27,8 @@ use litefs_py_logic::gate::Phase;
 
 /// Handles a write to the WAL.
 ///
-/// A writer gets `EIO` if it has lost the cluster's write lock, or makes a second transaction under one lock, because
-/// it would commit on top of an unknown state.
+/// The write fails with `EIO` if the node has lost the cluster-wide write lock, or if the writer begins a second
+/// transaction without unlocking in between. Either transaction would be based on an unknown state.
 pub fn wal_write(
     database: &Arc<Database>,
     handle: Handle,
@@ -35,16 +38,23 @@ pub fn wal_write(
     reply: Reply<u32>,
 ) {
     database.with_state(|state, deferred| {
-        if let Some(Withheld::WalWrite { offset: at, data: bytes, reply: interrupted, .. }) =
-            state.stage().and_then(CommitStage::withheld)
-            && (*at, &*bytes) == (offset, &data)
+        if let Some(Withheld::WalWrite {
+            offset: withheld_offset,
+            data: withheld_data,
+            reply: withheld_reply,
+            ..
+        }) = state.stage().and_then(CommitStage::withheld)
+            && (*withheld_offset, &*withheld_data) == (offset, &data)
         {
-            // The writer repeats the write after `EINTR`.
-            *interrupted = reply;
+            // The daemon has answered the withheld write with `EINTR`, so that a killed writer can die. This writer is
+            // alive and repeats the write, so it goes on waiting with the new reply.
+            *withheld_reply = reply;
             return;
         }
-        // A program that has cached the write lock begins its next transaction without a lock request.
+        // A program with this project's SQLite library can keep the write lock between transactions. Its next
+        // transaction then begins without a lock request.
         database.notice_next_transaction(state, deferred);
+        // Check the write, and find out what it means for the transaction.
         let event = write_checks::track_wal_write(&database.storage, state, writer, offset, &data);
         if event.is_ok()
             && let Some(transaction) = &mut state.transaction
@@ -53,6 +63,7 @@ pub fn wal_write(
         }
         match event {
             Ok(WalEvent::Pass | WalEvent::Repeat) => {
+                // The write commits nothing, or only repeats bytes that are committed already.
                 let len = data.len() as u32;
                 let result =
                     database.storage.write_bytes(FileKind::Wal, offset, &data).map(|()| len);
@@ -60,8 +71,8 @@ pub fn wal_write(
             }
             Ok(WalEvent::CommitPoint(transaction)) => {
                 let write = CommitFrameWrite { transaction: &transaction, offset, data: &data };
-                if let Some(changes) = database.write_behind_queue(state, write) {
-                    let written = database.add_pending_commit(state, &changes, write, deferred);
+                if let Some(queue) = database.write_behind_queue(state, write) {
+                    let written = database.add_pending_commit(state, &queue, write, deferred);
                     return deferred.answer(reply, written);
                 }
                 if database.joins_group(state, write) {
@@ -93,16 +104,18 @@ pub fn database_write(
     match database.plain_writes().database_write(handle, offset, data) {
         Ok(DatabaseWrite::Done) => reply(Ok(data.len() as u32)),
         Ok(DatabaseWrite::NeedsMark) => {
-            mark_and_write(database, handle, offset, data.to_vec(), reply);
+            sync_commit_index_and_write(database, handle, offset, data.to_vec(), reply);
         }
         Err(errno) => reply(Err(errno)),
     }
 }
 
-/// Handles the first write of an application's checkpoint. The Raft log's commit mark (its commit index on disk) is
-/// synced first, so that the file does not get ahead of what the log replays after a power loss. That may block. By
-/// this time it is settled which frames the checkpoint copies.
-fn mark_and_write(
+/// Handles the first write of an application's checkpoint, for which `database_write` has answered `NeedsMark`.
+///
+/// The Raft log's commit index on disk, its *mark*, is synced first, so that the file does not get ahead of what the log
+/// replays after a power loss. One sync covers the whole checkpoint, because by its first write SQLite has decided which
+/// frames it copies.
+fn sync_commit_index_and_write(
     database: &Arc<Database>,
     handle: Handle,
     offset: u64,
@@ -113,6 +126,7 @@ fn mark_and_write(
     let entry = database.store.applied();
     database.shared.runtime.spawn_blocking(move || match this.store.ports().sync_mark() {
         Ok(()) => {
+            // This records the sync, so that the repeated write goes through.
             this.state.lock().set_marked_at(Some(entry));
             database_write(&this, handle, offset, &data, reply);
         }
@@ -122,16 +136,18 @@ fn mark_and_write(
 
 /// Handles a write to the rollback journal. One that zeroes the header is the commit point in the mode PERSIST.
 pub fn journal_write(database: &Arc<Database>, offset: u64, data: Vec<u8>, reply: Reply<u32>) {
-    let unasked =
+    // A write at offset 0 may begin the journal of an application that has not asked for the write lock.
+    let missing_lock =
         if offset == 0 { exclusive_use::implicit_write_lock(&database.state.lock()) } else { None };
-    if let Some(request) = unasked {
+    if let Some(request) = missing_lock {
         return lock_and_write_journal(database, request, data, reply);
     }
     let len = data.len() as u32;
-    // Every write is described as a possible end of the journal. The capture decides whether it is one.
+    // Every write is described as `JournalEnd::Zero`, whatever its bytes are. The capture decides whether it really
+    // zeroes the header.
     let end = JournalEnd::Zero { offset, data };
     let answer = JournalAnswer::Written(reply, len);
-    journal_event(database, end, answer, |capture, end| {
+    handle_journal_operation(database, end, answer, |capture, end| {
         let JournalEnd::Zero { offset, data } = end else { return JournalEvent::Pass };
         capture.journal_write(*offset, data)
     });
@@ -163,9 +179,12 @@ fn lock_and_write_journal(
 
 /// Handles a truncation of the rollback journal, which is the commit point in the mode TRUNCATE.
 pub fn journal_truncate(database: &Arc<Database>, len: u64, reply: Reply<()>) {
-    journal_event(database, JournalEnd::Truncate(len), JournalAnswer::Done(reply), |capture, _| {
-        capture.journal_truncate(len)
-    });
+    handle_journal_operation(
+        database,
+        JournalEnd::Truncate(len),
+        JournalAnswer::Done(reply),
+        |capture, _| capture.journal_truncate(len),
+    );
 }
 
 /// Handles the unlink of the rollback journal, which is the commit point in the mode DELETE.
@@ -173,45 +192,54 @@ pub fn journal_unlink(database: &Arc<Database>, pid: u32, reply: Reply<()>) {
     if let Some(result) = database.plain_writes().unlink_unused_journal(pid) {
         return reply(result);
     }
-    journal_event(database, JournalEnd::Unlink, JournalAnswer::Done(reply), |capture, _| {
-        capture.journal_unlink()
-    });
+    handle_journal_operation(
+        database,
+        JournalEnd::Unlink,
+        JournalAnswer::Done(reply),
+        |capture, _| capture.journal_unlink(),
+    );
 }
 
-/// Performs the operation `end` on the journal, withholds it as the commit point, or refuses it. `event` passes it to
-/// the capture, which follows the transaction's writes and says what the operation means.
-fn journal_event(
+/// Performs the operation `end` on the journal, withholds it as the commit point, or refuses it.
+///
+/// The [`JournalCapture`] follows the transaction's writes. `classify` passes the operation to the capture, and returns
+/// what it means for the transaction.
+fn handle_journal_operation(
     database: &Arc<Database>,
     end: JournalEnd,
     answer: JournalAnswer,
-    event: impl FnOnce(&mut JournalCapture, &JournalEnd) -> JournalEvent,
+    classify: impl FnOnce(&mut JournalCapture, &JournalEnd) -> JournalEvent,
 ) {
     database.with_state(|state, deferred| {
-        if let Some(Withheld::Journal { end: withheld, answer: interrupted, .. }) =
+        if let Some(Withheld::Journal { end: withheld_end, answer: withheld_answer, .. }) =
             state.stage().and_then(CommitStage::withheld)
-            && *withheld == end
+            && *withheld_end == end
         {
-            // The writer repeats the operation after `EINTR`.
-            *interrupted = answer;
+            // The writer repeats the withheld operation after `EINTR`, as in `wal_write`.
+            *withheld_answer = answer;
             return;
         }
         let is_committing = state.gate.hold.is_some_and(|hold| hold.phase == Phase::Committing);
         if is_committing && state.stage().is_some_and(|stage| stage.is_inherited()) {
-            // The previous daemon had withheld it, and the kernel sends it again. The log has the pages.
+            // The daemon has restarted during this COMMIT, and the kernel sends the withheld operation again. No pages
+            // are listed, because the previous daemon has proposed them, and they are taken from the log.
             let withheld = Withheld::Journal { end, commit: JournalCommit::default(), answer };
-            return database.take_resent(state, withheld, deferred);
+            return database.on_resent_operation(state, withheld, deferred);
         }
-        match write_checks::track_journal_operation(&database.storage, state, &end, event) {
+        match write_checks::track_journal_operation(&database.storage, state, &end, classify) {
             Err(errno) => deferred.reply(answer, Err(errno)),
             Ok((JournalEvent::Pass, _)) => {
                 let result = end.perform(&database.storage);
                 deferred.reply(answer, result);
             }
             Ok((JournalEvent::Empty, _)) => {
+                // The journal ends, and the database file was never written.
                 database.discard_and_end_journal(end, answer, deferred);
             }
             Ok((JournalEvent::CommitPoint(commit), _)) => {
-                database.storage.note_journal_commit(!matches!(end, JournalEnd::Unlink));
+                // The daemon does not switch a database to WAL mode whose programs keep their journal file.
+                let keeps_journal = !matches!(end, JournalEnd::Unlink);
+                database.storage.note_journal_commit(keeps_journal);
                 database.commit(state, Withheld::Journal { end, commit, answer }, deferred);
             }
             Ok((JournalEvent::Refuse(reason), pid)) => {
