@@ -11,14 +11,14 @@
 //! If it does not, the node was not stopped cleanly and has to be started once more.
 //!
 //! A change of the engine begins a new Raft group, because the two engines have no log in common, and all nodes must
-//! apply the same one (one-history). For LiteFS, the new log begins without databases. For the embedded engine:
+//! apply the same log. For LiteFS, the new log begins without databases. The embedded engine's log identifies a
+//! database by its *incarnation*, the index of the entry that created it, and a node has one of two roles:
 //!
-//! - The *founder*, whose configuration says `bootstrap: true`, has its databases in the state that its log begins with
-//!   ([`found`]). The first term and entry are computed from the time. They are higher than those of any earlier group
-//!   of these members, so that a node which still belongs to one follows, and does not lead.
-//! - All others are *newcomers*. The log identifies a database by its *incarnation*, the index of the entry that
-//!   created it, and their files have none yet ([`Incarnation::UNNAMED`]). They keep the pages that are the same as the
-//!   founder's, and get the rest from it.
+//! - The *founder* is the node whose configuration says `bootstrap: true`. Its new log begins with a state that already
+//!   lists its databases ([`initial_state`]). The first term and index are computed from the time, which makes them
+//!   higher than those of any earlier group of these members. So a node that still has an old log cannot be elected.
+//! - All others are *newcomers*, which begin without a log. Their files get the placeholder [`Incarnation::UNNAMED`].
+//!   When they join, they keep the pages that are the same as the founder's, and get the rest from the founder.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
@@ -41,7 +41,7 @@ use litefs_py_store::{
     DatabaseMetadata, SqliteFile, SqliteFileError, StoppedDatabase, StoreError, make_slot,
 };
 
-/// LiteFS's `dbs` directory until it is complete.
+/// The temporary name of LiteFS's `dbs` directory while it is being filled.
 const DBS_CONVERTING: &str = "dbs.converting";
 
 /// The arguments of [`convert`].
@@ -55,7 +55,7 @@ pub struct Conversion<'a> {
     pub into: PathBuf,
     /// The node's configuration, with either engine.
     pub config: &'a Config,
-    /// Whether SQLite checks each database.
+    /// Whether each new file is checked for corruption by SQLite.
     pub check: bool,
 }
 
@@ -64,7 +64,7 @@ pub struct Conversion<'a> {
 pub struct Converted {
     pub from: PathBuf,
     pub into: PathBuf,
-    /// This is set only if the new engine is the embedded one.
+    /// The node's role in the new group. It is set only if the new engine is the embedded one.
     pub part: Option<GroupRole>,
     pub databases: Vec<ConvertedDatabase>,
 }
@@ -176,8 +176,10 @@ pub fn convert(conversion: &Conversion<'_>) -> Result<Converted, ConvertError> {
 fn to_embedded(conversion: &Conversion<'_>) -> Result<Converted, ConvertError> {
     let Conversion { into, config, .. } = conversion;
     let from = litefs_directory(&conversion.from)?;
+    // Check and lock the directories, and open the source databases. A node with LiteFS has its lock file in the
+    // directory above LiteFS's own.
     check_apart(&from, into)?;
-    must_be_free(into, &["lock", NEWCOMER])?;
+    make_room_in(into, &["lock", NEWCOMER])?;
     let _locks = lock_directories(&[&from, &from.join(".."), &config.data_dir])?;
     let listed = LitefsDatabase::list(&from)?;
     let sources = listed.iter().map(|listed| {
@@ -189,29 +191,31 @@ fn to_embedded(conversion: &Conversion<'_>) -> Result<Converted, ConvertError> {
     if sources.is_empty() {
         return Err(ConvertError::Nothing(from));
     }
+    // Build the store, and on the founder the Raft log, in the temporary directory `into/converting`.
     durable::make_directory(into).map_err(io("make", into))?;
     let mut unfinished = Unfinished { path: into.join(CONVERTING), kept: false };
     let part = if config.bootstrap { GroupRole::Founder } else { GroupRole::Newcomer };
-    let shapes = sources.iter().map(|one| InitialDatabase {
-        name: &one.name,
-        position: one.position,
-        page_size: one.opened.page_size(),
-        pages: one.opened.pages(),
+    let initial_databases = sources.iter().map(|source| InitialDatabase {
+        name: &source.name,
+        position: source.position,
+        page_size: source.opened.page_size(),
+        pages: source.opened.pages(),
     });
-    let (state, records) = initial_state(part, NodeId(config.node.id), shapes)?;
-    let mut done = Vec::new();
+    let (state, records) = initial_state(part, NodeId(config.node.id), initial_databases)?;
+    let mut converted = Vec::new();
     for (slot, (source, record)) in (1_u64..).zip(sources.iter().zip(&records)) {
         let directory = unfinished.path.join("dbs").join(slot.to_string());
-        let sum = make_slot(&source.opened, &directory, record, conversion.check)?;
-        done.push(source.done(sum));
+        let checksum = make_slot(&source.opened, &directory, record, conversion.check)?;
+        converted.push(source.describe(checksum));
     }
     let dbs = unfinished.path.join("dbs");
     durable::sync_directory(&dbs).map_err(io("sync", &dbs))?;
     if part == GroupRole::Founder {
         create_group(config, &unfinished.path.join("raft"), &state)?;
     }
-    unchanged(&from, &sources)?;
-    // If it is interrupted from here on, the same command finishes it.
+    check_unchanged(&from, &sources)?;
+    // Move the results into place. While `converting` exists, the node refuses to start, and running the command again
+    // removes what was moved. So from here on the directory has to stay, even after an error.
     unfinished.kept = true;
     if part == GroupRole::Newcomer && !into.join(NEWCOMER).exists() {
         DataDirectory::prepare(into, &config.cluster, config.node.id)?;
@@ -226,7 +230,7 @@ fn to_embedded(conversion: &Conversion<'_>) -> Result<Converted, ConvertError> {
     durable::sync_directory(into).map_err(io("sync", into))?;
     fs::remove_dir(&unfinished.path).map_err(io("end", &unfinished.path))?;
     durable::sync_directory(into).map_err(io("sync", into))?;
-    Ok(Converted { from, into: into.clone(), part: Some(part), databases: done })
+    Ok(Converted { from, into: into.clone(), part: Some(part), databases: converted })
 }
 
 /// Writes each of a node's databases in LiteFS's layout. If the node is already configured for LiteFS, this also
@@ -234,7 +238,7 @@ fn to_embedded(conversion: &Conversion<'_>) -> Result<Converted, ConvertError> {
 fn to_litefs(conversion: &Conversion<'_>) -> Result<Converted, ConvertError> {
     let Conversion { from, into, config, .. } = conversion;
     check_apart(from, into)?;
-    must_be_free(into, &["lock"])?;
+    make_room_in(into, &["lock"])?;
     if config.engine == EngineKind::Litefs && config.data_dir.join("raft").exists() {
         // The node would refuse to start, because its log is that of the embedded engine.
         let path = config.data_dir.clone();
@@ -247,6 +251,7 @@ fn to_litefs(conversion: &Conversion<'_>) -> Result<Converted, ConvertError> {
         return Err(ConvertError::NoSource { path, of: "litefs-py", why });
     }
     let _locks = lock_directories(&[from])?;
+    // Write the databases into a temporary directory.
     durable::make_directory(into).map_err(io("make", into))?;
     let mut unfinished = Unfinished { path: into.join(DBS_CONVERTING), kept: false };
     durable::make_directory(&unfinished.path).map_err(io("make", &unfinished.path))?;
@@ -255,37 +260,38 @@ fn to_litefs(conversion: &Conversion<'_>) -> Result<Converted, ConvertError> {
         return Err(ConvertError::NotFlat(source.name.clone()));
     }
     let now = signed_unix_ms();
-    let mut done = Vec::new();
+    let mut converted = Vec::new();
     for source in &sources {
         let directory = unfinished.path.join(source.name.as_str());
-        let sum =
+        let checksum =
             make_for_litefs(&source.opened, &directory, source.position, now, conversion.check)?;
-        done.push(source.done(sum));
+        converted.push(source.describe(checksum));
     }
     durable::sync_directory(&unfinished.path).map_err(io("sync", &unfinished.path))?;
     let raft = config.data_dir.join("raft");
-    let begins = config.engine == EngineKind::Litefs && config.bootstrap;
-    let mut group = Unfinished { path: config.data_dir.join(CONVERTING), kept: false };
-    if begins {
+    let founds_group = config.engine == EngineKind::Litefs && config.bootstrap;
+    let mut new_group = Unfinished { path: config.data_dir.join(CONVERTING), kept: false };
+    if founds_group {
         // The group that LiteFS's lease needs. It holds no databases.
-        if group.path.exists() {
-            fs::remove_dir_all(&group.path).map_err(io("remove", &group.path))?;
+        if new_group.path.exists() {
+            fs::remove_dir_all(&new_group.path).map_err(io("remove", &new_group.path))?;
         }
         let (state, _) = initial_state(GroupRole::Founder, NodeId(config.node.id), [])?;
-        create_group(config, &group.path, &state)?;
+        create_group(config, &new_group.path, &state)?;
     }
+    // Move the databases into place, and then the new log. A node that founds no group is marked as a newcomer.
     let place = into.join("dbs");
     fs::rename(&unfinished.path, &place).map_err(io("put in place", &place))?;
     unfinished.kept = true;
     durable::sync_directory(into).map_err(io("sync", into))?;
-    if begins {
-        fs::rename(&group.path, &raft).map_err(io("put in place", &raft))?;
+    if founds_group {
+        fs::rename(&new_group.path, &raft).map_err(io("put in place", &raft))?;
         durable::sync_directory(&config.data_dir).map_err(io("sync", &config.data_dir))?;
     } else if config.engine == EngineKind::Litefs && !config.data_dir.join(NEWCOMER).exists() {
         DataDirectory::prepare(&config.data_dir, &config.cluster, config.node.id)?;
     }
-    group.kept = true;
-    Ok(Converted { from: from.clone(), into: into.clone(), part: None, databases: done })
+    new_group.kept = true;
+    Ok(Converted { from: from.clone(), into: into.clone(), part: None, databases: converted })
 }
 
 /// Opens the databases of a stopped node. Each must be at the position that the log says. The internal database of the
@@ -293,7 +299,8 @@ fn to_litefs(conversion: &Conversion<'_>) -> Result<Converted, ConvertError> {
 fn embedded_sources(from: &Path, scratch: &Path) -> Result<Vec<Source>, ConvertError> {
     // Reading the log may repair it, so a temporary copy is read.
     let copied = copy_log(&from.join("raft"), scratch).map_err(io("copy", from));
-    let held = copied.and_then(|()| Ok(inspect_survivor(scratch, Arc::new(NoStagedFiles))?));
+    let log_content = copied.and_then(|()| Ok(inspect_survivor(scratch, Arc::new(NoStagedFiles))?));
+    // The copy is removed before an error in `log_content` is returned.
     if scratch.exists() {
         fs::remove_dir_all(scratch).map_err(io("remove", scratch))?;
     }
@@ -302,19 +309,20 @@ fn embedded_sources(from: &Path, scratch: &Path) -> Result<Vec<Source>, ConvertE
         .map(|stopped| (stopped.metadata.name.clone(), stopped))
         .collect();
     let mut sources = Vec::new();
-    for (name, at) in held?.databases {
+    for (name, in_log) in log_content?.databases {
+        // The tree is the internal database of the ordinary files.
         if name.is_tree() {
             continue;
         }
         let behind =
-            |file: String| ConvertError::Behind { name: name.clone(), log: at.position, file };
+            |file: String| ConvertError::Behind { name: name.clone(), log: in_log.position, file };
         let stopped = files.remove(&name).ok_or_else(|| behind("no position at all".into()))?;
         let record = &stopped.metadata;
-        if record.incarnation != Some(at.incarnation) || record.position != at.position {
+        if record.incarnation != Some(in_log.incarnation) || record.position != in_log.position {
             return Err(behind(record.position.to_string()));
         }
         let opened = stopped.open()?;
-        sources.push(Source { name, position: at.position, opened });
+        sources.push(Source { name, position: in_log.position, opened });
     }
     if sources.is_empty() {
         return Err(ConvertError::Nothing(from.to_owned()));
@@ -337,26 +345,30 @@ fn copy_log(raft: &Path, to: &Path) -> io::Result<()> {
 
 /// Returns the replicated state that the new log begins with, and the store's metadata for each database.
 pub(super) fn initial_state<'a>(
-    part: GroupRole,
-    me: NodeId,
-    shapes: impl IntoIterator<Item = InitialDatabase<'a>>,
+    role: GroupRole,
+    own_id: NodeId,
+    initial_databases: impl IntoIterator<Item = InitialDatabase<'a>>,
 ) -> Result<(State, Vec<DatabaseMetadata>), ConvertError> {
     let term = unix_seconds();
-    // Groups that two nodes found in the same second still get different numbers.
-    let begin = term * 1024 + me.0 % 1024;
+    // The time gives the first index, too. Its last ten bits are from the node's id, so that groups which two nodes
+    // found in the same second still get different indexes.
+    let base_index = term * 1024 + own_id.0 % 1024;
     let mut databases = BTreeMap::new();
-    let mut records = Vec::new();
-    for (index, InitialDatabase { name, position, page_size, pages }) in (begin + 1..).zip(shapes) {
+    let mut metadata = Vec::new();
+    // Each database counts as created by an entry of its own after `base_index`.
+    for (index, InitialDatabase { name, position, page_size, pages }) in
+        (base_index + 1..).zip(initial_databases)
+    {
         let incarnation = Incarnation(index);
         databases
             .insert(name.clone(), DatabaseState { incarnation, position, page_size, pages, index });
-        let (incarnation, applied) = match part {
+        let (incarnation, applied) = match role {
             GroupRole::Founder => (incarnation, EntryId { term, index }),
             GroupRole::Newcomer => (Incarnation::UNNAMED, EntryId::default()),
         };
         let name = name.clone();
         let incarnation = Some(incarnation);
-        records.push(DatabaseMetadata {
+        metadata.push(DatabaseMetadata {
             name,
             incarnation,
             applied,
@@ -366,9 +378,9 @@ pub(super) fn initial_state<'a>(
             pinned: None,
         });
     }
-    let last = EntryId { term, index: begin + records.len() as u64 };
+    let last = EntryId { term, index: base_index + metadata.len() as u64 };
     let state = State::with_databases(last, databases).ok_or(ConvertError::Impossible)?;
-    Ok((state, records))
+    Ok((state, metadata))
 }
 
 /// Begins a group with the members that the cluster had last, or else with those of the configuration.
@@ -394,7 +406,7 @@ pub(super) fn configured_members(config: &Config) -> Members {
 
 impl Source {
     /// Describes the converted database. `after` is the checksum of its new file.
-    fn done(&self, after: Checksum) -> ConvertedDatabase {
+    fn describe(&self, after: Checksum) -> ConvertedDatabase {
         ConvertedDatabase {
             name: self.name.clone(),
             position: self.position.to_string(),
@@ -410,19 +422,19 @@ impl Source {
 /// Finds LiteFS's directory: `from` itself, or the one inside the data directory of a node with that engine.
 fn litefs_directory(from: &Path) -> Result<PathBuf, ConvertError> {
     let within = from.join("litefs");
-    let no = |why| ConvertError::NoSource { path: from.to_owned(), of: "LiteFS", why };
+    let not_a_source = |why| ConvertError::NoSource { path: from.to_owned(), of: "LiteFS", why };
     match (within.join("dbs").is_dir(), from.join("dbs").is_dir()) {
         (true, _) => Ok(within),
         (false, true) if from.join("raft").exists() => {
-            Err(no("it belongs to a node with engine: embedded"))
+            Err(not_a_source("it belongs to a node with engine: embedded"))
         }
         (false, true) => Ok(from.to_owned()),
-        (false, false) => Err(no("it has no dbs directory")),
+        (false, false) => Err(not_a_source("it has no dbs directory")),
     }
 }
 
 /// Checks that nothing wrote to the databases while they were read, because a standalone LiteFS holds no lock.
-fn unchanged(from: &Path, sources: &[Source]) -> Result<(), ConvertError> {
+fn check_unchanged(from: &Path, sources: &[Source]) -> Result<(), ConvertError> {
     let changed = || ConvertError::Changed(from.to_owned());
     let now = LitefsDatabase::list(from)?;
     let same = now.len() == sources.len()
@@ -437,36 +449,38 @@ fn unchanged(from: &Path, sources: &[Source]) -> Result<(), ConvertError> {
 
 /// Checks that neither directory lies within the other.
 fn check_apart(from: &Path, into: &Path) -> Result<(), ConvertError> {
-    let whole = |path: &Path| fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
-    let a = whole(from);
-    let b = whole(into);
-    if a.starts_with(&b) || b.starts_with(&a) {
+    let canonical = |path: &Path| fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
+    let source = canonical(from);
+    let destination = canonical(into);
+    if source.starts_with(&destination) || destination.starts_with(&source) {
         return Err(ConvertError::Nested { from: from.to_owned(), into: into.to_owned() });
     }
     Ok(())
 }
 
-/// Checks that the directory is empty, apart from `allowed`. What an earlier try left behind is removed.
-fn must_be_free(into: &Path, allowed: &[&str]) -> Result<(), ConvertError> {
+/// Removes what an earlier, interrupted conversion has left in the directory. Fails if it has anything else, apart from
+/// the `allowed` names.
+fn make_room_in(into: &Path, allowed: &[&str]) -> Result<(), ConvertError> {
     let failed = io("look into", into);
     let listing = match fs::read_dir(into) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
         listing => listing.map_err(failed)?,
     };
-    // With this directory, `dbs` and `raft` are also from an interrupted try.
-    let unfinished = into.join(CONVERTING).exists();
+    // While `converting` exists, `dbs` and `raft` are also leftovers of an interrupted conversion.
+    let was_interrupted = into.join(CONVERTING).exists();
     for entry in listing {
         let path = entry.map_err(io("look into", into))?.path();
         let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
-        let is_ours = name == DBS_CONVERTING || (unfinished && (name == "dbs" || name == "raft"));
+        let is_leftover =
+            name == DBS_CONVERTING || (was_interrupted && (name == "dbs" || name == "raft"));
         let is_empty = || fs::read_dir(&path).is_ok_and(|mut within| within.next().is_none());
-        if is_ours || (name == "dbs" && is_empty()) {
+        if is_leftover || (name == "dbs" && is_empty()) {
             fs::remove_dir_all(&path).map_err(io("remove", &path))?;
         } else if name != CONVERTING && name != "lost+found" && !allowed.contains(&name.as_str()) {
             return Err(ConvertError::NotEmpty { path: into.to_owned(), what: name });
         }
     }
-    if unfinished {
+    if was_interrupted {
         let mark = into.join(CONVERTING);
         fs::remove_dir_all(&mark).map_err(io("remove", &mark))?;
     }
@@ -476,17 +490,19 @@ fn must_be_free(into: &Path, allowed: &[&str]) -> Result<(), ConvertError> {
 /// Locks the directories, which keeps daemons out of them until the returned files are dropped.
 fn lock_directories(directories: &[&Path]) -> Result<Vec<File>, ConvertError> {
     let mut locks = Vec::new();
-    let mut known = Vec::new();
+    let mut locked_paths = Vec::new();
     for directory in directories {
         let path = directory.join("lock");
-        let Ok(whole) = fs::canonicalize(&path) else { continue };
-        if known.contains(&whole) {
+        // A directory without a lock file was never used by a daemon. Two paths may also lead to the same file, and a
+        // second `flock` of it would fail.
+        let Ok(canonical) = fs::canonicalize(&path) else { continue };
+        if locked_paths.contains(&canonical) {
             continue;
         }
         let file = File::open(&path).map_err(io("lock", &path))?;
         flock(&file, FlockOperation::NonBlockingLockExclusive)
             .map_err(|_| ConvertError::InUse((*directory).to_owned()))?;
-        known.push(whole);
+        locked_paths.push(canonical);
         locks.push(file);
     }
     Ok(locks)

@@ -8,9 +8,9 @@
 //! - `boot` has a number that grows with each start.
 //! - `newcomer` marks a node that has just joined, and `removed` one that was removed from its cluster.
 //!
-//! Data that belong to another node or cluster are never overwritten (the promise nothing-discarded). They are *set
-//! aside*, which means moved into a subdirectory of `aside`. If a power loss interrupts that move, the next start
-//! finishes or undoes it.
+//! Data that belong to another node or cluster are never overwritten. They are *set aside*, which means moved into
+//! `aside/CLUSTER-NODE-SECONDS`. The file `identity` is moved last, so a subdirectory of `aside` without that file is
+//! from a move that a power loss has interrupted. The next start finishes or undoes such a move.
 
 use std::fs::{self, File};
 use std::io;
@@ -27,13 +27,16 @@ use litefs_py_base::{Boot, ClusterVersion, durable};
 
 /// The version of the directory's layout.
 const FORMAT: u32 = 1;
-/// The format number of the same layout, once the cluster has been raised to the newest version: 2 for version 5, and
-/// one more for each later one. A release that does not know that version refuses the directory before it touches
-/// anything.
+/// The format number that is written once the cluster has switched to the newest cluster version, which is called
+/// *raising* it. The layout stays that of [`FORMAT`], but the previous release cannot read the log any more. The higher
+/// number makes that release refuse the directory before it touches anything.
+///
+/// It is 2 for cluster version 5, the first with this mark, and one more for each later version.
 const RAISED_FORMAT: u32 = ClusterVersion::NEWEST.0 - 3;
 
-/// The entries that hold one node's state in one cluster. They are set aside together.
-const HISTORY: [&str; 14] = [
+/// The files and subdirectories that hold one node's state in one cluster. They are set aside together, in reverse
+/// order, so `identity` has to stay first in this list.
+const NODE_STATE: [&str; 14] = [
     "identity",
     "boot",
     "raft",
@@ -52,9 +55,9 @@ const HISTORY: [&str; 14] = [
 
 /// The directory with the content of large files.
 pub const BLOCKS: &str = "blocks";
-/// The file that [`DataDirectory::prepare`] writes, and that the first start removes.
+/// The marker file that [`DataDirectory::mark_as_newcomer`] writes, and that the first start removes.
 pub const NEWCOMER: &str = "newcomer";
-/// What `litefs-py convert` writes, until it is complete.
+/// The temporary directory that `litefs-py convert` fills. A node does not start while it exists.
 pub const CONVERTING: &str = "converting";
 /// The file that keeps a removed node from starting. It holds a [`Removal`].
 const REMOVED: &str = "removed";
@@ -123,7 +126,7 @@ impl DataDirectory {
     }
 
     /// Opens the directory for a node, and creates what is missing. The data of another cluster or another node is
-    /// set aside, never overwritten (nothing-discarded).
+    /// set aside, never overwritten.
     ///
     /// # Errors
     /// It is in use, unreadable, or of a newer format.
@@ -132,7 +135,7 @@ impl DataDirectory {
             |what| move |source| DataDirectoryError::Io { what, path: path.into(), source };
         durable::make_directory(path).map_err(failed("make"))?;
         let lock = lock_directory(path)?;
-        // For `holder_is_dead`. The length never changes, so it is replaced by one write.
+        // `holder_is_dead` reads this process id. Its length is fixed, so one write replaces the previous one.
         let holder = format!("{:010}\n", std::process::id());
         lock.write_all_at(holder.as_bytes(), 0).map_err(failed("lock"))?;
         if path.join(CONVERTING).exists() {
@@ -143,20 +146,23 @@ impl DataDirectory {
         }
         let wanted = Identity { format: FORMAT, cluster: cluster.to_owned(), node };
         let mut newcomer = false;
+        // `read_identity` returns each known format, the raised one too, as `FORMAT`. A higher one is unknown here.
         match read_identity(path)? {
             Some(found) if found.format > FORMAT => {
                 return Err(DataDirectoryError::Newer { path: path.into(), found: found.format });
             }
-            Some(found) if found == wanted => put_back(path, &found).map_err(failed("repair"))?,
-            Some(found) => {
-                set_aside(path, &found).map_err(failed("set aside"))?;
+            Some(owner) if owner == wanted => {
+                undo_interrupted_move(path, &owner).map_err(failed("repair"))?;
+            }
+            Some(owner) => {
+                set_aside(path, &owner).map_err(failed("set aside"))?;
                 write_identity(path, &wanted).map_err(failed("write the identity of"))?;
             }
             None => write_identity(path, &wanted).map_err(failed("write the identity of"))?,
         }
-        if let Some(given) = read_json::<Identity>(path, NEWCOMER)? {
-            // Only at the first start: from now on the node has data that it could lose.
-            newcomer = given == wanted && !path.join("raft").exists();
+        if let Some(joined_as) = read_json::<Identity>(path, NEWCOMER)? {
+            // The marker is removed at the first start, because from then on the node has data that it could lose.
+            newcomer = joined_as == wanted && !path.join("raft").exists();
             remove(path, NEWCOMER).map_err(failed("begin in"))?;
         }
         for part in ["raft", "staged", "dbs", "aside"] {
@@ -189,18 +195,18 @@ impl DataDirectory {
     /// # Errors
     /// The file `identity` cannot be read.
     pub fn read_owner(path: &Path) -> Result<Option<(String, u64)>, DataDirectoryError> {
-        Ok(read_identity(path)?.map(|found| (found.cluster, found.node)))
+        Ok(read_identity(path)?.map(|owner| (owner.cluster, owner.node)))
     }
 
     /// Sets aside the data of an old cluster before a new one is founded. Otherwise a node with the same name and
-    /// number would continue with it. Returns where the data is kept, or `None` if there was none.
+    /// id would continue with it. Returns where the data is kept, or `None` if there was none.
     ///
     /// # Errors
     /// The directory is in use, or a file operation failed.
     pub fn vacate(path: &Path) -> Result<Option<PathBuf>, DataDirectoryError> {
         let failed =
             |what| move |source| DataDirectoryError::Io { what, path: path.into(), source };
-        let Some(found) = read_identity(path)? else {
+        let Some(owner) = read_identity(path)? else {
             // The data of a removed node is set aside already.
             if path.join(REMOVED).exists() {
                 remove(path, REMOVED).map_err(failed("start over in"))?;
@@ -208,8 +214,8 @@ impl DataDirectory {
             return Ok(None);
         };
         let _lock = lock_directory(path)?;
-        let aside = aside_of(path, &found).map_err(failed("set aside"))?;
-        move_history(path, &aside).map_err(failed("set aside"))?;
+        let aside = make_aside_directory(path, &owner).map_err(failed("set aside"))?;
+        move_node_state(path, &aside).map_err(failed("set aside"))?;
         for mark in [REMOVED, NEWCOMER] {
             remove(path, mark).map_err(failed("start over in"))?;
         }
@@ -223,18 +229,20 @@ impl DataDirectory {
         Stat::read(holder).is_some_and(|stat| stat.is_exiting())
     }
 
-    /// Marks the directory for a node that has just got its number. At its first start the node then knows that it
-    /// has not lost any data. Data of a removed node stays set aside.
+    /// Marks the directory for a node that has just joined, and got a new id. At its first start the node then knows
+    /// that its directory is empty because it is new, and not because data was lost. This also lets a removed node start
+    /// again. Its old data stays set aside.
     ///
     /// # Errors
     /// A file operation failed.
+    // RENAME prepare -> mark_as_newcomer
     pub fn prepare(path: &Path, cluster: &str, node: u64) -> Result<(), DataDirectoryError> {
         let failed =
             |what| move |source| DataDirectoryError::Io { what, path: path.into(), source };
         durable::make_directory(path).map_err(failed("make"))?;
-        let given = Identity { format: FORMAT, cluster: cluster.to_owned(), node };
+        let joined_as = Identity { format: FORMAT, cluster: cluster.to_owned(), node };
         let bytes =
-            serde_json::to_vec(&given).map_err(io::Error::from).map_err(failed("prepare"))?;
+            serde_json::to_vec(&joined_as).map_err(io::Error::from).map_err(failed("prepare"))?;
         durable::write(&path.join(NEWCOMER), &bytes).map_err(failed("prepare"))?;
         remove(path, REMOVED).map_err(failed("prepare"))
     }
@@ -249,13 +257,13 @@ impl DataDirectory {
         })
     }
 
-    /// Whether this is the first start of a node that has just got its number.
+    /// Whether this is the first start of a node that has just joined.
     pub fn is_newcomer(&self) -> bool {
         self.newcomer
     }
 
-    /// Sets the data aside because the node was removed from its cluster (nothing-discarded), and keeps the node
-    /// from starting again with an empty directory. Returns where the data is kept.
+    /// Sets the data aside because the node was removed from its cluster, and keeps the node from starting again with
+    /// an empty directory. Returns where the data is kept.
     ///
     /// # Errors
     /// A file operation failed.
@@ -263,7 +271,7 @@ impl DataDirectory {
         let path = &self.path;
         let failed =
             |what| move |source| DataDirectoryError::Io { what, path: path.clone(), source };
-        let aside = aside_of(path, &self.identity).map_err(failed("set aside"))?;
+        let aside = make_aside_directory(path, &self.identity).map_err(failed("set aside"))?;
         let kept = aside.display().to_string();
         let at = unix_seconds();
         let removal = Removal { why: why.to_owned(), kept, at };
@@ -271,7 +279,7 @@ impl DataDirectory {
         let bytes = serde_json::to_vec(&removal).map_err(io::Error::from);
         let bytes = bytes.map_err(failed("leave"))?;
         durable::write(&path.join(REMOVED), &bytes).map_err(failed("leave"))?;
-        move_history(path, &aside).map_err(failed("set aside"))?;
+        move_node_state(path, &aside).map_err(failed("set aside"))?;
         tracing::warn!(kept = %aside.display(), why, "this node's data is set aside");
         Ok(aside)
     }
@@ -302,6 +310,7 @@ fn lock_directory(path: &Path) -> Result<File, DataDirectoryError> {
     Ok(lock)
 }
 
+/// Removes a file of the directory durably. A missing file is no error.
 fn remove(path: &Path, name: &str) -> io::Result<()> {
     match fs::remove_file(path.join(name)) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
@@ -312,13 +321,14 @@ fn remove(path: &Path, name: &str) -> io::Result<()> {
 /// Reads the identity. All formats that this release knows are returned as [`FORMAT`], so that identities compare
 /// equal.
 fn read_identity(path: &Path) -> Result<Option<Identity>, DataDirectoryError> {
-    let found: Option<Identity> = read_json(path, "identity")?;
-    Ok(found.map(|found| match found.format {
-        FORMAT..=RAISED_FORMAT => Identity { format: FORMAT, ..found },
-        _ => found,
+    let owner: Option<Identity> = read_json(path, "identity")?;
+    Ok(owner.map(|owner| match owner.format {
+        FORMAT..=RAISED_FORMAT => Identity { format: FORMAT, ..owner },
+        _ => owner,
     }))
 }
 
+/// Reads a JSON file of the directory, or returns `None` if it does not exist.
 fn read_json<T: DeserializeOwned>(
     path: &Path,
     name: &str,
@@ -339,17 +349,17 @@ fn write_identity(path: &Path, identity: &Identity) -> io::Result<()> {
 }
 
 /// Finds the directory of an interrupted move of this node's data, which is one that lacks the file `identity`.
-fn interrupted_move(path: &Path, found: &Identity) -> io::Result<Option<PathBuf>> {
-    let begin = format!("{}-{}-", found.cluster, found.node);
+fn interrupted_move(path: &Path, owner: &Identity) -> io::Result<Option<PathBuf>> {
+    let prefix = format!("{}-{}-", owner.cluster, owner.node);
     let listing = match fs::read_dir(path.join("aside")) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         listing => listing?,
     };
     for entry in listing {
         let aside = entry?;
-        let seconds = aside.file_name().to_string_lossy().strip_prefix(&begin).map(str::to_owned);
-        let is_one = seconds.is_some_and(|rest| rest.parse::<u64>().is_ok());
-        if is_one && !aside.path().join("identity").exists() {
+        let seconds = aside.file_name().to_string_lossy().strip_prefix(&prefix).map(str::to_owned);
+        let is_of_owner = seconds.is_some_and(|rest| rest.parse::<u64>().is_ok());
+        if is_of_owner && !aside.path().join("identity").exists() {
             return Ok(Some(aside.path()));
         }
     }
@@ -358,39 +368,42 @@ fn interrupted_move(path: &Path, found: &Identity) -> io::Result<Option<PathBuf>
 
 /// Creates a directory to set a node's data aside in, named after the node and the time. That of an interrupted move is
 /// used again.
-fn aside_of(path: &Path, found: &Identity) -> io::Result<PathBuf> {
+fn make_aside_directory(path: &Path, owner: &Identity) -> io::Result<PathBuf> {
     let place = |seconds: u64| {
-        path.join("aside").join(format!("{}-{}-{seconds}", found.cluster, found.node))
+        path.join("aside").join(format!("{}-{}-{seconds}", owner.cluster, owner.node))
     };
     let now = unix_seconds();
+    // If the name of this second is taken, the next seconds are tried. The limit only ends the search, and the time 0
+    // is the last resort.
     let free = (now..now.saturating_add(1000)).map(place).find(|place| !place.exists());
-    let aside = interrupted_move(path, found)?.or(free).unwrap_or_else(|| place(0));
+    let aside = interrupted_move(path, owner)?.or(free).unwrap_or_else(|| place(0));
     durable::make_directory(&aside)?;
     Ok(aside)
 }
 
-fn move_history(path: &Path, aside: &Path) -> io::Result<()> {
+/// Moves the entries of [`NODE_STATE`] from the data directory into `aside`.
+fn move_node_state(path: &Path, aside: &Path) -> io::Result<()> {
     // The identity is moved last, and each part is synced before the next. So after a power loss in between, the
-    // directory still belongs to the other node.
-    HISTORY.iter().rev().try_for_each(|part| move_part(part, path, aside))
+    // directory still names the owner of the data.
+    NODE_STATE.iter().rev().try_for_each(|part| move_part(part, path, aside))
 }
 
 /// Sets another node's data aside.
-fn set_aside(path: &Path, found: &Identity) -> io::Result<()> {
-    let aside = aside_of(path, found)?;
-    move_history(path, &aside)?;
+fn set_aside(path: &Path, owner: &Identity) -> io::Result<()> {
+    let aside = make_aside_directory(path, owner)?;
+    move_node_state(path, &aside)?;
     tracing::warn!(
-        cluster = found.cluster, node = found.node, kept = %aside.display(),
+        cluster = owner.cluster, node = owner.node, kept = %aside.display(),
         "the data directory holds another node's data; that is set aside, and this node starts without any"
     );
     Ok(())
 }
 
 /// Undoes an interrupted [`set_aside`], when the data is this node's after all. With only half of its data, a node
-/// would forget transactions that it has acknowledged, which no node may (no-lost-ack).
-fn put_back(path: &Path, found: &Identity) -> io::Result<()> {
-    let Some(aside) = interrupted_move(path, found)? else { return Ok(()) };
-    for part in HISTORY {
+/// would forget transactions that it has acknowledged, and the cluster could lose them.
+fn undo_interrupted_move(path: &Path, owner: &Identity) -> io::Result<()> {
+    let Some(aside) = interrupted_move(path, owner)? else { return Ok(()) };
+    for part in NODE_STATE {
         move_part(part, &aside, path)?;
     }
     tracing::warn!(from = %aside.display(), "this node's own data was half set aside; it is back in place");

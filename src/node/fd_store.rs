@@ -27,8 +27,9 @@ const NOT_RESTARTED: &str = "78";
 const STORE_VARIABLE: &str = "FDSTORE";
 
 fn has_store() -> bool {
-    let most = std::env::var(STORE_VARIABLE).ok().and_then(|most| most.parse::<u32>().ok());
-    most.is_some_and(|most| most > 0)
+    let capacity =
+        std::env::var(STORE_VARIABLE).ok().and_then(|capacity| capacity.parse::<u32>().ok());
+    capacity.is_some_and(|capacity| capacity > 0)
 }
 
 /// Whether this process has an fd store, and can send descriptors to it.
@@ -53,6 +54,7 @@ pub fn inherited(config: &Config) -> Option<InheritedMount> {
     };
     match found {
         Ok(mount) => Some(mount),
+        // The mount is gone already, so there is nothing to end.
         Err(NotResumable::Ended) => None,
         Err(why) => {
             end_inherited_mount(path, &why);
@@ -86,6 +88,7 @@ pub fn store(mount: &Mount) {
     }
     let descriptors: Vec<BorrowedFd<'_>> = connection.descriptors().collect();
     let states = [NotifyState::FdStore, NotifyState::FdName(MOUNT_DESCRIPTOR)];
+    // The record is the file from which the next daemon learns how to resume this mount.
     let stored = mount.write_restart_record().and_then(|()| {
         // The fd store may still have the descriptors of an earlier mount.
         clear();
@@ -107,7 +110,7 @@ pub fn clear() {
     }
 }
 
-/// Whether this signal begins a restart, and not a stop.
+/// Whether this signal begins a restart, and not a stop. SIGUSR2 always does. systemd sends SIGTERM for both.
 pub fn is_restart(signal: Signal) -> bool {
     is_available() && (signal == Signal::USR2 || (signal == Signal::TERM && systemd_restarts()))
 }
@@ -117,7 +120,7 @@ pub fn is_restart(signal: Signal) -> bool {
 pub fn next_daemon_follows(config: &Config) -> bool {
     // `systemd.exec(5)`: what the main process has exited with.
     let is_final = std::env::var("EXIT_STATUS").is_ok_and(|code| code == NOT_RESTARTED);
-    // systemd tells only the main process where it can be notified.
+    // This cannot use `is_available`, because systemd gives `NOTIFY_SOCKET` only to the unit's main process.
     has_store()
         && !is_final
         && !job_is(|kind| kind == "stop")
@@ -143,7 +146,7 @@ fn job_is(wanted: impl Fn(&str) -> bool) -> bool {
 fn job_of<'a>(jobs: &'a str, unit: &str) -> Option<&'a str> {
     jobs.lines().find_map(|job| {
         let mut fields = job.split_whitespace().skip(1);
-        fields.next().filter(|of| *of == unit)?;
+        fields.next().filter(|job_unit| *job_unit == unit)?;
         fields.next()
     })
 }

@@ -106,6 +106,7 @@ pub async fn run(config: Config, set_level: fn(LogLevel)) -> Result<(), NodeErro
     let directory = opened
         .inspect_err(|why| fd_store::end_mount_if_final(&config, inherited.is_some(), why))?;
     keep_private(&config);
+    // The log level may have been changed through the API, and has to apply while the node starts.
     set_level(RuntimeConfig::open(&directory, config.clone()).running().log.level);
 
     let (parts, services, listening) = start(&config, directory, inherited).await?;
@@ -148,17 +149,18 @@ fn keep_private(config: &Config) {
 
 /// Starts what every node has, whichever its engine.
 ///
-/// With `engine: litefs` there is an `AllDatabases` with its write path too, but it has no databases. Raft needs it as
-/// its state machine, and it lists, exports and drops what was set aside in the data directory. Without databases it
-/// does nothing else, and to make it optional would complicate everything that manages the members.
+/// With `engine: litefs` there is an `AllDatabases` with its write path too, although it has no databases. Raft needs a
+/// state machine, and the API uses it for old data that was moved to `aside` in the data directory. Making it optional
+/// would complicate everything that manages the members.
 async fn start(
     config: &Config,
     directory: DataDirectory,
     mut inherited: Option<InheritedMount>,
 ) -> Result<(Parts, Services, Listening), NodeError> {
-    let me = NodeId(config.node.id);
+    let own_id = NodeId(config.node.id);
     let tasks = Tasks::default();
 
+    // Open the store. If it cannot resume the previous daemon's state, the closure ends the inherited mount.
     let mut can_resume = inherited.is_some();
     let (store, recovered) =
         wiring::open_store(directory.path(), &config.api.socket, can_resume, |why| {
@@ -172,6 +174,7 @@ async fn start(
         tracing::error!(kept = %aside.directory.display(), %why, "a database was set aside");
     }
 
+    // Create the mesh, which does not listen yet. The roster is this node's list of the members.
     let (roster, founded) = open_roster(config, &directory)?;
     let certificates = Arc::new(Certificates::read(config)?);
     let mesh = members::make_mesh(config, &roster, &certificates)?;
@@ -182,7 +185,7 @@ async fn start(
     // large for an entry of the log.
     let staged =
         wiring::open_staged(directory.path()).map_err(NodeError::io("open the staged files"))?;
-    let group = NodeGroup::new(me, roster.clone(), mesh.clone(), staged.clone(), config);
+    let group = NodeGroup::new(own_id, roster.clone(), mesh.clone(), staged.clone(), config);
     let wiring = Wiring {
         data_dir: directory.path(),
         socket: &config.api.socket,
@@ -194,6 +197,7 @@ async fn start(
     let names = Arc::clone(&roster);
     let name_of = move |id| names.now().members.get(&id).map(|member| member.name.clone());
     let (databases, blocks) = wiring.build(store, recovered.databases, name_of);
+    // Programs wait on an inherited mount, so a task ends it if this daemon does not serve it in time.
     let time_left = inherited.as_ref().map(InheritedMount::time_left);
     let paused_mount =
         Arc::new(Mutex::new(resume(config, &directory, &databases, &blocks, inherited)?));
@@ -203,6 +207,8 @@ async fn start(
         tasks.spawn(embedded::end_late_mount(paused, databases, time_left));
     }
     let service = wiring::write_service(&databases);
+    // Start Raft. Any part can stop the node by sending a reason to `failure`. The recorder stands between Raft and the
+    // databases, and turns the applied entries into events for subscribers.
     let (failure, failed) = watch_channel(None);
     let raft_config = settings::raft_config(config, &directory, &roster, founded, failure.clone());
     let recorder = events::Recorder::new(Arc::clone(&databases) as _, directory.part("events"));
@@ -213,7 +219,7 @@ async fn start(
 
     // These parts answer the other nodes, which can connect once the mesh listens below.
     let leaders = LeaderTracker::new(
-        me,
+        own_id,
         Arc::clone(&roster),
         config.raft.election_timeout_max,
         History::open(directory.part("history")),
@@ -231,9 +237,12 @@ async fn start(
         Arc::clone(&databases),
         Arc::clone(&blocks),
     );
+    // Fail if the cluster uses the other engine. Replace an expired certificate by an interim one, and give the mesh
+    // the facts that nodes exchange when they connect.
     membership.check_engine()?;
     membership.bridge_expiry();
     members::tell_mesh(&membership);
+    // The arbiter hands out the databases' write locks while this node leads.
     let arbiter = Arc::clone(&service.arbiter);
     tasks.spawn(members::follow_members(Arc::clone(&membership), Arc::clone(&arbiter)));
     let context = Arc::new(NodeContext {
@@ -250,19 +259,23 @@ async fn start(
         tasks,
     });
     let parts = Parts { context, directory, paused_mount, litefs, failure: failed };
+    // Start the services, and accept connections. The node fails if a copy of it already runs on another machine.
     let services = Services::start(&parts.context, recorder, runtime_config);
     let handlers = rpc::handlers(&parts, service, services.clone());
     let address = listening_address(config.mesh.listen, config.own_address());
     let listening = mesh.listen_on(&address.to_string(), handlers).await?;
     parts.context.membership.check_for_duplicate().await?;
+    // A witness is the third voter of a cluster of two nodes.
     witness::start(&parts.context);
-    spawn_tasks(&parts, mesh, &services.scrubber, time_left.is_some(), &failure);
+    let is_resuming = time_left.is_some();
+    spawn_tasks(&parts, mesh, &services.scrubber, is_resuming, &failure);
     Ok((parts, services, listening))
 }
 
 /// Returns the configuration with the obsolete setting `mount.files` turned on, whatever the file says.
 fn with_files(config: &Config) -> Config {
     let mut config = config.clone();
+    // `has_files` is true for the embedded engine, whose mount always holds ordinary files.
     if config.mount.files.replace(true) == Some(false) && config.has_files() {
         tracing::warn!(
             "mount.files has no effect, and the mount holds directories and files; remove the setting"
@@ -277,6 +290,7 @@ fn open_roster(
     config: &Config,
     directory: &DataDirectory,
 ) -> Result<(Arc<Roster>, bool), NodeError> {
+    // A file beside the node's certificate remembers the members, and so outlives a lost data directory.
     let remembered = members::remembered(config);
     let founded = remembered.is_some();
     let roster = Arc::new(Roster::open(config, directory.part(members::MEMBERS_FILE), remembered));
@@ -321,7 +335,7 @@ fn resume(
     Ok(Some(inherited.connect(mount_config, Arc::clone(databases) as _)))
 }
 
-/// Starts the background tasks that every node has.
+/// Starts the background tasks that every node has. `is_resuming` says that a mount was inherited.
 fn spawn_tasks(
     parts: &Parts,
     mesh: Mesh,
@@ -331,16 +345,21 @@ fn spawn_tasks(
 ) {
     let NodeContext { tasks, membership, raft, arbiter, leaders, config, .. } = &*parts.context;
     let shared = || Arc::clone(membership);
+    // These stop a node that must not take part: one that runs twice, has an old copy of the log, has another engine
+    // than the cluster, or was removed.
     tasks.spawn(shared().watch_for_duplicates(failure.clone()));
     tasks.spawn(shared().watch_for_newer_logs());
     tasks.spawn(shared().follow_engine());
     tasks.spawn(members::listen_for_removal(shared()));
+    // This lets Raft campaign, once it is clear that the data directory is no old copy.
     tasks.spawn(shared().begin_or_fail(is_resuming, failure.clone()));
+    // These keep the write locks, the history of leaders, the members and the certificate up to date.
     tasks.spawn(Arc::clone(arbiter).run());
     tasks.spawn(Arc::clone(leaders).follow());
     tasks.spawn(members::watch_peers(mesh, Arc::clone(raft), Arc::clone(arbiter)));
     tasks.spawn(members::maintain_membership(shared()));
     tasks.spawn(members::keep_certificate(shared()));
+    // These find database pages that the disk has damaged, and fetch them from other nodes.
     tasks.spawn(scrubber.clone().repair_on_reads());
     tasks.spawn(scrubber.clone().scrub_unread());
     tasks.spawn(scrubber.clone().scrub_on_schedule(config.scrub_interval));

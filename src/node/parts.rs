@@ -94,30 +94,32 @@ impl Parts {
         if !self.context.raft.leadership().borrow().is_leader {
             return;
         }
-        // When all nodes stop at once, there is soon no majority left. A node that works alone with a witness's vote
-        // has no successor either.
+        // The handover is given up when no successor can be elected. That is so when all nodes stop at once, and soon no
+        // majority is left. It is also so for one of two nodes that works alone, with the vote of a third machine
+        // without data (the witness).
         let no_majority = async {
             while self.context.membership.reaches_majority() && !self.context.raft.works_alone() {
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
         };
-        let handed = tokio::time::timeout(HANDOVER_TIMEOUT, async {
+        let outcome = tokio::time::timeout(HANDOVER_TIMEOUT, async {
+            // No successor is named, and no operator has asked for this handover.
+            let (successor, asked_by) = (None, None);
             tokio::select! {
-                handed = self.context.leaders.hand_over(None, Cause::Stopped, None) => Some(handed),
+                handed = self.context.leaders.hand_over(successor, Cause::Stopped, asked_by) => Some(handed),
                 () = no_majority => None,
             }
         });
-        match handed.await {
-            Ok(Some(Ok(to))) => tracing::info!(to = to.0, "leadership handed over"),
-            Ok(Some(Err(error))) => {
+        let Ok(outcome) = outcome.await else {
+            tracing::warn!("leadership not handed over in time; the other nodes elect a leader");
+            return;
+        };
+        match outcome {
+            Some(Ok(to)) => tracing::info!(to = to.0, "leadership handed over"),
+            Some(Err(error)) => {
                 tracing::warn!(%error, "leadership not handed over; the other nodes elect a leader");
             }
-            Ok(None) => tracing::info!("no quorum is left that could take the leadership"),
-            Err(_) => {
-                tracing::warn!(
-                    "leadership not handed over in time; the other nodes elect a leader"
-                );
-            }
+            None => tracing::info!("no quorum is left that could take the leadership"),
         }
     }
 

@@ -40,6 +40,7 @@ pub struct Recovered {
     pub at: u64,
     /// The last entry of its log.
     pub last: Option<u64>,
+    /// The last entry that it knows to be committed.
     pub committed: Option<u64>,
     /// Name, position, number of pages, and page size.
     pub databases: Vec<(String, String, u32, u32)>,
@@ -84,18 +85,24 @@ pub fn recover(
         .map_err(NodeError::io("open the staged files"))?;
     let staged = Arc::new(staged);
     let raft = directory.part("raft");
-    let me = NodeId(config.node.id);
+    let own_id = NodeId(config.node.id);
     let survivor = if recovery == Recovery::CarryOut {
-        let own = config.members.iter().find(|member| member.id == config.node.id);
-        let address = own.map_or_default(|member| member.address.clone());
-        force_new_cluster(&raft, staged, me, Member { name: config.node.name.clone(), address })?
+        let own_entry = config.members.iter().find(|member| member.id == config.node.id);
+        let address = own_entry.map_or_default(|member| member.address.clone());
+        force_new_cluster(
+            &raft,
+            staged,
+            own_id,
+            Member { name: config.node.name.clone(), address },
+        )?
     } else {
         inspect_survivor(&raft, staged)?
     };
     let databases = survivor.databases.iter().map(|(name, state)| {
         (name.to_string(), state.position.to_string(), state.pages, state.page_size)
     });
-    let lost = survivor.members.iter().filter(|(id, _)| **id != me);
+    let lost = survivor.members.iter().filter(|(id, _)| **id != own_id);
+    // The tree is the internal database that lists the ordinary files.
     let tree = survivor.databases.get(&DatabaseName::tree());
     let recovered = Recovered {
         at: now.duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs()),
@@ -108,27 +115,29 @@ pub fn recover(
         witness: survivor.witness.clone(),
     };
     if recovery == Recovery::CarryOut {
-        let known = known_alone(config, &survivor);
-        record(directory, &recovered, &known).map_err(NodeError::io("record the recovery"))?;
+        let known = sole_member_list(config, &survivor);
+        store_recovery(directory, &recovered, &known)
+            .map_err(NodeError::io("record the recovery"))?;
         members::remember(config, &known);
     }
     Ok(recovered)
 }
 
 /// The list of members from now on. The others are listed as removed, so that they are refused from the start.
-fn known_alone(config: &Config, survivor: &Survivor) -> MemberList {
-    let me = NodeId(config.node.id);
+fn sole_member_list(config: &Config, survivor: &Survivor) -> MemberList {
+    let own_id = NodeId(config.node.id);
     let mut members = BTreeMap::new();
     let mut removed = BTreeMap::new();
     for (id, Member { name, address }) in survivor.members.clone() {
-        if id == me {
+        if id == own_id {
             members.insert(id, RosterEntry { name, address });
         } else {
             removed.insert(id, name);
         }
     }
+    // The index says how new a list is. This one has to be newer than any list in the log.
     let index = survivor.last.map_or(0, |last| last.index.saturating_add(1));
-    MemberList { members, voters: [me].into(), index: Some(index), removed }
+    MemberList { members, voters: [own_id].into(), index: Some(index), removed }
 }
 
 /// Tries to connect to the other voters. Returns the names of those that answer, and whether they are a majority
@@ -156,13 +165,14 @@ pub async fn probe_voters(
     Ok((up.into_iter().map(|id| known.name_of(id)).collect(), is_majority))
 }
 
-/// Stores what a recovery changes outside Raft's own files: the backup's claims, the log of recoveries, and the
-/// members.
-fn record(
+/// Stores what a recovery changes outside Raft's own files: the state of the backup, a line in the file `recoveries`,
+/// and the list of members.
+fn store_recovery(
     directory: &DataDirectory,
     recovered: &Recovered,
     known: &MemberList,
 ) -> std::io::Result<()> {
+    // The backup may have transactions that only the lost nodes had. This lets the survivor continue it all the same.
     LegacyMetadata::abandon_claims(directory.path())?;
     let mut line = serde_json::to_vec(recovered)?;
     line.push(b'\n');
@@ -197,7 +207,10 @@ pub fn count_blocks(directory: &DataDirectory, in_log: Checksum) -> BlockCount {
             let blocks = || rows.iter().map(|(_, block)| block);
             BlockCount::Counted {
                 bytes: blocks().map(|block| block.bytes).sum(),
-                missing_bytes: blocks().filter(|one| !store.has(one)).map(|one| one.bytes).sum(),
+                missing_bytes: blocks()
+                    .filter(|block| !store.has(block))
+                    .map(|block| block.bytes)
+                    .sum(),
                 is_complete: checksum == in_log,
             }
         }
@@ -208,14 +221,15 @@ pub fn count_blocks(directory: &DataDirectory, in_log: Checksum) -> BlockCount {
 /// The blocks that the tree on this disk uses, and the checksum of that tree.
 fn used_blocks(directory: &DataDirectory) -> io::Result<(Vec<(i64, Block)>, Checksum)> {
     let all = StoppedDatabase::list(&directory.part("dbs")).map_err(io::Error::other)?;
-    let tree = all.iter().find(|one| one.metadata.name == DatabaseName::tree());
+    let tree = all.iter().find(|database| database.metadata.name == DatabaseName::tree());
     let tree = tree.ok_or_else(|| io::Error::other("the list of the files is only in its log"))?;
     let file = tree.open_with_wal().map_err(io::Error::other)?;
     let checksum = file.checksum().map_err(io::Error::other)?;
     if file.wal_end() == 0 {
         return Ok((TreeCopy::used_blocks(&tree.path())?, checksum));
     }
-    // The node was killed. SQLite does not find the WAL under the daemon's name for it, so it reads a copy.
+    // The WAL has commits, so the node was killed. The daemon stores the WAL under a name that SQLite does not look for.
+    // So SQLite gets a temporary copy of the tree that includes the WAL's pages.
     let copy = directory.part("tree-copy");
     let copied = io::copy(&mut file.reader(), &mut File::create(&copy)?);
     let rows = copied.and_then(|_| TreeCopy::used_blocks(&copy));

@@ -56,6 +56,7 @@ struct Calls {
     /// The supervisor of LiteFS, with `engine: litefs`.
     litefs: Option<Arc<Litefs>>,
     raft: RaftHandlers,
+    /// Answers the calls of the write path, such as forwarded transactions and requests for write locks.
     writes: Service,
     membership: Arc<MembershipManager>,
     services: Services,
@@ -74,7 +75,7 @@ impl RpcHandler for Calls {
                 if let Some(litefs) = &self.litefs {
                     return litefs.call(from, method, request);
                 }
-                // The text begins like the answer of a version that does not know the method.
+                // The text begins like the answer of a release that does not know the method, so that callers treat both alike.
                 let why = format!("{}: the engine is embedded", unknown_method(method));
                 Box::pin(std::future::ready(Err(HandlerError::failed(why))))
             }
@@ -96,7 +97,7 @@ async fn answer(
     method: u8,
     request: &[u8],
 ) -> Result<Bytes, HandlerError> {
-    let own = &services.exchange.own;
+    let own_health = &services.exchange.own;
     match method {
         CheckCall::NUMBER => {
             let (name, timeout_ms) = CheckCall::read_request(request)?;
@@ -117,12 +118,13 @@ async fn answer(
             SettingsCall::write_answer(&followed.map_err(HandlerError::failed)?)
         }
         ReportCall::NUMBER => {
-            ReportCall::write_answer(&own_report(own).await.map_err(HandlerError::failed)?)
+            ReportCall::write_answer(&own_report(own_health).await.map_err(HandlerError::failed)?)
         }
         NodeInfoCall::NUMBER => {
+            // A node announces its restart, so that the leader keeps its write locks for its next daemon.
             let theirs = NodeInfoCall::read_request(request)?;
             services.exchange.update_return_time(from, &theirs);
-            NodeInfoCall::write_answer(&own.message())
+            NodeInfoCall::write_answer(&own_health.message())
         }
         APPLICATIONS_METHOD => services.applications.answer(request).await,
         OperateCall::NUMBER => {
@@ -146,7 +148,7 @@ async fn answer(
             NotifyTestCall::write_answer(&services.incidents.notifier.test().await)
         }
         HealthCall::NUMBER => {
-            HealthCall::write_answer(&own.answer(HealthCall::read_request(request)?).await)
+            HealthCall::write_answer(&own_health.answer(HealthCall::read_request(request)?).await)
         }
         PositionsCall::NUMBER => {
             PositionsCall::write_answer(&services.exchange.comparison.positions())
@@ -171,8 +173,10 @@ pub fn handlers(parts: &Parts, writes: Service, services: Services) -> Handlers 
     let membership = Arc::clone(&parts.context.membership);
     Handlers {
         raft: raft.raft(),
+        // Byte streams: Raft's large transfers, LiteFS's replication, the connections that are forwarded to an
+        // application, and the content of large files.
         bulk: raft.bulk(),
-        litefs: litefs.as_ref().map_or_else(|| Arc::new(NoStreams) as _, |one| one.streams()),
+        litefs: litefs.as_ref().map_or_else(|| Arc::new(NoStreams) as _, |litefs| litefs.streams()),
         application: Arc::clone(&services.applications) as _,
         blocks: parts.context.blocks.handler(),
         joins: Arc::new(Joins(Arc::clone(&membership))),

@@ -87,7 +87,8 @@ impl Scrubber {
         }
     }
 
-    /// Scrubs, once, the databases that the node did not read at its start, because their checksums were stored.
+    /// Scrubs some databases once, soon after the start. Normally a start reads all pages to compute their checksums.
+    /// These databases loaded their checksums from a file instead, so their pages have not been read yet.
     pub async fn scrub_unread(self) {
         tokio::time::sleep(FIRST_PAUSE).await;
         for database in self.context.databases.all() {
@@ -100,21 +101,26 @@ impl Scrubber {
     /// Reads one database with a `pause` after each MiB, and replaces its damaged pages.
     async fn scrub(&self, name: DatabaseName, pause: Duration) {
         let databases = Arc::clone(&self.context.databases);
-        let read = name.clone();
-        let work = move || databases.page_repair().scrub(&read, &|| std::thread::sleep(pause));
-        let (incarnation, scrubbed) = match tokio::task::spawn_blocking(work).await {
-            Ok(Ok(Some(scrubbed))) => scrubbed,
-            Ok(Ok(None)) => return,
-            Ok(Err(error)) => {
-                return tracing::warn!(database = %name, %error, "cannot read the whole database");
-            }
+        let moved_name = name.clone();
+        let work =
+            move || databases.page_repair().scrub(&moved_name, &|| std::thread::sleep(pause));
+        let result = match tokio::task::spawn_blocking(work).await {
+            Ok(result) => result,
             Err(error) => {
                 return tracing::error!(database = %name, %error, "reading the database failed");
             }
         };
+        let (incarnation, scrubbed) = match result {
+            Ok(Some(scrubbed)) => scrubbed,
+            Ok(None) => return,
+            Err(error) => {
+                return tracing::warn!(database = %name, %error, "cannot read the whole database");
+            }
+        };
+        // Forget the unrepaired pages of this database that are no longer damaged.
         self.unrepaired
             .lock()
-            .retain(|(of, pgno)| *of != name || scrubbed.corrupt_pages.contains(pgno));
+            .retain(|(database, pgno)| *database != name || scrubbed.corrupt_pages.contains(pgno));
         if scrubbed.corrupt_pages.is_empty() {
             return tracing::debug!(database = %name, pages = scrubbed.pages, "the scrub found no damaged page");
         }
@@ -129,12 +135,12 @@ impl Scrubber {
 
     /// Replaces the damaged pages that applications' reads find. Runs until the node stops.
     pub async fn repair_on_reads(self) {
-        let rotten = &self.context.databases.shared().corrupt;
+        let corrupt_pages = &self.context.databases.shared().corrupt;
         loop {
-            let page = rotten.next().await;
+            let page = corrupt_pages.next().await;
             let (name, incarnation, pgno) = &page;
             let repaired = self.repair_and_log(name, *incarnation, *pgno).await;
-            rotten.done(&page, repaired);
+            corrupt_pages.done(&page, repaired);
         }
     }
 
@@ -169,35 +175,40 @@ impl Scrubber {
         pgno: u32,
     ) -> Result<String, RepairError> {
         let known = self.context.peers.known();
-        let mut whys = Vec::new();
+        let mut failures = Vec::new();
         for node in self.context.peers.others() {
             let wanted = PageRequest { name: name.clone(), incarnation, pgno };
             let page = match PageCall::call(&self.context.peers, node, &wanted, PAGE_TIMEOUT).await
             {
                 Ok(page) => page,
                 Err(error) => {
-                    whys.push(error.to_string());
+                    failures.push(error.to_string());
                     continue;
                 }
             };
             let databases = Arc::clone(&self.context.databases);
             let name = name.clone();
-            let put = tokio::task::spawn_blocking(move || {
+            let replaced = tokio::task::spawn_blocking(move || {
                 databases.page_repair().repair_page(&name, pgno, &page)
             })
             .await;
-            match put? {
+            match replaced? {
                 Ok(true) => return Ok(known.name_of(node)),
+                // The other node's page does not have the checksum that this node expects.
                 Ok(false) => {
-                    whys.push(format!(
+                    failures.push(format!(
                         "{}: its page is not of the same version",
                         known.name_of(node)
                     ));
                 }
-                Err(error) => whys.push(error.to_string()),
+                Err(error) => failures.push(error.to_string()),
             }
         }
-        Err(if whys.is_empty() { RepairError::NoOtherNode } else { RepairError::NoCopy(whys) })
+        Err(if failures.is_empty() {
+            RepairError::NoOtherNode
+        } else {
+            RepairError::NoCopy(failures)
+        })
     }
 
     /// Reads this node's copy of a database. Damaged pages are repaired right afterwards, so that the next check

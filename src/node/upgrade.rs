@@ -1,20 +1,25 @@
 //! Raises the *cluster version* once all members run a release that knows the newest one.
 //!
-//! The version is stored in the Raft log, and says which formats and features the nodes may use. While it is not
-//! raised, the operator can go back to the previous release. The first leader of a new cluster raises it at once.
+//! The version is stored in the Raft log, and says which formats and features the nodes may use. To *raise* it, the
+//! leader commits an entry with the newest version. Until then, the operator can go back to the previous release. The
+//! first leader of a new cluster raises the version at once.
 //!
-//! A cluster of version 4 keeps some metadata in files beside the log ([`LegacyMetadata`]): root's *approvals* of
-//! applications, the *claims* by which it recognises its own backup, the *cursors* of the webhooks, and the shared
-//! settings. The entry that raises its version imports them into the log, and whatever needs them waits for that entry.
+//! A cluster of version 4 keeps some metadata in files on each node ([`LegacyMetadata`]), and version 5 keeps it in the
+//! log. So the entry that raises the version from 4 also imports these files:
+//!
+//! - The *approvals*, by which root allows all machines to run an application.
+//! - The *claims*, which are marks that leaders leave in the backup. By them the cluster recognises its own backup.
+//! - The *cursors*, which say up to which event each webhook is served.
+//! - The settings that all nodes share.
 //!
 //! # Rules
 //!
 //! - **All members are present.** The leader raises the version only while every member is connected, and runs a
-//!   release that knows it. Without it, a machine that is down because its operator takes the upgrade back can never
-//!   return.
-//! - **The import has every member's files.** The entry that raises the version from 4 imports the files of all
-//!   members, because a single node is a quorum while it has borrowed a witness's vote. Without it, a claim from that
-//!   time is lost, and the cluster refuses its own backup.
+//!   release that knows it. A machine may be down because its operator is going back to the previous release, and it
+//!   could never return to a raised cluster.
+//! - **The import has every member's files.** The files of a majority are not enough. One of two nodes may have worked
+//!   alone for a time, with the vote of a third machine without data (a witness). If its claim from that time were
+//!   lost, the cluster would refuse its own backup.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -46,8 +51,7 @@ calls! {
 /// From this version on, the log has the approvals, claims, cursors and settings.
 pub const METADATA_IN_LOG: ClusterVersion = ClusterVersion::V5;
 
-/// How often the leader checks the members, apart from changes of the connections. That ends when the version is
-/// raised.
+/// How often the leader checks the members, apart from changes of the connections, until the version is raised.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
@@ -118,9 +122,9 @@ impl Upgrade {
         let mut leadership = self.context.raft.leadership();
         let mut connections = self.context.peers.events();
         while !self.is_finished() {
-            let now = *leadership.borrow_and_update();
-            if now.is_leader && now.first_entry_applied {
-                let failure = self.raise(now).await.err();
+            let current = *leadership.borrow_and_update();
+            if current.is_leader && current.first_entry_applied {
+                let failure = self.raise(current).await.err();
                 *self.failure.lock() = failure.map(|why| why.to_string());
             }
             tokio::select! {
@@ -130,8 +134,10 @@ impl Upgrade {
                 () = sleep(POLL_INTERVAL) => {}
             }
         }
+        // The version is raised. Nodes tell each other about it when they connect, so the mesh has to know.
         tell_mesh(&self.context.membership);
         let data_dir = self.context.config.data_dir.clone();
+        // Dropping the handle lets the work go on in the background.
         drop(tokio::task::spawn_blocking(move || {
             if let Err(error) = DataDirectory::mark_as_raised(&data_dir) {
                 tracing::warn!(%error, "the release before will call this node's data damaged, instead of newer");
@@ -140,24 +146,25 @@ impl Upgrade {
         }));
     }
 
-    /// Raises the version, unless a member keeps it from that. The entry enters the log in this term or never.
-    async fn raise(&self, led: Leadership) -> Result<(), RaiseError> {
-        let Some(imported) = self.prepare(led).await? else { return Ok(()) };
+    /// Proposes the entry that raises the version, unless a member is in the way. Returns when the entry is applied or the
+    /// leadership has changed. The entry can enter the log only in the term of `own_leadership`.
+    async fn raise(&self, own_leadership: Leadership) -> Result<(), RaiseError> {
+        let Some(imported) = self.prepare(own_leadership).await? else { return Ok(()) };
         let version = ClusterVersion::NEWEST;
         let change = Change::Raise { version, imported: Box::new(imported) };
-        self.context.raft.submit_change(led.term, change).await?;
+        self.context.raft.submit_change(own_leadership.term, change).await?;
         let mut leadership = self.context.raft.leadership();
         tokio::select! {
             () = self.until_version(version) => tracing::info!(%version, "the cluster's version is raised"),
-            _ = leadership.wait_for(|now| *now != led) => {}
+            _ = leadership.wait_for(|now| *now != own_leadership) => {}
         }
         Ok(())
     }
 
     /// Collects what the entry has to import. Returns `None` if a member keeps the version from being raised.
-    async fn prepare(&self, led: Leadership) -> Result<Option<Imported>, RaiseError> {
-        let has_files = self.context.raft.cluster_version() < METADATA_IN_LOG;
-        if has_files && self.context.raft.is_first_leader(led.term) {
+    async fn prepare(&self, own_leadership: Leadership) -> Result<Option<Imported>, RaiseError> {
+        let has_legacy_files = self.context.raft.cluster_version() < METADATA_IN_LOG;
+        if has_legacy_files && self.context.raft.is_first_leader(own_leadership.term) {
             // The cluster is new, so there is nothing to import and no release to go back to.
             return Ok(Some(Imported::default()));
         }
@@ -165,8 +172,8 @@ impl Upgrade {
             return Ok(None);
         }
         let mut all = LegacyMetadata::default();
-        if has_files {
-            // A quorum is not enough here, because a single node may have been one.
+        if has_legacy_files {
+            // All members are asked, for the second rule at the top of this file.
             let members =
                 self.context.peers.others().into_iter().chain([self.context.peers.own_id()]);
             for files in try_join_all(members.map(|node| self.files_of(node))).await? {
@@ -177,6 +184,7 @@ impl Upgrade {
         Ok(self.context.peers.upgrade_obstacles().is_empty().then(|| all.into()))
     }
 
+    /// Reads the metadata files of one member, which may be this node.
     async fn files_of(&self, node: NodeId) -> Result<LegacyMetadata, RaiseError> {
         let files = if node == self.context.peers.own_id() {
             self.own_metadata().await.map_err(|error| error.to_string())
@@ -232,8 +240,8 @@ impl LegacyMetadata {
         self.claims.merge(&other.claims);
     }
 
-    /// Marks all claims as abandoned, for `litefs-py recover`. The backup then goes on, although it may have
-    /// transactions that only the lost nodes had.
+    /// Marks all claims as abandoned, for `litefs-py recover`. The surviving node then continues the backup, although
+    /// that may have transactions which only the lost nodes had.
     pub fn abandon_claims(data_dir: &Path) -> io::Result<()> {
         let path = data_dir.join(CLAIMS_FILE);
         if !path.try_exists()? {

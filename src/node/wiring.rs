@@ -49,8 +49,9 @@ pub fn open_store(
             Err(why) => end_mount(&why),
         }
     }
-    // A reboot removes the files beside the socket that the node shares with the applications' supervisors. So if there
-    // are any, the machine has kept running.
+    // The node shares files of counters with the applications' supervisors, beside its socket. A reboot removes them, so
+    // if there are any, the machine has kept running. The databases' files then still have what was written but not
+    // synced, and `Remount` keeps that.
     let has_kept_running = !find_counters(socket).is_empty();
     let start = if has_kept_running { store::Start::Remount } else { store::Start::Afresh };
     Store::start(data_dir, now, start)
@@ -76,16 +77,17 @@ pub struct Wiring<'a> {
 }
 
 impl Wiring<'_> {
-    /// Builds the write path on the current runtime. `found` are the databases of `store`, and `name_of` gives the
+    /// Builds the write path on the current runtime, and returns the databases and the store for the content of large
+    /// files. `recovered` are the databases that [`open_store`] has found, and `name_of` gives the
     /// name of a member.
     pub fn build(
         self,
         store: Store,
-        found: Vec<Arc<store::Database>>,
+        recovered: Vec<Arc<store::Database>>,
         name_of: impl Fn(NodeId) -> Option<String> + Send + Sync + 'static,
     ) -> (Arc<AllDatabases>, Arc<Blocks>) {
         let Self { data_dir, socket, boot, settings, group, links } = self;
-        let me = group.own_id();
+        let own_id = group.own_id();
         let shared = Shared::new(
             group,
             Handle::current(),
@@ -94,8 +96,8 @@ impl Wiring<'_> {
             data_dir.join(STAGED),
             socket.into(),
         );
-        let databases = AllDatabases::new(&shared, store, found, Box::new(name_of));
-        (databases, Blocks::new(me, data_dir.join(BLOCKS), links, Handle::current()))
+        let databases = AllDatabases::new(&shared, store, recovered, Box::new(name_of));
+        (databases, Blocks::new(own_id, data_dir.join(BLOCKS), links, Handle::current()))
     }
 }
 
@@ -122,15 +124,17 @@ pub async fn pause_for_restart(
     databases: &Arc<AllDatabases>,
     leave_mount: impl FnOnce() + Send + 'static,
 ) -> Result<(), NodeError> {
+    // A writer with a rollback journal cannot be resumed by the next daemon, so it has to finish first.
     if !databases.closing().prepare_restart(WRITERS_TIMEOUT).await {
         tracing::warn!(
             "an application keeps a transaction with a rollback journal open; it will fail"
         );
     }
-    let used = Arc::clone(databases);
+    let paused_databases = Arc::clone(databases);
     let leave = move || {
         leave_mount();
-        used.closing().give_back_unused_locks();
+        // Other nodes need not wait for the next daemon to get write locks that no application here uses.
+        paused_databases.closing().give_back_unused_locks();
     };
     run_blocking(leave).await?;
     databases.closing().until_decided(VERDICTS_TIMEOUT).await;

@@ -1,9 +1,11 @@
 //! Keeps the Raft log small: makes the applied state durable, and then purges the entries before it.
 //!
-//! Each node runs [`compact_by_size`] in the background. The first step is what openraft calls building a snapshot: the
-//! state machine syncs the databases and writes the replicated state to a file. This module then decides how much of
-//! the log is purged. Entries stay for nodes that lag behind and for nodes that are receiving a snapshot ([`Pins`]),
-//! but only up to a limit in bytes. What has to stay is purged later, when those nodes have caught up.
+//! Each node runs [`compact_by_size`] in the background. A compaction has two steps:
+//!
+//! 1. [`Compactor::compact`] makes openraft "build a snapshot": the state machine syncs the databases and writes the
+//!    replicated state to a file. It then sets the *purge goal*, the index up to which the log is no longer needed here.
+//! 2. [`Compactor::purge`] purges toward that goal. Entries stay for nodes that lag behind and for nodes that are
+//!    receiving a snapshot ([`Pins`]), up to a limit in bytes. This step is repeated when those nodes have caught up.
 //!
 //! A transaction that is too large for an entry has its pages in a *staged file*. Such a file is removed only after its
 //! entry is purged, or a node that catches up would find an entry without its pages.
@@ -38,6 +40,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 pub struct Compactor {
     pub raft: Raft,
     pub log: Log,
+    /// Keeps checksums of purged entries, by which nodes notice that their logs contradict each other.
     pub history: Arc<History>,
     pub machine: Arc<SharedMachine>,
     pub pins: Arc<Pins>,
@@ -74,13 +77,15 @@ impl Compactor {
             reached = durable.wait_for(|next| *next > applied) => {
                 reached.map_err(|error| failed(&error))?;
             }
-            // This waits for nothing but the end of openraft.
+            // The condition is never true, so this branch ends only if openraft stops.
             stopped = status::until(&self.raft, |_| false) => return stopped,
         }
+        // openraft purges only what its own metrics show to be in a snapshot.
         let noted = status::until(&self.raft, |metrics| {
             metrics.snapshot.as_ref().is_some_and(|id| id.index >= applied)
         });
         timeout(NOTE_TIMEOUT, noted).await.map_err(|_| RaftError::Timeout(NOTE_TIMEOUT))??;
+        // The newest `keep` bytes of entries always stay.
         let goal = self.log.purgeable(self.bounds().keep).map(|index| index.min(applied));
         *self.purge_goal.lock() = goal;
         self.purge().await
@@ -88,15 +93,17 @@ impl Compactor {
 
     /// Purges the entries up to the goal that no node needs, and removes their staged files.
     async fn purge(&self) -> Result<(), RaftError> {
-        let named_before = self.log.staged();
+        let staged_before = self.log.staged();
         if let Some(goal) = self.purge_goal() {
-            // The entry that exceeds the limit stays too, so that one large transaction costs a slow node no snapshot.
-            let excess = self.log.purgeable(self.bounds().most).unwrap_or(0).saturating_sub(1);
-            let upto = goal.min(self.last_unneeded().max(excess));
+            // Entries that other nodes need stay only up to `most` bytes, and older ones are purged all the same. The
+            // entry that crosses the limit stays too (hence the 1), so that one large transaction does not force a slow
+            // node to take a snapshot.
+            let forced_upto = self.log.purgeable(self.bounds().most).unwrap_or(0).saturating_sub(1);
+            let upto = goal.min(self.last_unneeded().max(forced_upto));
             let history = Arc::clone(&self.history);
             let stored = blocking(move || {
-                // The checksums of some entries are saved first. Otherwise the purge could hide that this log has forked
-                // from another node's.
+                // The checksums of some entries (landmarks) are saved first. Otherwise the purge could hide that this log
+                // contradicts another node's. The argument would add landmarks from a leader.
                 history.landmarks.store(Vec::new());
                 Ok(())
             });
@@ -109,10 +116,12 @@ impl Compactor {
             });
             let _ = timeout(POLL_INTERVAL, purged).await;
         }
+        // The goal is cleared once it is reached.
         self.purge_goal
             .lock()
             .take_if(|goal| self.log.purged().is_some_and(|id| id.index >= *goal));
-        self.staged.note_purged(&(&named_before - &self.log.staged()));
+        // The difference of the sets is the staged files that only the purged entries have named.
+        self.staged.note_purged(&(&staged_before - &self.log.staged()));
         let staged = Arc::clone(&self.staged);
         let log = self.log.clone();
         // A file that an entry still names stays, or a node that catches up would lack its pages.
@@ -160,7 +169,8 @@ pub async fn compact_by_size(
     stopping: Arc<AtomicBool>,
     on_fatal: Arc<dyn Fn(String) + Send + Sync>,
 ) {
-    // An earlier process may have had to leave entries whose state is durable.
+    // The previous process may have made the state durable without being able to purge. Its purge goal is lost, so a log
+    // that is large at the start is compacted once.
     let mut is_oversized = compactor.log.bytes() >= compactor.bounds().after;
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
@@ -182,7 +192,7 @@ pub async fn compact_by_size(
     }
 }
 
-/// The entries after a snapshot stay this long after it has arrived.
+/// How long [`Pin::release_later`] keeps a pin, so that the receiver of a snapshot has time to ask for the next entries.
 const RELEASE_DELAY: Duration = Duration::from_secs(10);
 
 /// The parts of the log that snapshot transfers hold on to. A node that is receiving a snapshot needs the entries after

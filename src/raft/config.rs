@@ -15,9 +15,9 @@ use litefs_py_base::NodeId;
 use litefs_py_logic::cluster::WitnessRegistration;
 use litefs_py_witness::{Client, Witness};
 
-/// openraft's election timers are longer than the configured ones by this time, because [`super::group::elections`]
-/// starts the elections. openraft's timers limit how late an answer may be, and start an election if that module fails
-/// to.
+/// This is added to the configured election timeouts to get openraft's. Elections are started by
+/// [`super::group::elections`], which uses the configured ones. openraft's longer timers only limit how late an answer
+/// may be, and start an election if that module fails to.
 const ELECTION_PATIENCE: Duration = Duration::from_secs(2);
 
 /// Makes the client of a witness. Tests replace the real one.
@@ -108,9 +108,9 @@ impl RaftConfig {
             enable_elect: elect,
             // The leader sends entries to the others while its own disk still syncs them.
             broadcast_submitted_on_append: Some(true),
-            // So a leader that was killed may have lost entries that the others have committed. If it continued its old
-            // term, it would use their indexes again, and nobody could tell the entries apart. It has to be elected like
-            // any other node.
+            // Because of the setting above, a leader that was killed may have lost entries that the others have committed.
+            // If it continued its old term, it would use their indexes again, and nobody could tell the entries apart. So
+            // it has to be elected like any other node.
             enable_leader_restore: Some(false),
             // A follower that was wiped, or restored from a copy, lacks entries that it has acknowledged. The leader
             // then has to search its log again. One permission for each wipe is not enough, because outdated conflicts

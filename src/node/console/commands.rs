@@ -1,8 +1,8 @@
 //! Runs `litefs-py doctor`, `litefs-py restore` and `litefs-py backup list` for the API, each as a child process.
 //!
-//! A restore writes through the mount like any application. The daemon must not do that itself: if it were killed
-//! meanwhile, it would wait for its own answer. The child is this very program, even if an upgrade has replaced its
-//! file (`/proc/self/exe`, proc(5)).
+//! A restore writes through the FUSE mount like any application. The daemon serves that mount, so it must not write to
+//! it: if it were killed meanwhile, its writing thread would wait in the kernel for an answer from the dead daemon. The
+//! child is this very program, even if an upgrade has replaced its file (`/proc/self/exe`, proc(5)).
 
 use std::path::Path;
 use std::process::{ExitStatus, Stdio};
@@ -70,6 +70,7 @@ impl Commands {
         Self { api, tasks, findings: Mutex::default(), restore: watch::Sender::default() }
     }
 
+    /// Returns the findings of `litefs-py doctor`, from the cache if they are recent.
     pub async fn doctor(&self) -> Result<Vec<Check>, Unavailable> {
         let mut findings = self.findings.lock().await;
         if let Some(Findings { at, checks }) = findings.as_ref()
@@ -93,21 +94,22 @@ impl Commands {
         request: RestoreRequest,
         within: Duration,
     ) -> Result<RestoreStatus, RestoreUnderWay> {
-        let begun =
+        let running =
             RestoreStatus { request, began_ms: signed_unix_ms(), restored: None, failure: None };
-        let mut other = None;
+        // Testing for a running restore and registering this one are one step, under the channel's lock.
+        let mut already_running = None;
         self.restore.send_modify(|last| match last.as_ref().filter(|last| last.is_under_way()) {
-            Some(last) => other = Some(RestoreUnderWay(last.request.database.clone())),
-            None => *last = Some(begun.clone()),
+            Some(last) => already_running = Some(RestoreUnderWay(last.request.database.clone())),
+            None => *last = Some(running.clone()),
         });
-        if let Some(other) = other {
-            return Err(other);
+        if let Some(already_running) = already_running {
+            return Err(already_running);
         }
-        tracing::info!(request = ?begun.request, "a restore was asked for");
-        let command = self.restore_command(&begun.request);
+        tracing::info!(request = ?running.request, "a restore was asked for");
+        let command = self.restore_command(&running.request);
         let last = self.restore.clone();
-        let mut status = begun.clone();
-        let (done, ended) = tokio::sync::oneshot::channel();
+        let mut status = running.clone();
+        let (result_sender, result_receiver) = tokio::sync::oneshot::channel();
         self.tasks.spawn(async move {
             match run(command).await {
                 Ok(restored) => status.restored = Some(restored),
@@ -116,15 +118,17 @@ impl Commands {
             tracing::info!(restored = ?status.restored, failure = status.failure, "the restore has ended");
             last.send_replace(Some(status.clone()));
             // The request may have been answered long ago.
-            let _ = done.send(status);
+            let _ = result_sender.send(status);
         });
-        match timeout(within, ended).await {
+        match timeout(within, result_receiver).await {
             Ok(Ok(status)) => Ok(status),
             // The restore goes on, or the node is stopping.
-            Ok(Err(_)) | Err(_) => Ok(begun),
+            Ok(Err(_)) | Err(_) => Ok(running),
         }
     }
 
+    /// Lists what the backup has of a path at one time. `request.state` names a restore point by its time in UTC, and
+    /// takes precedence over `request.at`, a time in the machine's zone.
     pub async fn backup_contents(
         &self,
         request: ContentsRequest,
@@ -158,6 +162,7 @@ impl Commands {
         command
     }
 
+    /// Builds a command that talks to this node over its Unix socket, and prints JSON.
     fn command(&self, subcommand: &[&str]) -> Command {
         let mut command = Command::new("/proc/self/exe");
         command.arg0("litefs-py").args(subcommand).args(["--json", &self.api]);
@@ -168,8 +173,9 @@ impl Commands {
 
 /// Adapts a command's advice to a client of the API, which has the field `skip_damaged` but no command-line options.
 fn for_client(error: CommandError) -> CommandError {
+    // The advice is a list of steps. Those that still name a command-line option are dropped.
     let advice = error.advice.unwrap_or_default().replace("--skip-damaged", "skip_damaged");
-    let steps: Vec<_> = advice.split_terminator("; ").filter(|it| !it.contains("--")).collect();
+    let steps: Vec<_> = advice.split_terminator("; ").filter(|step| !step.contains("--")).collect();
     CommandError { advice: (!steps.is_empty()).then(|| steps.join("; ")), ..error }
 }
 
@@ -177,10 +183,11 @@ fn for_client(error: CommandError) -> CommandError {
 async fn run<T: DeserializeOwned>(mut command: Command) -> Result<T, RunError> {
     let output = command.output().await.map_err(RunError::Spawn)?;
     serde_json::from_slice(&output.stdout).map_err(|_| {
-        let said = String::from_utf8_lossy(&output.stderr);
-        match serde_json::from_str(said.lines().last().unwrap_or_default()) {
+        // With `--json`, a command that fails prints its error as the last line of stderr.
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        match serde_json::from_str(stderr.lines().last().unwrap_or_default()) {
             Ok(error) => RunError::Reported(for_client(error)),
-            Err(_) => RunError::Exited(output.status, said.trim().to_owned()),
+            Err(_) => RunError::Exited(output.status, stderr.trim().to_owned()),
         }
     })
 }

@@ -53,7 +53,7 @@ impl Recorder {
     }
 }
 
-/// The fact that the cluster has these members now.
+/// Builds the event that lists the cluster's members after a change.
 fn members(membership: &Membership) -> EventPayload {
     let members = membership.members.iter().map(|(id, member)| EventMember {
         name: member.name.clone(),
@@ -64,16 +64,18 @@ fn members(membership: &Membership) -> EventPayload {
 }
 
 impl Replica for Recorder {
+    /// Loads the backlog that the previous daemon has saved.
     fn on_replay_start(&self, state: &State) -> io::Result<()> {
         *self.backlog.lock() = Backlog::begin(state.applied(), read_backlog(&self.path));
         *self.applications.lock() = Arc::clone(state.applications());
         self.databases.on_replay_start(state)
     }
 
-    /// Records the entry's events before it passes the entry on, because subscribers wake up when the databases have
-    /// it.
+    /// Records the entry's events before it passes the entry on. Subscribers wake up when the databases have the entry,
+    /// and must find its events then.
     fn applied(&self, applied: Applied) {
-        let facts = match &applied {
+        let payloads = match &applied {
+            // A command for a database, such as a transaction, with what the state machine has made of it.
             Applied { command: Some(command), effect: Some(effect), .. } => {
                 EventPayload::from_command(command, *effect)
             }
@@ -81,6 +83,7 @@ impl Replica for Recorder {
             Applied { membership: Some(membership), .. } if !membership.joint => {
                 vec![members(membership)]
             }
+            // A change of the applications. It is an event only if it changes an application's state or machine.
             Applied { applications: Some(after), .. } => {
                 let before = std::mem::replace(&mut *self.applications.lock(), Arc::clone(after));
                 let placement = Placement::changed(&before, after);
@@ -94,7 +97,7 @@ impl Replica for Recorder {
             }
             _ => Vec::new(),
         };
-        self.backlog.lock().apply(applied.entry, facts);
+        self.backlog.lock().apply(applied.entry, payloads);
         self.databases.applied(applied);
     }
 
@@ -119,6 +122,7 @@ impl Replica for Recorder {
         self.databases.install_snapshot(state, databases)
     }
 
+    // The remaining methods serve the transfer of snapshots, and cause no events.
     fn offer(
         &self,
         name: &DatabaseName,

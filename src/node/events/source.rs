@@ -31,7 +31,8 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a member that does not answer is waited for, if no other one has the events.
 const MEMBER_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long the history of leaders may take to learn the name of a new one.
+/// How long an event about a new leader waits for that leader's name. The log has only the term, and the name comes
+/// from the history of leaders, which may learn it a little later.
 const HISTORY_TIMEOUT: Duration = Duration::from_secs(1);
 
 const RETRY_DELAY: Duration = Duration::from_millis(50);
@@ -59,7 +60,7 @@ impl EventSource {
         Arc::new(Self { context: Arc::clone(context), recorder })
     }
 
-    /// The id up to which the backlog is complete.
+    /// The index of the last entry whose events the backlog has taken in.
     pub fn last_id(&self) -> u64 {
         self.recorder.backlog.lock().until()
     }
@@ -69,10 +70,10 @@ impl EventSource {
         let state = self.context.raft.state();
         let known = self.context.peers.known();
         let databases = state.databases().filter(|(name, _)| filter.has_database(name));
-        let databases = databases.map(|(name, at)| DatabasePosition {
+        let databases = databases.map(|(name, logged)| DatabasePosition {
             database: name.clone(),
-            incarnation: at.incarnation,
-            position: at.position,
+            incarnation: logged.incarnation,
+            position: logged.position,
         });
         let members = known.members.iter().map(|(id, member)| EventMember {
             name: member.name.clone(),
@@ -95,8 +96,8 @@ impl EventSource {
         EventBatch { events: vec![Event { id, data }], cursor: id }
     }
 
-    /// Returns the id after which a client continues that has seen this position of a database. Returns `None` if the
-    /// position is too old, or never existed.
+    /// Translates a database's position into an event id, for a client that wants the events after that position.
+    /// Returns `None` if the position is too old, or never existed.
     pub async fn id_of(&self, name: &DatabaseName, position: Position) -> Option<u64> {
         let find = || {
             let state = self.context.raft.state();
@@ -108,7 +109,7 @@ impl EventSource {
         if let found @ Some(_) = find() {
             return found;
         }
-        // The client may have read it on a node that is ahead of this one.
+        // The client may have the position from a node that is ahead of this one. So this node catches up, and looks again.
         self.context.databases.visibility().until_applied(ANSWER_TIMEOUT).await.ok()?;
         find()
     }
@@ -117,6 +118,8 @@ impl EventSource {
     /// the id is beyond all that is committed, and so from another cluster's history.
     pub async fn records_after(&self, id: u64) -> Option<EventRange> {
         let databases = &self.context.databases;
+        // The client is ahead of this node. Either this node lags, or the cluster has never committed that id.
+        // `until_applied` catches up with the leader, and returns the leader's commit index.
         while id > databases.applied().borrow().index {
             match databases.visibility().until_applied(ANSWER_TIMEOUT).await {
                 Ok(committed) if committed < id && self.last_id() < id => return None,
@@ -128,6 +131,7 @@ impl EventSource {
             Some(records) => records,
             None => self.fetch_records_after(id).await?,
         };
+        // The backlog, or the other node, may have events of entries that the databases here do not have yet.
         records.end_at(applied);
         Some(records)
     }
@@ -152,12 +156,13 @@ impl EventSource {
                 };
                 match answer {
                     Some(Some(records)) if records.until > id => return Some(records),
+                    // The node's backlog lacks the events too, so it is not asked again.
                     Some(None) => {}
                     // The node is unreachable, or has not caught up.
                     _ => unanswered.push(node),
                 }
             }
-            // During a network partition, missing answers say nothing about the other nodes.
+            // While this node is cut off from the quorum, the silence of the others proves nothing, so the wait goes on.
             if !self.context.group.in_touch() {
                 deadline = Instant::now() + MEMBER_TIMEOUT;
             }
@@ -191,6 +196,8 @@ impl EventSource {
         Event { id: Some(record.index), data }
     }
 
+    /// Describes where an application runs. `grant` is the node that may run it, with the number (epoch) of that
+    /// permission.
     fn place_of(&self, Placement { name, state, grant }: Placement) -> ApplicationPlace {
         let (node, epoch) = grant.unzip();
         let node = node.map(|node| self.context.peers.name_of(node));
@@ -214,7 +221,7 @@ impl EventSource {
         let index = event.id.unwrap_or_default();
         // It fails only when the node stops.
         let _ = databases.applied().wait_for(|entry| entry.index >= index).await;
-        for database in positions.iter().filter_map(|at| databases.find(&at.database)) {
+        for database in positions.iter().filter_map(|changed| databases.find(&changed.database)) {
             database.state().until_shown(index).await;
         }
     }

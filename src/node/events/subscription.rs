@@ -35,6 +35,8 @@ pub async fn subscribe(
     let incidents = filter.has_type(EventType::Incident).then(|| follow_incidents(history));
     let changes = match source.context.config.engine {
         EngineKind::Embedded => from_log(Arc::clone(source), start, filter).await,
+        // LiteFS's transactions are not in the Raft log, so its changes are found by polling. Such a stream cannot
+        // resume, and the last argument says that the client has missed events.
         EngineKind::Litefs => {
             polling::changes(Arc::clone(engine), filter, start != EventStart::Now)
         }
@@ -84,6 +86,7 @@ impl Subscription {
         batch
     }
 
+    /// Waits for the events after the cursor. Returns the current state instead if no node has them any more.
     async fn read(&self) -> EventBatch {
         let Self { source, filter, .. } = self;
         tokio::time::sleep(BATCH_INTERVAL).await;
@@ -104,17 +107,21 @@ impl Subscription {
 
 /// Returns a stream of the incidents that are open, and then of each one that begins, changes or ends.
 fn follow_incidents(history: Arc<History>) -> EventStream {
-    let news = history.news();
-    let known = history.incidents();
-    let open = incident_batch(known.iter().filter(|incident| incident.is_open()));
-    let later = stream::unfold((history, news, known), async |(history, mut news, known)| {
-        news.changed().await.ok()?;
-        let all = history.incidents();
-        Some((
-            incident_batch(all.iter().filter(|incident| !known.contains(incident))),
-            (history, news, all),
-        ))
-    });
+    let history_changes = history.news();
+    let already_sent = history.incidents();
+    let open = incident_batch(already_sent.iter().filter(|incident| incident.is_open()));
+    // After each change of the history, this sends the incidents that differ from those of the last time.
+    let later = stream::unfold(
+        (history, history_changes, already_sent),
+        async |(history, mut history_changes, already_sent)| {
+            history_changes.changed().await.ok()?;
+            let all = history.incidents();
+            Some((
+                incident_batch(all.iter().filter(|incident| !already_sent.contains(incident))),
+                (history, history_changes, all),
+            ))
+        },
+    );
     stream::iter([open]).chain(later).boxed()
 }
 

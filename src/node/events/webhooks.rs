@@ -35,14 +35,15 @@ const RETRY_DELAY_MAX: Duration = Duration::from_mins(1);
 /// How often a leader stores the cursors that have moved. The next leader repeats the events of this time.
 const STORE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A cursor that has passed no event is stored only after this many entries. Storing it is an entry too, so an idle
-/// cluster would never come to rest otherwise.
+/// If a cursor moves only over entries without events for its webhook, it is stored only after this many entries.
+/// Storing a cursor is itself an entry, which moves the cursor again, so an idle cluster would write for ever.
 const IDLE_ENTRIES_MAX: u64 = 100;
 
 /// The service that delivers to all webhooks.
 pub struct Webhooks {
     context: Arc<NodeContext>,
     source: Arc<EventSource>,
+    /// Reads and writes the cursors in the Raft log.
     leader_metadata: LeaderMetadata,
     /// The configured webhooks.
     settings: watch::Sender<Vec<Configured>>,
@@ -56,7 +57,7 @@ pub struct Webhooks {
 #[derive(Clone, PartialEq)]
 struct Configured {
     settings: WebhookSettings,
-    /// The last event id at the time when this node learned of the webhook. One without a cursor begins there.
+    /// The last event id at the time when this node learned of the webhook. A webhook without a cursor begins there.
     first_id: u64,
 }
 
@@ -88,26 +89,27 @@ impl Webhooks {
 
     /// Replaces the list of webhooks.
     pub fn set(&self, all: &[WebhookSettings]) {
-        self.settings.send_modify(|known| {
+        self.settings.send_modify(|configured| {
             let with_first_id = |settings: &WebhookSettings| {
-                let before = known.iter().find(|before| before.settings.url == settings.url);
+                let previous =
+                    configured.iter().find(|previous| previous.settings.url == settings.url);
                 Configured {
                     settings: settings.clone(),
-                    first_id: before
-                        .map_or_else(|| self.source.last_id(), |before| before.first_id),
+                    first_id: previous
+                        .map_or_else(|| self.source.last_id(), |previous| previous.first_id),
                 }
             };
-            *known = all.iter().map(with_first_id).collect();
+            *configured = all.iter().map(with_first_id).collect();
         });
     }
 
     pub fn status(&self) -> Vec<WebhookStatus> {
-        let one = |(url, progress): (&String, &Progress)| WebhookStatus {
+        let describe = |(url, progress): (&String, &Progress)| WebhookStatus {
             url: without_tokens(url),
             behind_ms: progress.trying_since.map_or(0, |since| since.elapsed().as_millis() as u64),
             failure: progress.failure.clone(),
         };
-        self.progress.lock().iter().map(one).collect()
+        self.progress.lock().iter().map(describe).collect()
     }
 
     /// Delivers while this node leads, and begins again whenever the settings or the leadership change. Runs until the
@@ -118,18 +120,23 @@ impl Webhooks {
         let mut term = 0;
         loop {
             self.progress.lock().clear();
-            let all = settings.borrow().clone();
-            let now = *leadership.borrow();
-            if std::mem::replace(&mut term, now.term) != now.term {
+            let configured = settings.borrow().clone();
+            let current = *leadership.borrow();
+            // Cursors that were not stored in an earlier term are dropped. The log says where this term continues.
+            if term != current.term {
+                term = current.term;
                 self.moved.lock().clear();
             }
-            let deliveries =
-                all.iter().map(|one| self.deliver(&engine, &one.settings, now.term, one.first_id));
-            let lead = join(join_all(deliveries), self.store_cursors(now.term));
+            let deliveries = configured.iter().map(|webhook| {
+                self.deliver(&engine, &webhook.settings, current.term, webhook.first_id)
+            });
+            let lead = join(join_all(deliveries), self.store_cursors(current.term));
+            // `lead` runs only while this node is a working leader (`ready`), and never ends by itself. A change drops
+            // it, which cancels all deliveries. The two channels fail only when the node stops.
             let goes_on = tokio::select! {
-                _ = lead, if now.ready && !all.is_empty() => false,
-                changed = settings.wait_for(|new| *new != all) => changed.is_ok(),
-                changed = leadership.wait_for(|new| *new != now) => changed.is_ok(),
+                _ = lead, if current.ready && !configured.is_empty() => false,
+                changed = settings.wait_for(|new| *new != configured) => changed.is_ok(),
+                changed = leadership.wait_for(|new| *new != current) => changed.is_ok(),
             };
             if !goes_on {
                 return;
@@ -137,18 +144,19 @@ impl Webhooks {
         }
     }
 
-    /// Delivers events to one webhook, until this future is dropped. `new` is its cursor if it has none yet.
+    /// Delivers events to one webhook, until this future is dropped. `first_id` is its cursor if it has none yet.
     async fn deliver(
         &self,
         engine: &Arc<dyn Engine>,
         settings: &WebhookSettings,
         term: u64,
-        new: u64,
+        first_id: u64,
     ) {
         let WebhookSettings { url, databases, types, .. } = settings;
-        let mut noted = self.retry(url, || self.resume(url, term, new)).await;
+        let mut last_recorded_id = self.retry(url, || self.resume(url, term, first_id)).await;
         let filter = EventFilter { databases: databases.clone(), types: types.clone() };
-        let mut batches = subscribe(&self.source, engine, EventStart::AfterId(noted), filter).await;
+        let mut batches =
+            subscribe(&self.source, engine, EventStart::AfterId(last_recorded_id), filter).await;
         let webhook = Webhook::new(&self.context.config.cluster, settings);
         while let Some(batch) = batches.next().await {
             let events: Arc<[Event]> = batch.events.into();
@@ -156,22 +164,32 @@ impl Webhooks {
             while sent < events.len() {
                 sent += self.retry(url, || post(webhook.clone(), Arc::clone(&events), sent)).await;
             }
-            let is_worth_storing = |id: &u64| sent > 0 || id.abs_diff(noted) > IDLE_ENTRIES_MAX;
+            // The new cursor goes into `moved`, from which `store_cursors` writes it into the log.
+            let is_worth_storing =
+                |id: &u64| sent > 0 || id.abs_diff(last_recorded_id) > IDLE_ENTRIES_MAX;
             if let Some(id) = batch.cursor.filter(is_worth_storing) {
                 self.moved.lock().insert(url.clone(), id);
-                noted = id;
+                last_recorded_id = id;
             }
         }
     }
 
-    /// Returns the id after which a webhook continues, which is `new` if it has no cursor yet. The cursor is stored
-    /// when this returns, so no later leader treats the webhook as new and skips events.
-    async fn resume(&self, url: &str, term: u64, new: u64) -> Result<u64, LeaderMetadataError> {
+    /// Returns the id after which a webhook continues. A webhook without a cursor gets `first_id`, which is stored in the
+    /// log before this returns. Otherwise a later leader would treat the webhook as new too, and skip events.
+    async fn resume(
+        &self,
+        url: &str,
+        term: u64,
+        first_id: u64,
+    ) -> Result<u64, LeaderMetadataError> {
         let moved = self.moved.lock().get(url).copied();
         if let Some(id) = moved.or(self.leader_metadata.cursor(url).await?) {
             return Ok(id);
         }
-        self.leader_metadata.move_cursors(term, [(url.to_owned(), new)].into()).await.map(|()| new)
+        self.leader_metadata
+            .move_cursors(term, [(url.to_owned(), first_id)].into())
+            .await
+            .map(|()| first_id)
     }
 
     /// Writes the cursors that have moved into the log, at intervals, for as long as this node leads.
@@ -182,6 +200,7 @@ impl Webhooks {
             if !moved.is_empty()
                 && self.leader_metadata.move_cursors(term, moved.clone()).await.is_ok()
             {
+                // A cursor that has moved again meanwhile stays for the next round.
                 self.moved.lock().retain(|url, id| moved.get(url) != Some(id));
             }
         }
@@ -194,25 +213,25 @@ impl Webhooks {
         step: impl Fn() -> F,
     ) -> T {
         // Updates the progress, and returns whether the previous attempt had failed.
-        let note = |trying_since, failure| {
-            let before =
+        let record_attempt = |trying_since, failure| {
+            let previous =
                 self.progress.lock().insert(url.to_owned(), Progress { trying_since, failure });
-            before.is_some_and(|before| before.failure.is_some())
+            previous.is_some_and(|previous| previous.failure.is_some())
         };
         let since = Some(Instant::now());
         let mut backoff = Backoff::new(RETRY_DELAY_MIN, RETRY_DELAY_MAX);
-        note(since, None);
+        record_attempt(since, None);
         loop {
             match step().await {
                 Ok(value) => {
-                    if note(None, None) {
+                    if record_attempt(None, None) {
                         tracing::info!(url = without_tokens(url), "the webhook works again");
                     }
                     return value;
                 }
                 Err(error) => {
                     let why = error.to_string();
-                    if !note(since, Some(why.clone())) {
+                    if !record_attempt(since, Some(why.clone())) {
                         tracing::warn!(
                             url = without_tokens(url),
                             why,

@@ -62,8 +62,10 @@ pub struct DiskWatch {
     /// The free space below which the disk has a fault.
     reserve_bytes: u64,
     raft: Arc<RaftNode>,
+    /// Measures how long the probes take, as Raft's own timer does for the syncs of the log.
     probe_timer: SyncTimer,
-    /// Whether the next probe has to write, because that was asked for or has failed. It is locked during a probe.
+    /// Whether the next probe has to write a file too. A self-test sets it, and it stays set until such a write has
+    /// succeeded. The lock is held during a probe, so a disk that hangs blocks only one thread.
     must_write: Arc<tokio::sync::Mutex<bool>>,
     /// The error or the lack of room that the last probe found.
     fault: Mutex<Option<String>>,
@@ -83,6 +85,7 @@ impl DiskWatch {
     pub(super) fn new(context: &Arc<NodeContext>) -> Self {
         Self {
             path: context.config.data_dir.join("identity"),
+            // The mount has ordinary files with the embedded engine, and not with LiteFS.
             reserve_bytes: if context.config.has_files() {
                 RESERVE_BYTES
             } else {
@@ -106,13 +109,14 @@ impl DiskWatch {
             && self.is_busy.load(Ordering::Relaxed)
             && Duration::from_millis(condition.sync_ms) < BUSY_SYNC_TIME_MAX;
         if is_excused {
+            // This replaces the fault "slow" by what the last probe has found, which is usually nothing.
             condition.fault.clone_from(&self.fault.lock());
         }
         condition
     }
 
-    /// Returns the condition, whatever causes a slowness. Programs use the disk through the mount, so a stuck mount
-    /// counts as a fault of the disk.
+    /// Like [`Self::condition`], but a slow disk always has a fault, even a busy one. Programs use the disk through the
+    /// mount, so a stuck mount counts as a fault of the disk.
     fn measured(&self) -> DiskCondition {
         let latency = self.probe_timer.latency().max(self.raft.sync_timer().latency());
         let sync_ms = u64::try_from(latency.as_millis()).unwrap_or(u64::MAX);
@@ -128,8 +132,8 @@ impl DiskWatch {
         condition
     }
 
-    /// Returns this node's fault, and for how long it has had one, or has had none. That time is measured between
-    /// calls, and [`super::Handover`] calls twice a second.
+    /// Returns this node's fault or `None`, and the time since a fault last appeared or ended. Such a change is noticed
+    /// only in this call, which the task that gives up the leadership ([`super::Handover`]) makes twice a second.
     pub fn steady_fault(&self) -> (Option<String>, Duration) {
         let mut last = self.last_check.lock();
         let fault = self.condition().fault;
@@ -191,6 +195,7 @@ impl DiskWatch {
 
     /// Probes the disk, and describes a lack of space or inodes. An error means that the disk fails. This call blocks.
     fn find_fault(&self, must_write: &mut bool) -> io::Result<Option<String>> {
+        // Recent syncs of the log make a probe unnecessary.
         if self.raft.sync_timer().idle() > PROBE_INTERVAL {
             self.probe_timer.measure(|| probe(&self.path))?;
         }
@@ -271,6 +276,7 @@ fn statistics_of(path: &Path) -> Option<PathBuf> {
         let mount = above.max_by_key(|mount| mount.point.as_os_str().len())?;
         by_number(fs::metadata(mount.source).ok()?.rdev())
     };
+    // Other programs may use other partitions, so a partition is replaced by its whole device.
     let device = by_number(path.metadata().ok()?.dev()).or_else(by_source)?;
     let whole = if device.join("partition").exists() { device.parent()? } else { &device };
     Some(whole.join("stat"))
@@ -301,6 +307,8 @@ impl Traffic {
         })
     }
 
+    /// Stores a sample, and returns whether other programs have transferred more than [`BUSY_BYTES_PER_SECOND`] since
+    /// the start of the window. The newest sample that is at least [`WINDOW`] old is kept as that start.
     fn add(&mut self, now: Sample) -> bool {
         while self.samples.get(1).is_some_and(|next| now.at - next.at >= WINDOW) {
             self.samples.pop_front();

@@ -55,13 +55,16 @@ pub struct HealthExchange {
     context: Arc<NodeContext>,
     view: Arc<HealthView>,
     pub own: Arc<OwnHealth>,
+    /// Changes the settings that all nodes share.
     settings: Arc<ClusterSettings>,
     pub comparison: Comparison,
 }
 
 /// The outcome of one request for a member's health.
 struct HealthSample {
+    /// What this node keeps of the member's health.
     member: MemberHealth,
+    /// The member's facts as it has sent them. Their field `standing` is `None` if the member has not answered.
     message: NodeInfoMessage,
     /// The stamp for the next long poll. `None` if the member has not answered.
     stamp: Option<u64>,
@@ -75,7 +78,8 @@ impl HealthSample {
         Self { member, message: NodeInfoMessage::default(), stamp: None, data: None }
     }
 
-    /// `took` is the duration of the call. A response leaves an unchanged health out, which then comes from `last`.
+    /// `took` is the duration of the call. If the member's health has not changed, the response leaves it out, and it is
+    /// taken from the `last` sample.
     fn from_response(response: HealthResponse, took: Duration, last: Option<Self>) -> Self {
         let last =
             last.map(|last| Health { message: last.message, condition: last.member.condition });
@@ -88,6 +92,7 @@ impl HealthSample {
             return Self::unanswered(NoCondition::NoAnswer);
         };
         let mut disk = message.standing.as_ref().map(|standing| standing.disk.clone());
+        // The sync time changes constantly, so each response has it beside the health.
         if let Some(disk) = &mut disk {
             disk.sync_ms = response.sync_ms;
         }
@@ -122,6 +127,7 @@ impl HealthExchange {
         context.tasks.spawn(async move {
             let mut followed = BTreeSet::new();
             loop {
+                // `insert` is true only for a member that has no task yet.
                 for node in
                     this.context.peers.others().into_iter().filter(|node| followed.insert(*node))
                 {
@@ -147,6 +153,7 @@ impl HealthExchange {
         }
     }
 
+    /// Sends one long poll after the other to a connected member. This never returns.
     async fn follow_connection(&self, node: NodeId) {
         let mut last: Option<HealthSample> = None;
         loop {
@@ -187,10 +194,12 @@ impl HealthExchange {
     /// Records a sample, and acts on it.
     async fn apply_sample(&self, node: NodeId, sample: &HealthSample) {
         self.view.note(node, sample.member.clone(), sample.message.standing.clone());
+        // The member's free space may have changed, and with it how large the cluster's files may grow.
         self.own.limit_files();
         let is_stalled = sample.member.disk.as_ref().is_some_and(DiskCondition::is_stalled);
         if is_stalled && !self.view.disk.condition().is_slow() {
-            // The member still answers, but it can finish no transaction, and so would never return its write locks.
+            // The member still answers, but it can finish no transaction, and so would never return its write locks. If
+            // this node's own disk is slow too, they are left alone.
             self.context.arbiter.node_lost(node);
         }
         self.update_return_time(node, &sample.message);
@@ -241,9 +250,10 @@ impl HealthExchange {
     ) -> Option<StopCheck> {
         let conditions = self.ask_all(HealthRequest::Exercise).await;
         let status = engine.status();
-        let member = status.members.iter().find(|one| one.name.eq_ignore_ascii_case(name));
+        let member = status.members.iter().find(|member| member.name.eq_ignore_ascii_case(name));
         // Unless this node is ready and the voters are stable, its lists of members and applications may be out of
         // date.
+        // `doubt` then says why, and the stop is refused for that reason alone.
         let doubt = match conditions.ready(&status.name) {
             Err(why) => Some(why),
             Ok(_) if self.context.raft.membership().borrow().joint => {
@@ -272,7 +282,7 @@ impl HealthExchange {
         };
         let known = self.context.peers.known();
         let asked: Vec<_> =
-            known.members.iter().map(|(id, one)| ask(*id, one.name.clone())).collect();
+            known.members.iter().map(|(id, member)| ask(*id, member.name.clone())).collect();
         Conditions(join_all(asked).await.into_iter().collect())
     }
 }
@@ -318,13 +328,14 @@ impl Comparison {
     /// difference appears or ends. Nothing changes if this node has no digest for that entry.
     pub(super) async fn compare(&self, node: NodeId, theirs: Fingerprint) {
         let mut applied = self.context.raft.applied();
+        // Wait briefly until this node has applied the member's entry. After a timeout, `agrees_with` returns `None`.
         let reached =
-            applied.wait_for(|ours| ours.is_some_and(|it| it.index >= theirs.entry.index));
+            applied.wait_for(|ours| ours.is_some_and(|entry| entry.index >= theirs.entry.index));
         let _in_time = timeout(CATCH_UP_TIMEOUT, reached).await.is_ok();
         let Some(agrees) = self.context.raft.agrees_with(theirs) else { return };
-        let found = if agrees { None } else { Some(self.describe(node).await) };
-        if self.view.note_difference(node, found.clone()) {
-            if let Some(difference) = found {
+        let difference = if agrees { None } else { Some(self.describe(node).await) };
+        if self.view.note_difference(node, difference.clone()) {
+            if let Some(difference) = difference {
                 tracing::error!("{difference}");
             } else {
                 tracing::info!(

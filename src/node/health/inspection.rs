@@ -33,9 +33,10 @@ use litefs_py_supervision::failing_jobs;
 const INSPECT_INTERVAL: Duration = Duration::from_secs(5);
 
 /// How long a single event, such as a damaged page, stays a problem. That is long enough for a notification.
-const AFTERMATH: Duration = Duration::from_mins(1);
+const EVENT_PROBLEM_TIME: Duration = Duration::from_mins(1);
 
-/// A disk is low with a tenth of its size above the node's reserve, or with this much if that is less.
+/// A disk counts as low when its free space is less than the node's reserve plus a margin. The margin is a tenth of the
+/// disk's size, but at most this much.
 const DISK_MARGIN_BYTES_MAX: u64 = 4 << 30;
 
 /// How long before its expiry a certificate is reported, unless the cluster renews it.
@@ -48,25 +49,28 @@ const WAL_BYTES_MAX: u64 = 1_000_000_000;
 const ELECTIONS_MAX: usize = 5;
 const ELECTIONS_PERIOD: Duration = Duration::from_mins(15);
 
-/// Commits are reported as slow if, in this many of the last minute's intervals between inspections, more than one in a
-/// hundred took over a second. One election does not cause that.
+/// Commits are reported as slow if this many of the last minute's intervals between inspections were slow (see
+/// [`are_slow`]). A single election affects fewer intervals.
 const SLOW_INTERVALS_MIN: usize = 4;
 
 /// A webhook may be behind for this long.
 const WEBHOOK_DELAY_MAX: Duration = Duration::from_mins(1);
 
-/// How old the last test restore that has passed may be, unless `backup.drill_interval` is over half of that.
+/// A backup target is reported if no test restore has passed for this long, or for twice `backup.drill_interval` if
+/// that is longer.
 const PROOF_AGE_MAX: Duration = Duration::from_hours(48);
 
 /// Inspects this node at intervals, and keeps the findings.
 pub struct Inspector {
     config: Arc<RuntimeConfig>,
     certificates: Arc<Certificates>,
+    /// Says whether the cluster has a CA of its own.
     raft: Arc<RaftNode>,
+    /// Checks the databases' pages, and knows the damaged ones that it could not repair.
     scrubber: Scrubber,
     /// The metrics of the last minute, oldest first. With this lock, a disk that hangs blocks only one thread.
     samples: Arc<tokio::sync::Mutex<VecDeque<MetricsSample>>>,
-    found: Mutex<Vec<Problem>>,
+    findings: Mutex<Vec<Problem>>,
 }
 
 /// The node's metrics at one inspection.
@@ -91,13 +95,13 @@ impl Inspector {
                 VecDeque::from([MetricsSample { at: Instant::now(), metrics: Metrics::default() }])
                     .into(),
             ),
-            found: Mutex::default(),
+            findings: Mutex::default(),
         })
     }
 
     /// What the last inspection has found.
     pub fn problems(&self) -> Vec<Problem> {
-        self.found.lock().clone()
+        self.findings.lock().clone()
     }
 
     /// Inspects at intervals, until the node stops.
@@ -115,11 +119,11 @@ impl Inspector {
         let this = Arc::clone(self);
         let inspect = move || {
             samples.push_back(MetricsSample { at: Instant::now(), metrics: engine.metrics() });
-            while samples.get(1).is_some_and(|sample| sample.at.elapsed() > AFTERMATH) {
+            while samples.get(1).is_some_and(|sample| sample.at.elapsed() > EVENT_PROBLEM_TIME) {
                 samples.pop_front();
             }
             let samples: Vec<_> = samples.iter().map(|sample| &sample.metrics).collect();
-            *this.found.lock() = this.find(&*engine, &samples, set_aside);
+            *this.findings.lock() = this.find(&*engine, &samples, set_aside);
         };
         // It fails only when the node stops.
         let _ = tokio::task::spawn_blocking(inspect).await;
@@ -130,14 +134,17 @@ impl Inspector {
     fn find(&self, engine: &dyn Engine, samples: &[&Metrics], set_aside: usize) -> Vec<Problem> {
         let (config, status, now_ms) = (self.config.running(), engine.status(), signed_unix_ms());
         let name = &status.name;
-        let mut found = setup::problems(&config, &status);
-        found.extend(self.expiring_certificates(name));
+        // What the node's next start would lack, and what expires.
+        let mut findings = setup::problems(&config, &status);
+        findings.extend(self.expiring_certificates(name));
         let mut add =
-            |kind, what: String| found.push(Problem::new(kind, name, format!("{name}: {what}")));
+            |kind, what: String| findings.push(Problem::new(kind, name, format!("{name}: {what}")));
+        // Background jobs and resources.
         for what in failing_jobs() {
             add(Kind::JobFailing, what);
         }
-        if let Some(disk) = samples.last().and_then(|it| it.machine.disk).filter(|it| is_low(*it)) {
+        let disk = samples.last().and_then(|metrics| metrics.machine.disk);
+        if let Some(disk) = disk.filter(|disk| is_low(*disk)) {
             // The text has the threshold and not the free space, which would change this node's health at each
             // inspection.
             add(Kind::DiskLow, format!("its disk has less than {} free", size(low_bytes(disk))));
@@ -148,8 +155,10 @@ impl Inspector {
                 format!("over 80% of its {limit} file descriptors are in use"),
             );
         }
+        // The databases.
         let databases = engine.databases().unwrap_or_default();
-        if let Some(database) = databases.iter().find(|it| it.wal_bytes > WAL_BYTES_MAX) {
+        if let Some(database) = databases.iter().find(|database| database.wal_bytes > WAL_BYTES_MAX)
+        {
             add(Kind::WalGrowing, format!("the WAL of {} has grown beyond 1 GB", database.name));
         }
         if set_aside > 0 {
@@ -165,35 +174,45 @@ impl Inspector {
         {
             add(Kind::PagesDamaged, "its disk has changed pages of a database".to_owned());
         }
-        let is_slow =
-            |[one, next]: &&[&Metrics; 2]| are_slow(&one.commit_latency, &next.commit_latency);
+        // The commits of the last minute.
+        let is_slow = |[earlier, later]: &&[&Metrics; 2]| {
+            are_slow(&earlier.commit_latency, &later.commit_latency)
+        };
         if samples.array_windows().filter(is_slow).count() >= SLOW_INTERVALS_MIN {
             add(
                 Kind::CommitsSlow,
                 "more than one commit in a hundred takes over a second".to_owned(),
             );
         }
-        if status.indeterminate.last().is_some_and(|it| age(it.answered_ms, now_ms) < AFTERMATH) {
+        if status
+            .indeterminate
+            .last()
+            .is_some_and(|commit| age(commit.answered_ms, now_ms) < EVENT_PROBLEM_TIME)
+        {
             add(
                 Kind::CommitsInDoubt,
                 "a COMMIT got an error while its outcome was open".to_owned(),
             );
         }
-        found.extend(failing_webhooks(&status));
+        findings.extend(failing_webhooks(&status));
+        // Only the leader reports on the cluster as a whole.
         if status.role == Role::Primary {
-            found.extend(unstable_leader(&engine.history(), now_ms));
+            findings.extend(unstable_leader(&engine.history(), now_ms));
             let interval = config.backup.drill_interval;
             if !interval.is_zero() && !databases.is_empty() {
-                found.extend(status.backups.iter().filter_map(|it| unproven(it, interval, now_ms)));
+                findings.extend(
+                    status.backups.iter().filter_map(|target| unproven(target, interval, now_ms)),
+                );
             }
         }
-        found
+        findings
     }
 
     /// Reports the certificates that the node uses, which need not be those in its files, if they expire soon or have
     /// expired.
     fn expiring_certificates(&self, name: &str) -> impl Iterator<Item = Problem> {
-        // If the cluster has its own CA, the node renews its certificate when a third of the time is left.
+        // If the cluster has its own CA, the node renews its certificate when a third of the time is left. So only a
+        // sixth left means that the renewal fails.
         let is_renewed = self.raft.state().registry().authority().is_some();
         let own_notice =
             if is_renewed { self.certificates.validity() / 6 } else { CERTIFICATE_NOTICE };
@@ -262,16 +281,19 @@ fn failing_webhooks(status: &Status) -> impl Iterator<Item = Problem> {
 
 /// Reports too many elections after faults. The problem ends when a leader has stayed for a minute.
 fn unstable_leader(changes: &[LeaderChange], now_ms: i64) -> Option<Problem> {
-    let ages = changes.iter().filter(|it| it.cause.is_fault()).map(|it| age(it.since_ms, now_ms));
+    let ages = changes
+        .iter()
+        .filter(|change| change.cause.is_fault())
+        .map(|change| age(change.since_ms, now_ms));
     let ages: Vec<_> = ages.filter(|age| *age < ELECTIONS_PERIOD).collect();
-    (ages.len() > ELECTIONS_MAX && ages.iter().any(|age| *age < AFTERMATH)).then(|| {
+    (ages.len() > ELECTIONS_MAX && ages.iter().any(|age| *age < EVENT_PROBLEM_TIME)).then(|| {
         let text = format!("the leader has been lost {} times in 15 minutes", ages.len());
         Problem::new(Kind::LeaderUnstable, "", text)
     })
 }
 
-/// Reports a backup target that has not passed a test restore for too long. One that hangs reports no failure by
-/// itself.
+/// Reports a backup target that has not passed a test restore for too long. This catches a test restore that hangs.
+/// One that has failed is reported elsewhere.
 fn unproven(target: &BackupStatus, interval: Duration, now_ms: i64) -> Option<Problem> {
     let age_max = interval.saturating_mul(2).max(PROOF_AGE_MAX);
     (target.drill_failure.is_none() && age(target.proven_ms?, now_ms) > age_max).then(|| {

@@ -2,8 +2,7 @@
 //!
 //! Each node long-polls each other one with a [`HealthCall`]. A member's [`Health`] has two halves: the [`NodeInfo`],
 //! which it knows without waiting for its disk, and the [`Condition`], which it has to measure. The *stamp* is a hash
-//! of both, with which a poll says what it knows already. The *tree* is the internal database that stores the ordinary
-//! files.
+//! of both. A poll sends the stamp of the last answer, and the member holds the poll until its stamp is another.
 
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hasher};
@@ -49,8 +48,9 @@ pub struct HealthResponse {
     pub held_ms: u64,
     /// How long a sync of its disk takes.
     pub sync_ms: u64,
-    /// The time by its clock, and by that of a witness that votes.
+    /// The time by the node's clock, in milliseconds since 1970.
     pub unix_ms: i64,
+    /// The time by the clock of the witness, if the cluster has one that votes. That is the third voter of two nodes.
     pub witness_unix_ms: Option<i64>,
     /// Its last log entry, with a digest of its databases at that entry.
     pub data: Fingerprint,
@@ -89,7 +89,7 @@ calls! {
 /// The envelope in which a [`NodeInfo`] is sent.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct NodeInfoMessage {
-    /// `None` if the node only asks, or has not answered.
+    /// The sender's facts. `None` if the node only asks, or has not answered.
     pub standing: Option<NodeInfo>,
     /// This is always empty, and is sent only because release 0.5.0 requires the field.
     #[serde(default)]
@@ -113,8 +113,9 @@ pub struct NodeInfo {
 /// Whether a next daemon can resume the node's applications when this one ends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RestartSupport {
-    /// The node has no fd store.
+    /// The node cannot keep its mount open between two daemons, because it has no file descriptor store of systemd.
     Impossible,
+    /// A next daemon could resume them, but none is announced.
     Possible,
     /// The daemon is restarting now.
     Announced,
@@ -123,7 +124,8 @@ pub enum RestartSupport {
 /// How much room a node's disk has for ordinary files.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub struct Capacity {
-    /// The tree may grow to this size before the node's disk is down to its reserve.
+    /// The internal database that stores the ordinary files (the *tree*) may grow to this size, before the node's disk is
+    /// down to the reserve that it keeps free.
     pub tree_bytes_max: u64,
     /// Something other than files has used up most of the reserve.
     pub is_exhausted: bool,

@@ -51,11 +51,15 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(4);
 /// Collects this node's health from all its parts.
 pub struct OwnHealth {
     context: Arc<NodeContext>,
+    /// The last known health of all members, where this node's own is stored too.
     view: Arc<HealthView>,
     config: Arc<RuntimeConfig>,
     applications: Arc<ApplicationService>,
+    /// Checks whether this node could use the backup's targets if it became the leader.
     targets: Arc<TargetWatch>,
+    /// Looks for resources that run out, and for other problems that the status does not show.
     inspector: Arc<Inspector>,
+    /// Sends notifications, and knows which of them fail.
     notifier: Arc<Notifier>,
     /// The engine, which is set by [`Self::start`]. The other nodes can ask before that.
     engine: OnceLock<Weak<dyn Engine>>,
@@ -105,6 +109,7 @@ impl OwnHealth {
         context.tasks.spawn(async move {
             loop {
                 let condition = this.measure().await;
+                // The disk and the round trip stay `None`. The view adds this node's disk when it is read.
                 let health = MemberHealth {
                     condition,
                     clock: Some(Clock::at(signed_unix_ms())),
@@ -122,6 +127,7 @@ impl OwnHealth {
         self.engine.get()?.upgrade()
     }
 
+    /// Makes this node's health say that its daemon is restarting now.
     pub(super) fn begin_restart(&self) {
         *self.restart.lock() = RestartSupport::Announced;
     }
@@ -131,15 +137,16 @@ impl OwnHealth {
     /// A long poll is held until the stamp, a hash of the health, differs from the one in the request.
     pub async fn answer(self: &Arc<Self>, request: HealthRequest) -> HealthResponse {
         let began = Instant::now();
-        let seen = if let HealthRequest::Change(stamp) = request { Some(stamp) } else { None };
+        let callers_stamp =
+            if let HealthRequest::Change(stamp) = request { Some(stamp) } else { None };
         loop {
             let condition = self.condition(request == HealthRequest::Exercise).await;
             let health = Health { message: self.message(), condition };
             let stamp = health.stamp();
-            let is_news = seen != Some(stamp);
-            if is_news || began.elapsed() >= HOLD_TIME {
+            let has_changed = callers_stamp != Some(stamp);
+            if has_changed || began.elapsed() >= HOLD_TIME {
                 return HealthResponse {
-                    health: is_news.then_some(health),
+                    health: has_changed.then_some(health),
                     stamp,
                     held_ms: u64::try_from(began.elapsed().as_millis()).unwrap_or(u64::MAX),
                     sync_ms: self.view.disk.condition().sync_ms,
@@ -171,8 +178,8 @@ impl OwnHealth {
             return self.view.member(self.context.peers.own_id()).condition;
         }
         // The node does now what it will have to do when another one has stopped, so that a full disk shows before the
-        // stop. Two timeouts need no handling: a slow disk is a fault anyway, and a slow inspection leaves its last
-        // findings in place.
+        // stop. The timeouts of `_disk` and `_inspection` are ignored: a slow disk is reported as a fault anyway, and a
+        // slow inspection leaves its last findings in place.
         let engine = self.engine().ok_or(NoCondition::NoAnswer)?;
         let (barrier, witness, targets, _disk, _inspection) = tokio::join!(
             engine.barrier(BARRIER_TIMEOUT),
@@ -207,12 +214,16 @@ impl OwnHealth {
         timeout(MEASURE_TIMEOUT, measured).await.unwrap_or(Err(NoCondition::NoAnswer))
     }
 
+    /// Assembles the condition from the engine's status and the node's parts. This may wait for the disk.
     fn measure_condition(&self) -> Result<Condition, NoCondition> {
         let status = self.engine().ok_or(NoCondition::NoAnswer)?.status();
         let joining = || "it began without a log, and may not vote yet".to_owned();
-        let not_ready = (status.stuck.or(status.not_ready.into_iter().next()))
+        let not_ready = status
+            .stuck
+            .or(status.not_ready.into_iter().next())
             .or_else(|| (!self.context.raft.may_vote()).then(joining));
-        // If this node's files contradict its log, the tree cannot be read. The other members still have to learn why.
+        // If this node's databases contradict its log, the tree cannot be read. The checks that need it are then skipped
+        // instead of failing, so that the other members still get a condition that reports the contradiction.
         let files = match self.context.files.get() {
             Some(files) if !self.context.databases.has_other_history() => Some(files),
             _ => None,
@@ -222,9 +233,11 @@ impl OwnHealth {
             None => BlockStatus::default(),
         };
         let unreachable = status.members.into_iter().filter(|member| !member.reachable);
+        // Collect the problems that the node's parts report.
         let mut problems = self.applications.problems();
-        problems
-            .extend(self.context.files.get().iter().flat_map(|it| it.locks.problems(&status.name)));
+        problems.extend(
+            self.context.files.get().iter().flat_map(|files| files.locks.problems(&status.name)),
+        );
         problems.extend(self.inspector.problems());
         problems.extend(self.notifier.problems());
         problems.extend(container::problems(&status.name));
@@ -232,6 +245,7 @@ impl OwnHealth {
             let text = "lost+found on the mount has writes that did not reach their files";
             problems.push(SafetyProblem::new(ProblemKind::LostAndFound, "", text));
         }
+        // A file lists the applications that this machine's setup has not added. One that exists by now is no problem.
         for (name, why) in not_added::read(&self.context.config.data_dir) {
             if status.applications.iter().all(|known| known.name != name) {
                 let text = format!("{name}: {} has not added it: {why}", status.name);
@@ -241,9 +255,12 @@ impl OwnHealth {
         // This file says that the machine has taken its turn in a rolling upgrade.
         let claim =
             UpgradeClaim::read(&self.context.config.data_dir).map_err(NoCondition::failed)?;
+        // The status has the differences that all members have found, and this node reports only its own. One that
+        // names this node alone is between its files and its log.
         let mut data_differences = self.view.own_data_differences();
         let differences = status.data_differences.into_iter();
-        data_differences.extend(differences.filter(|one| one.nodes == [&*status.name]));
+        data_differences
+            .extend(differences.filter(|difference| difference.nodes == [&*status.name]));
         Ok(Condition {
             not_ready,
             blocks,
@@ -258,9 +275,10 @@ impl OwnHealth {
         })
     }
 
-    /// Returns `None` if the file system does not report its size.
+    /// Measures how much room the disk has for the tree. Returns `None` if the file system does not report its size.
     fn measure_room(&self, meter: &mut CapacityMeter) -> Option<Capacity> {
-        // The size comes first, so that what is applied in between counts as used twice rather than never.
+        // The tree's size is read before the free space. If the tree grows in between, the result is then too small,
+        // which is safe, and not too large.
         let tree = self.context.databases.find(&DatabaseName::tree());
         let tree_bytes = tree.map_or(0, |tree| {
             u64::from(tree.store().pages()) * u64::from(tree.store().page_size())

@@ -17,7 +17,8 @@ use crate::safety::{Conditions, MemberHealth, NoCondition};
 use litefs_py_base::engine::{ConfigDifference, DataDifference, DiskCondition};
 use litefs_py_base::{DatabaseName, NodeId};
 
-/// An older report is not used. A silent member is given up sooner, so this matters only if this node has been paused.
+/// An older report is not used. The poll of a silent member times out sooner and marks its health as unknown, so this
+/// limit matters only if this node's own process has been paused.
 const REPORT_AGE_MAX: Duration = Duration::from_secs(10);
 
 /// The last known health of all members.
@@ -36,8 +37,8 @@ struct Member {
     health: Option<(MemberHealth, Instant)>,
     /// The last information that the member has sent. It is kept while the member is away.
     info: Option<NodeInfo>,
-    /// How its data differed from this node's at the last comparison. That is kept too, or a broken connection would
-    /// hide it.
+    /// How its data differed from this node's at the last comparison. This too is kept while the member is away, because
+    /// otherwise a broken connection would hide the difference.
     difference: Option<DataDifference>,
 }
 
@@ -59,10 +60,16 @@ impl HealthView {
     }
 
     /// Records the result of a comparison with a member. Returns true if a difference has just appeared or ended.
-    pub(super) fn note_difference(&self, node: NodeId, found: Option<DataDifference>) -> bool {
+    pub(super) fn note_difference(
+        &self,
+        node: NodeId,
+        difference_now: Option<DataDifference>,
+    ) -> bool {
         let mut members = self.members.lock();
         let known = &mut members.entry(node).or_default().difference;
-        std::mem::replace(known, found).is_some() != known.is_some()
+        let had_difference = known.is_some();
+        *known = difference_now;
+        had_difference != known.is_some()
     }
 
     /// Returns a member's health. It is unknown if the member is unreachable, or has not reported lately.
@@ -90,10 +97,15 @@ impl HealthView {
     pub fn conditions(&self) -> Conditions {
         let known = self.context.peers.known();
         Conditions(
-            known.members.iter().map(|(id, one)| (one.name.clone(), self.member(*id))).collect(),
+            known
+                .members
+                .iter()
+                .map(|(id, member)| (member.name.clone(), self.member(*id)))
+                .collect(),
         )
     }
 
+    /// The room for ordinary files that a member has last reported, even if it is away now.
     pub(super) fn last_room(&self, node: NodeId) -> Option<Capacity> {
         self.members.lock().get(&node)?.info.as_ref()?.room
     }
@@ -111,8 +123,8 @@ impl HealthView {
         DataDifference::new(nodes, databases)
     }
 
-    /// The differences that this node has found itself. They include each member that has halted because its log
-    /// contradicts the leader's, since that one no longer answers.
+    /// The differences that this node has found itself. A member whose Raft log contradicts the leader's *halts*, and no
+    /// longer answers comparisons. So the leader lists each halted member as a difference too.
     pub(super) fn own_data_differences(&self) -> Vec<DataDifference> {
         let halted = self.context.raft.halted_peers();
         let difference = |node: NodeId| {
@@ -136,10 +148,11 @@ impl HealthView {
         all
     }
 
-    /// The shared settings that are not equal on the nodes that can be reached. `own` has this node's digests.
+    /// Lists the shared settings that are not equal on the nodes that can be reached, each with the nodes that deviate.
+    /// `own_digests` has a digest of this node's value for each setting.
     pub fn config_differences(
         &self,
-        own: &BTreeMap<String, String>,
+        own_digests: &BTreeMap<String, String>,
         leader: Option<NodeId>,
     ) -> Vec<ConfigDifference> {
         let known = self.context.peers.known();
@@ -148,9 +161,10 @@ impl HealthView {
         let members = self.members.lock();
         let all: Vec<_> = others
             .filter_map(|node| Some((node, &members.get(&node)?.info.as_ref()?.digests)))
-            .chain([(self.context.peers.own_id(), own)])
+            .chain([(self.context.peers.own_id(), own_digests)])
             .collect();
         let difference = |key: &String| {
+            // Group the nodes by their value of this setting.
             let mut groups = BTreeMap::<_, BTreeSet<NodeId>>::new();
             for (id, digest) in
                 all.iter().filter_map(|(id, digests)| Some((*id, digests.get(key)?)))
@@ -158,13 +172,14 @@ impl HealthView {
                 groups.entry(digest).or_default().insert(id);
             }
             let mut groups: Vec<_> = groups.into_values().collect();
-            // The usual value is that of most nodes, and else the leader's.
+            // The largest group has the usual value, and the leader's group wins a tie. That group is sorted last and
+            // removed, which leaves the nodes that deviate.
             groups
                 .sort_by_key(|ids| (ids.len(), leader.is_some_and(|leader| ids.contains(&leader))));
             groups.pop();
             let nodes: Vec<_> = groups.into_iter().flatten().map(|id| known.name_of(id)).collect();
             (!nodes.is_empty()).then(|| ConfigDifference { key: key.clone(), nodes })
         };
-        own.keys().filter_map(difference).collect()
+        own_digests.keys().filter_map(difference).collect()
     }
 }

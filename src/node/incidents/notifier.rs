@@ -1,9 +1,9 @@
 //! Notifies people of incidents, such as a lost member or a failover, and calls the heartbeat URL of an external
 //! monitor.
 //!
-//! A *receiver* is a destination of messages in the setting `notify`, such as a URL or a command. Only one of the nodes
-//! that reach each other sends. That node is normally the leader. It calls [`Notifier::notify`]
-//! about once a second, and the crate `events` decides what is due.
+//! A *receiver* is an item of the setting `notify`. Its *channel* is the way to reach it, such as a URL or a command. A
+//! *destination* is a receiver or the heartbeat URL. Among the nodes that reach each other only one sends, normally the
+//! leader. Each node calls [`Notifier::notify`] about once a second, and [`MessageScheduler`] decides what is due.
 //!
 //! The replicated history of incidents also records that a message is on its way, or has arrived, so the next sender
 //! does not repeat it. Only a node that dies between the receiver's answer and the next exchange of the history causes
@@ -66,7 +66,9 @@ impl Delivery {
     /// The name of the destination, for people.
     fn destination(&self) -> String {
         match self {
-            Self::Message(receiver, _) => receiver.channel().map_or_default(|it| it.to_string()),
+            Self::Message(receiver, _) => {
+                receiver.channel().map_or_default(|channel| channel.to_string())
+            }
             Self::Heartbeat(url) => url.to_string(),
         }
     }
@@ -74,8 +76,10 @@ impl Delivery {
     /// Returns a test delivery for each destination in the configuration.
     fn tests(config: &Config) -> Vec<Self> {
         let message = Arc::new(Message::test(&config.cluster, &config.node.name));
-        let messages =
-            config.notify.iter().map(|one| Self::Message(one.clone(), Arc::clone(&message)));
+        let messages = config
+            .notify
+            .iter()
+            .map(|receiver| Self::Message(receiver.clone(), Arc::clone(&message)));
         messages.chain(config.heartbeat.clone().map(Self::Heartbeat)).collect()
     }
 
@@ -83,7 +87,7 @@ impl Delivery {
     async fn run(self) -> Option<String> {
         let done = tokio::task::spawn_blocking(move || match &self {
             Self::Message(receiver, message) => {
-                receiver.channel().map_or(Ok(()), |it| deliver(it, message))
+                receiver.channel().map_or(Ok(()), |channel| deliver(channel, message))
             }
             Self::Heartbeat(url) => call_heartbeat(url),
         });
@@ -105,7 +109,7 @@ impl Notifier {
         })
     }
 
-    /// The ids of the receivers that are set.
+    /// The ids of the configured receivers, by which the history records who has been told.
     pub fn receivers(&self) -> Vec<String> {
         let config = self.config.running();
         config.notify.iter().filter_map(|receiver| Some(receiver.channel()?.id())).collect()
@@ -120,25 +124,30 @@ impl Notifier {
         self.failures.lock().iter().map(problem).collect()
     }
 
-    /// Begins the deliveries that are due now. `voice` is `None` if another node is the one that sends.
-    pub fn notify(self: &Arc<Self>, status: &Status, voice: Option<ReportingScope>, now_ms: i64) {
+    /// Begins the deliveries that are due now. `scope` says what this node reports on, and is `None` if another node is
+    /// the one that sends.
+    pub fn notify(self: &Arc<Self>, status: &Status, scope: Option<ReportingScope>, now_ms: i64) {
         let config = self.config.running();
-        let is_set = |name: &String| {
+        // Forget the failures that this node will not retry. `Delivery::tests` serves here to list all destinations.
+        let is_configured = |name: &String| {
             Delivery::tests(&config).iter().any(|delivery| delivery.destination() == *name)
         };
-        self.failures.lock().retain(|name, _| voice.is_some() && is_set(name));
-        let Some(voice) = voice else { return };
-        // A delivery records its success before it leaves this set, so the history is read after the set.
+        self.failures.lock().retain(|name, _| scope.is_some() && is_configured(name));
+        let Some(scope) = scope else { return };
+        // A delivery records its success in the history before it leaves `busy`. So `busy` is read first. In the other
+        // order, a delivery that ends in between would look neither recorded nor busy, and be repeated.
         let busy = self.busy.lock().clone();
         self.history.update(|list| {
             for receiver in &config.notify {
                 let Some(channel) = receiver.channel() else { continue };
                 let (id, name) = (&channel.id(), &channel.to_string());
-                let to = Recipient { id, name, after: receiver.after };
-                let topics = MessageScheduler { status, list, scope: voice, now_ms }.due(&to);
+                let recipient = Recipient { id, name, after: receiver.after };
+                // A topic is one incident about which this receiver is owed a message.
+                let topics = MessageScheduler { status, list, scope, now_ms }.due(&recipient);
                 if busy.contains(name) || topics.is_empty() {
                     continue;
                 }
+                // The attempt is recorded now, and the delivery only once it has succeeded.
                 list.merge(topics.iter().flat_map(|topic| topic.attempted(id, now_ms)));
                 let incidents = topics.iter().map(|topic| topic.summary(now_ms)).collect();
                 let delivery = Delivery::Message(
@@ -152,7 +161,7 @@ impl Notifier {
             if let Some(url) = &config.heartbeat
                 && let name = url.to_string()
                 && !busy.contains(&name)
-                && (MessageScheduler { status, list, scope: voice, now_ms }).allows_heartbeat(&name)
+                && (MessageScheduler { status, list, scope, now_ms }).allows_heartbeat(&name)
             {
                 self.begin(Delivery::Heartbeat(url.clone()), Vec::new(), HEARTBEAT_INTERVAL);
             }
@@ -213,12 +222,12 @@ impl Notifier {
 
     /// Sends a test message to each of this node's destinations.
     pub async fn test(&self) -> Vec<TestDelivery> {
-        let one = async |delivery: Delivery| TestDelivery {
+        let send_test = async |delivery: Delivery| TestDelivery {
             node: self.context.config.node.name.clone(),
             receiver: Some(delivery.destination()),
             is_command: matches!(&delivery, Delivery::Message(receiver, _) if receiver.command.is_some()),
             failure: delivery.run().await,
         };
-        join_all(Delivery::tests(&self.config.running()).into_iter().map(one)).await
+        join_all(Delivery::tests(&self.config.running()).into_iter().map(send_test)).await
     }
 }

@@ -2,8 +2,8 @@
 //!
 //! The history has to work without a quorum, so it is not in the Raft log. Each node stores a copy, and
 //! [`IncidentGossip`] sends it to the others, which merge it into theirs. Every node records the changes of
-//! applications, as it applies them from the log. Problems are found by polling the status, but only one of the nodes
-//! that reach each other records them and sends notifications. Its [`ReportingScope`] says on what.
+//! applications, as it applies them from the log. Problems are found by polling the status. Among the nodes that reach
+//! each other only one records problems and sends notifications (see [`IncidentService::reporting_scope`]).
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -48,8 +48,9 @@ pub struct IncidentService {
     health: Arc<HealthView>,
     pub history: Arc<History>,
     pub notifier: Arc<Notifier>,
-    exchange: IncidentGossip,
+    gossip: IncidentGossip,
     activity: Arc<Activity>,
+    /// Set once this node has recorded its own planned stop. It then records no more problems.
     stop_announced: AtomicBool,
 }
 
@@ -66,16 +67,13 @@ impl IncidentService {
             context: Arc::clone(context),
             health: Arc::clone(health),
             notifier: Notifier::new(context, config),
-            exchange: IncidentGossip {
-                peers: context.peers.clone(),
-                history: Arc::clone(&history),
-            },
+            gossip: IncidentGossip { peers: context.peers.clone(), history: Arc::clone(&history) },
             history: Arc::clone(&history),
             activity: Activity::open(context.config.data_dir.join("last-active")),
             stop_announced: AtomicBool::new(false),
         });
         context.tasks.spawn(Arc::clone(&service.activity).store());
-        context.tasks.spawn(service.exchange.clone().run(context.tasks.clone()));
+        context.tasks.spawn(service.gossip.clone().run(context.tasks.clone()));
         let changes = recorder.application_changes.subscribe();
         context.tasks.spawn(Arc::clone(&service).follow_applications(changes));
         let mut news = history.news();
@@ -97,7 +95,7 @@ impl IncidentService {
             let Ok(status) = tokio::task::spawn_blocking(move || engine.status()).await else {
                 return;
             };
-            let (voice, now_ms) = (self.voice(&status), signed_unix_ms());
+            let (reporting_scope, now_ms) = (self.reporting_scope(&status), signed_unix_ms());
             let receivers = self.notifier.receivers();
             self.activity.observe(&status);
             let goes_on = self.history.update(|list| {
@@ -105,26 +103,30 @@ impl IncidentService {
                 if self.stop_announced.load(Ordering::SeqCst) {
                     return false;
                 }
-                end_stops(list, &status, voice, now_ms);
-                if voice == Some(ReportingScope::Cluster) {
+                // End the incidents that are over, and then record the problems of this status.
+                end_stops(list, &status, reporting_scope, now_ms);
+                if reporting_scope == Some(ReportingScope::Cluster) {
                     end_outages(list, &status, now_ms);
                 }
-                observer.observe(&status, voice, now_ms, &receivers, list);
+                observer.observe(&status, reporting_scope, now_ms, &receivers, list);
                 true
             });
             if !goes_on {
                 return;
             }
-            self.notifier.notify(&status, voice, now_ms);
+            self.notifier.notify(&status, reporting_scope, now_ms);
+            // Wait for the interval, or until a connection changes. Further changes that are queued by then are dropped,
+            // because the next status covers them.
             let _either = timeout(OBSERVE_INTERVAL, connections.recv()).await;
             connections = connections.resubscribe();
         }
     }
 
-    /// Decides whether this node is the one that records problems and notifies. With a quorum, that is the leader.
-    /// Without one, it is the node with the lowest id among those that reach each other, unless one of them is ready,
-    /// and so has a leader. Otherwise a node that is cut off would report its stale view.
-    fn voice(&self, status: &Status) -> Option<ReportingScope> {
+    /// Returns what this node reports on, or `None` if another node is the one that records problems and notifies.
+    ///
+    /// With a quorum, the leader reports. Without one, this node leaves it to any member that it reaches and that has a
+    /// lower id or is ready. A ready member has a leader, so only this node is cut off, and its view is stale.
+    fn reporting_scope(&self, status: &Status) -> Option<ReportingScope> {
         if status.quorum.ok {
             return self.context.membership.leads().then_some(ReportingScope::Cluster);
         }
@@ -157,7 +159,8 @@ impl IncidentService {
             let receivers = self.notifier.receivers();
             self.history.update(|list| {
                 let incidents = instances.apply((&before, &after), &entry, list);
-                // An entry that is replayed at a start has happened at another time, so it is not recorded.
+                // While a starting node replays its log, the changes are old and would get the wrong time. They only update
+                // `instances`, and are not recorded.
                 if !self.context.databases.is_catching_up() {
                     list.merge(incidents.into_iter().map(|entry| entry.for_receivers(&receivers)));
                 }
@@ -177,7 +180,7 @@ impl IncidentService {
             &self.context.config.node.name,
         );
         self.history.update(|list| list.begin(stop));
-        let announced = async { tokio::join!(self.history.save(), self.exchange.inform_all()) };
+        let announced = async { tokio::join!(self.history.save(), self.gossip.inform_all()) };
         // If the note is lost, the operator gets a needless message.
         let _ = timeout(ANNOUNCEMENT_TIMEOUT, announced).await;
     }
@@ -202,13 +205,19 @@ impl IncidentService {
 }
 
 /// Ends the incident of each planned stop whose node runs again, or is no longer a member.
-fn end_stops(list: &mut IncidentList, status: &Status, voice: Option<ReportingScope>, now_ms: i64) {
+fn end_stops(
+    list: &mut IncidentList,
+    status: &Status,
+    reporting_scope: Option<ReportingScope>,
+    now_ms: i64,
+) {
     let is_removed = |name: &String| {
-        voice == Some(ReportingScope::Cluster)
+        reporting_scope == Some(ReportingScope::Cluster)
             && status.members.iter().all(|member| member.name != *name)
     };
-    let stops =
-        list.incidents().filter(|one| one.kind == IncidentKind::MemberStopped && one.is_open());
+    let stops = list
+        .incidents()
+        .filter(|incident| incident.kind == IncidentKind::MemberStopped && incident.is_open());
     let ended = stops
         .map(|stop| stop.subject.clone())
         .filter(|name| *name == status.name || is_removed(name));
@@ -246,6 +255,7 @@ impl IncidentGossip {
         }
     }
 
+    /// Sends the incidents to one member, and again after each change of them or of the connection.
     async fn keep_informed(self, node: NodeId) {
         let mut connections = self.peers.events();
         let mut news = self.history.news();
@@ -266,10 +276,12 @@ impl IncidentGossip {
         join_all(self.peers.others().into_iter().map(|node| self.inform(node))).await;
     }
 
+    /// Sends all incidents to a member. One that is not connected is skipped without an error.
     async fn inform(&self, node: NodeId) -> Result<(), CallError> {
         if !self.peers.is_up(node) {
             return Ok(());
         }
+        // `update` serves only to read the list under its lock.
         let entries = self.history.update(|list| list.entries().to_vec());
         IncidentsCall::call(&self.peers, node, &entries, ANSWER_TIMEOUT).await
     }
@@ -300,11 +312,13 @@ impl Activity {
         i64::try_from(last.duration_since(UNIX_EPOCH).ok()?.as_millis()).ok()
     }
 
-    /// Notes whether an application runs here now. After a start, the log still names this node as an application's
-    /// machine, so its guard, the process that supervises it, has to confirm that.
+    /// Notes whether an application runs here now. After a reboot, the log may still name this node as an application's
+    /// machine although nothing runs. So the application's supervisor must also report that it works steadily under the
+    /// current permission to run, which the epoch identifies.
     pub fn observe(&self, status: &Status) {
         let is_active = status.applications.iter().any(|application| {
-            let steady_epoch = application.active_findings().and_then(|it| it.steady_epoch);
+            let steady_epoch =
+                application.active_findings().and_then(|findings| findings.steady_epoch);
             application.node.as_ref() == Some(&status.name) && steady_epoch == application.epoch
         });
         self.is_active.store(is_active, Ordering::Relaxed);

@@ -1,13 +1,18 @@
 //! Lists the cluster's problems, from this node's status and the *condition* that each member reports of itself.
 //!
 //! The cluster is *safe* if it would survive the loss of any one machine, and has a current backup. Each problem has a
-//! level, and the worst one is the cluster's. The engine calls [`complete`] for every status. There is one function for
-//! each area: the quorum, the files, the applications and the backup.
+//! level (`Unknown`, `AtRisk` or `Failing`), and the worst one is the cluster's. A problem's kind gives it a default
+//! level and advice, which `with_level` and `with_next_step` replace. The second argument of `Problem::new` is what the
+//! problem is about, and is empty for the whole cluster.
 //!
-//! *Blocks* hold the content of large files, and each member needs its own copy. A member is *unfit* if its disk or
-//! mount has a fault. A *witness* is a third voter without data. An application's *guard* is the process that
-//! supervises it on one machine, and a *standby* is a machine whose guard could take over. A *drained* machine runs no
-//! applications.
+//! The engine calls [`complete`] for every status. That calls [`assess`], which has one function for each area:
+//!
+//! - [`quorum_problems`]. A member is *unfit* if its disk or mount has a fault. A *witness* is a third voter without
+//!   data.
+//! - [`file_problems`]. *Blocks* hold the content of large files, and each member needs its own copy of them.
+//! - [`application_problems`]. An application's *guard* is the process that supervises it on one machine, and a
+//!   *standby* is a machine whose guard could take over. A *drained* machine runs no applications.
+//! - [`backup_problems`].
 
 use super::condition::{Conditions, NoCondition};
 use super::stop_check::clock_problem;
@@ -42,6 +47,7 @@ pub fn complete(mut status: Status, conditions: &Conditions, history: &History) 
         let nodes = status.members.iter().map(|member| &member.name);
         application.machines =
             nodes.filter_map(|node| Some((node.clone(), findings(node)?.clone()))).collect();
+        // An application is proven on a machine if its present definition has worked steadily there.
         let proven = application.machines.iter().filter(|(_, findings)| findings.is_proven);
         application.proven_on = proven.map(|(node, _)| node.clone()).collect();
     }
@@ -52,7 +58,7 @@ pub fn complete(mut status: Status, conditions: &Conditions, history: &History) 
 
 /// Collects the problems of all areas, those that the status has already, and those that the members report.
 pub fn assess(status: &Status, conditions: &Conditions) -> Safety {
-    let areas = [quorum, files, applications, backup];
+    let areas = [quorum_problems, file_problems, application_problems, backup_problems];
     let found = areas.iter().flat_map(|area| area(status, conditions));
     let differences = status.config_differences.iter().map(ConfigDifference::problem);
     let reported = conditions.0.iter().flat_map(|(name, health)| {
@@ -95,6 +101,7 @@ pub fn with_litefs(status: &Status, config: &Config) -> Safety {
 pub fn count_copies(status: &Status, conditions: &Conditions) -> BlockStatus {
     let held = |blocks: &BlockStatus| blocks.bytes.saturating_sub(blocks.missing_bytes);
     let bytes = conditions.most_bytes(|blocks| blocks.bytes).max(status.blocks.bytes);
+    // `bytes` is the total size of the cluster's blocks, by the member that knows of the most.
     let missing_bytes = bytes - held(&status.blocks);
     let mut all = BlockStatus { bytes, missing_bytes, ..status.blocks.clone() };
     for member in &status.members {
@@ -115,94 +122,104 @@ pub fn count_copies(status: &Status, conditions: &Conditions) -> BlockStatus {
 }
 
 /// Finds the problems of the Raft group: different data, no quorum, too few voters, and members that are not available.
-fn quorum(status: &Status, conditions: &Conditions) -> Vec<Problem> {
-    let mut found: Vec<_> = status.data_differences.iter().map(DataDifference::problem).collect();
-    found.extend(witness::assess(status, conditions));
+fn quorum_problems(status: &Status, conditions: &Conditions) -> Vec<Problem> {
+    let mut problems: Vec<_> =
+        status.data_differences.iter().map(DataDifference::problem).collect();
+    problems.extend(witness::assess(status, conditions));
+    // This node has no leader with a quorum.
     if status.leader.is_none() || !status.quorum.ok {
         let text = format!("{} reaches no leader with a quorum", status.name);
         let problem = Problem::new(Kind::NoQuorum, "", text);
-        let is_new = match status.quorum.age_ms {
+        let may_be_election = match status.quorum.age_ms {
             Some(age_ms) => age_ms < ELECTION_MS_MAX,
             None => status.uptime_seconds < START_SECONDS_MAX,
         };
-        found.push(if is_new {
+        problems.push(if may_be_election {
             problem.with_level(AtRisk).with_next_step("wait a few seconds for the election")
         } else {
             problem
         });
     }
-    let voters = status.members.iter().filter(|one| one.role != MemberRole::Learner);
+    // The voters are too few, or too few of them can write.
+    let voters = status.members.iter().filter(|member| member.role != MemberRole::Learner);
     let witnesses = usize::from(witness::votes(status));
     let voter_count = voters.clone().count() + witnesses;
     if voter_count < 3 {
         let text = "with fewer than three voters, the loss of one machine stops all writes";
-        found.push(Problem::new(Kind::FewVoters, "", text));
+        problems.push(Problem::new(Kind::FewVoters, "", text));
     }
-    let working =
-        voters.filter(|one| !conditions.disk(&one.name).is_some_and(DiskCondition::is_stalled));
+    let working = voters
+        .filter(|member| !conditions.disk(&member.name).is_some_and(DiskCondition::is_stalled));
     if voter_count > 0 && working.count() + witnesses < QuorumSet::size(voter_count) {
         let problem = Problem::new(Kind::NoQuorum, "", "the voters whose disks work are no quorum");
-        found.push(problem.with_next_step("repair the disks of the members that are unfit"));
+        problems.push(problem.with_next_step("repair the disks of the members that are unfit"));
     }
+    // Single members: unfit, cut off from another member, or not ready.
     for member in &status.members {
         let name = &member.name;
         let unfit = conditions.describe_unfit(name);
-        found.extend(unfit.map(|why| Problem::new(Kind::MemberUnfit, name, why)));
+        problems.extend(unfit.map(|why| Problem::new(Kind::MemberUnfit, name, why)));
+        // The comparison of the ids takes each pair of members once.
         let others = status
             .members
             .iter()
             .filter(|other| member.reachable && other.id > member.id && other.reachable);
         for other in others.map(|other| &other.name) {
             let cut = conditions.describe_cut(name, other);
-            found.extend(
+            problems.extend(
                 cut.map(|why| Problem::new(Kind::MembersCut, &format!("{name} and {other}"), why)),
             );
         }
-        found.extend(conditions.ready(name).err().map(|why| match conditions.get(name) {
+        problems.extend(conditions.ready(name).err().map(|why| match conditions.get(name) {
             Ok(_) => Problem::new(Kind::MemberNotReady, name, why),
             Err(NoCondition::Unreachable) => Problem::new(Kind::MemberLost, name, why),
             Err(_) => Problem::new(Kind::MemberNotReady, name, why).with_level(Unknown),
         }));
     }
-    found
+    problems
 }
 
 /// Finds the files that cannot be read, or that have too few copies.
-fn files(status: &Status, conditions: &Conditions) -> Vec<Problem> {
-    let counts = conditions.all().map(|one| &one.blocks);
-    let worst = counts.max_by_key(|one| (one.lost_bytes, one.unreachable_bytes));
-    let mut found = Vec::from_iter(worst.and_then(BlockStatus::unreadable));
+fn file_problems(status: &Status, conditions: &Conditions) -> Vec<Problem> {
+    let counts = conditions.all().map(|report| &report.blocks);
+    let worst = counts.max_by_key(|report| (report.lost_bytes, report.unreachable_bytes));
+    let mut problems = Vec::from_iter(worst.and_then(BlockStatus::unreadable));
+    // Only a ready member's count is current, so any other may lack blocks without knowing it.
     let has_blocks = conditions.most_bytes(|blocks| blocks.bytes).max(status.blocks.bytes) > 0;
     for name in status.members.iter().map(|member| &member.name) {
         let condition = conditions.get(name).ok();
-        if let Some(one) = condition.filter(|one| one.blocks.missing_bytes > 0) {
-            found.push(Problem::new(Kind::FilesMissing, name, one.describe_missing(name)));
+        if let Some(reported) = condition.filter(|reported| reported.blocks.missing_bytes > 0) {
+            problems.push(Problem::new(Kind::FilesMissing, name, reported.describe_missing(name)));
         } else if has_blocks && conditions.ready(name).is_err() {
             let text = format!("{name} may lack large files");
-            found.push(Problem::new(Kind::FilesMissing, name, text).with_level(Unknown));
+            problems.push(Problem::new(Kind::FilesMissing, name, text).with_level(Unknown));
         }
-        let unpublished = condition.and_then(|one| one.describe_unpublished(name));
-        found.extend(unpublished.map(|why| Problem::new(Kind::FilesUnpublished, name, why)));
+        // Unpublished writes are those that only this member has so far.
+        let unpublished = condition.and_then(|reported| reported.describe_unpublished(name));
+        problems.extend(unpublished.map(|why| Problem::new(Kind::FilesUnpublished, name, why)));
     }
-    found
+    problems
 }
 
-fn applications(status: &Status, conditions: &Conditions) -> Vec<Problem> {
-    let mut found = Vec::new();
-    for one in &status.applications {
-        found.extend(application(one, status, conditions));
-        found.extend(failed_instances(one));
-        found.extend(separation(one, status));
+/// Finds the applications that are down, unhealthy, or without a usable standby.
+fn application_problems(status: &Status, conditions: &Conditions) -> Vec<Problem> {
+    let mut problems = Vec::new();
+    for application in &status.applications {
+        problems.extend(availability_problem(application, status, conditions));
+        problems.extend(failed_instances(application));
+        problems.extend(tie_problem(application, status));
     }
-    found.extend(served_application(conditions));
-    found
+    problems.extend(served_application(conditions));
+    problems
 }
 
 /// Reports the machines on which an application fails, while it serves clients on others.
 fn failed_instances(application: &ApplicationStatus) -> Option<Problem> {
     let ApplicationStatus { name, state, instances, failure, .. } = application;
-    let failed =
-        instances.iter().flatten().filter(|(_, one)| one.state == ApplicationState::Failed);
+    let failed = instances
+        .iter()
+        .flatten()
+        .filter(|(_, instance)| instance.state == ApplicationState::Failed);
     let nodes: Vec<_> = failed.map(|(node, _)| node.as_str()).collect();
     (*state == ApplicationState::Running && !nodes.is_empty()).then(|| {
         let last = failure.as_ref().map_or_default(|why| format!("; it last failed {why}"));
@@ -211,12 +228,13 @@ fn failed_instances(application: &ApplicationStatus) -> Option<Problem> {
     })
 }
 
-/// Reports that the application which `litefs-py serve` runs on every member works on none. It is no outage if it is
-/// merely starting on all of them.
+/// `litefs-py serve` runs the same application on every member, usually in containers. This reports that it works on
+/// none of them. It is no outage if the application is merely starting on all members.
 fn served_application(conditions: &Conditions) -> Option<Problem> {
     let mut has_failed = false;
     for condition in conditions.all() {
-        let problem = condition.problems.iter().find(|it| is_application_problem(it))?;
+        // A member without such a problem has a working application, so there is nothing to report.
+        let problem = condition.problems.iter().find(|problem| is_application_problem(problem))?;
         has_failed |= !problem.is_planned && problem.level != Unknown;
     }
     has_failed.then(|| {
@@ -228,7 +246,7 @@ fn served_application(conditions: &Conditions) -> Option<Problem> {
 
 /// Checks an application that is tied to others, with which it has to share a machine. A standby is of no use to such a
 /// group unless it can run all of it.
-fn separation(application: &ApplicationStatus, status: &Status) -> Option<Problem> {
+fn tie_problem(application: &ApplicationStatus, status: &Status) -> Option<Problem> {
     let name = &application.name;
     let ties = application.ties();
     let is_partner = |other: &&ApplicationStatus| {
@@ -254,8 +272,9 @@ fn separation(application: &ApplicationStatus, status: &Status) -> Option<Proble
 /// safe.
 fn operation(ApplicationStatus { name, operation, .. }: &ApplicationStatus) -> Option<Problem> {
     let serves = |phase| matches!(phase, OperationPhase::Preparing | OperationPhase::Rolling);
-    let operation = operation.as_ref().filter(|it| !serves(it.phase))?;
+    let operation = operation.as_ref().filter(|operation| !serves(operation.phase))?;
     let kind = operation.kind.as_str();
+    // `trouble` says why the operation can be neither finished nor undone.
     Some(match &operation.trouble {
         Some(why) => {
             let text = format!(
@@ -276,7 +295,7 @@ fn operation(ApplicationStatus { name, operation, .. }: &ApplicationStatus) -> O
     })
 }
 
-/// Whether a release that has replaced another one is in effect.
+/// Whether the application's last update or rollback has taken effect, and so may be the cause of a failure.
 fn is_after_deploy(application: &ApplicationStatus) -> bool {
     application.release.as_ref().is_some_and(|release| {
         release.has_taken_effect()
@@ -285,17 +304,19 @@ fn is_after_deploy(application: &ApplicationStatus) -> bool {
 }
 
 /// Reports an application that does not run although it should, or that has no standby.
-fn application(
+fn availability_problem(
     application: &ApplicationStatus,
     status: &Status,
     conditions: &Conditions,
 ) -> Option<Problem> {
     let ApplicationStatus { name, state, standbys, .. } = application;
+    // A drained machine that could otherwise run the application.
     let drained = status.drained.iter().find(|node| application.guards.contains(node));
     let problem = |kind, what: &str| Problem::new(kind, name, format!("{name} {what}"));
     if let Some(problem) = operation(application) {
         return Some(problem);
     }
+    // The arms for `Failed` go from the most specific advice to the least.
     Some(match state {
         ApplicationState::Stopped => return None,
         ApplicationState::Failed if application.is_halted => {
@@ -318,7 +339,7 @@ fn application(
         ApplicationState::Starting | ApplicationState::Stopping => {
             problem(Kind::ApplicationDown, &format!("is {}, and serves no clients", state.as_str()))
         }
-        ApplicationState::Running if standbys.iter().any(|on| conditions.fit(on).is_ok()) => {
+        ApplicationState::Running if standbys.iter().any(|standby| conditions.fit(standby).is_ok()) => {
             return None;
         }
         ApplicationState::Running => problem(Kind::NoStandby, "has no standby that is ready"),
@@ -326,29 +347,29 @@ fn application(
 }
 
 /// Finds the problems of the backup, and what would stop it after the loss of a voter.
-fn backup(status: &Status, conditions: &Conditions) -> Vec<Problem> {
-    let mut found: Vec<_> = status.backups.iter().filter_map(target).collect();
+fn backup_problems(status: &Status, conditions: &Conditions) -> Vec<Problem> {
+    let mut problems: Vec<_> = status.backups.iter().filter_map(target_problem).collect();
     if status.backups.is_empty() {
         let text = "there is no backup, so deleted data cannot be restored";
-        found.push(Problem::new(Kind::NoBackup, "", text));
+        problems.push(Problem::new(Kind::NoBackup, "", text));
     } else {
-        let voters = status.members.iter().filter(|one| one.role != MemberRole::Learner);
-        for name in voters.map(|one| &one.name) {
-            found.extend(clock_problem(status, conditions, name));
-            // The status of each target tells already what keeps the leader from it.
+        let voters = status.members.iter().filter(|member| member.role != MemberRole::Learner);
+        for name in voters.map(|member| &member.name) {
+            problems.extend(clock_problem(status, conditions, name));
+            // What keeps the leader from the backup is reported above, in the status of each target.
             if status.leader.as_ref() == Some(name) {
                 continue;
             }
             let follower = conditions.get(name).ok();
-            let obstacle = follower.and_then(|one| one.describe_backup_obstacle(name));
-            found.extend(obstacle.map(|why| Problem::new(Kind::BackupUnusable, name, why)));
+            let obstacle = follower.and_then(|condition| condition.describe_backup_obstacle(name));
+            problems.extend(obstacle.map(|why| Problem::new(Kind::BackupUnusable, name, why)));
         }
     }
-    found
+    problems
 }
 
 /// Reports the worst problem of one backup target.
-fn target(target: &BackupStatus) -> Option<Problem> {
+fn target_problem(target: &BackupStatus) -> Option<Problem> {
     let url = &target.url;
     let problem = |kind, why: &str| Problem::new(kind, url, format!("{url}: {why}"));
     Some(if let Some(why) = &target.failure {
@@ -358,7 +379,8 @@ fn target(target: &BackupStatus) -> Option<Problem> {
     } else if target.behind_ms > BACKUP_BEHIND_MAX_MS {
         problem(Kind::BackupFailing, &format!("the backup is {} s behind", target.behind_ms / 1000))
     } else if target.stored_ms.is_none() && target.behind_ms > 0 {
-        // A new leader, or a new target, needs one round. An empty cluster stores nothing in it.
+        // A new leader, or a new target, has no stored time before its first upload. An empty cluster never uploads
+        // anything, but it is not behind either.
         let first_round = problem(Kind::BackupFailing, "the leader has not reported on it yet");
         Problem { is_planned: true, ..first_round }
     } else {

@@ -138,12 +138,12 @@ pub struct Conditions(pub BTreeMap<String, MemberHealth>);
 impl Conditions {
     /// Returns a member's condition, or why that is unknown.
     pub fn get(&self, name: &str) -> Result<&Condition, &NoCondition> {
-        self.0.get(name).map_or(Err(&NoCondition::NoAnswer), |one| one.condition.as_ref())
+        self.0.get(name).map_or(Err(&NoCondition::NoAnswer), |health| health.condition.as_ref())
     }
 
     /// The conditions that are known.
     pub fn all(&self) -> impl Iterator<Item = &Condition> {
-        self.0.values().filter_map(|one| one.condition.as_ref().ok())
+        self.0.values().filter_map(|health| health.condition.as_ref().ok())
     }
 
     pub fn disk(&self, name: &str) -> Option<&DiskCondition> {
@@ -188,6 +188,6 @@ impl Conditions {
 
     /// The largest value that any member reports for one figure of its large files.
     pub fn most_bytes(&self, figure: impl Fn(&BlockStatus) -> u64) -> u64 {
-        self.all().map(|one| figure(&one.blocks)).max().unwrap_or(0)
+        self.all().map(|condition| figure(&condition.blocks)).max().unwrap_or(0)
     }
 }

@@ -6,13 +6,13 @@
 //!
 //! # Rules
 //!
-//! - **Only proven voters count.** A voter counts toward a stop only if it has just written to its disk, has room, and
-//!   reaches the other voters that count. The leader may go only if they have just read the backup's targets. Without
-//!   it, the survivor's disk is full, and the stop ends all writes.
+//! - **Only proven voters count.** A voter counts toward the remaining quorum only if it has just written to its disk,
+//!   has room, and reaches the other voters that count. The leader may stop only if those voters have just read the
+//!   backup's targets. Otherwise a stop could leave a survivor with a full disk, and end all writes.
 //! - **The remaining clocks agree.** The backup takes its time from a quorum of clocks that agree, the witness's
 //!   included, so that one wrong clock cannot expire its history. While there is a backup, the clocks that would remain
-//!   after the loss of any voter have to be such a quorum. Without it, the witness's clock is an hour off, and the
-//!   backup stops just when new data has one copy.
+//!   after the loss of any voter have to be such a quorum. Otherwise a witness whose clock is an hour off would stop
+//!   the backup when one node is lost, which is just when new data has only one copy.
 
 use super::condition::{Condition, Conditions};
 use super::witness;
@@ -26,38 +26,49 @@ use litefs_py_base::report::size;
 
 /// Collects all reasons against stopping the member `name`. With `wipe`, it does not come back with its data.
 pub fn check_stop(status: &Status, conditions: &Conditions, name: &str, wipe: bool) -> StopCheck {
+    // Count the other voters on which the cluster could rely.
     let voters = status.members.iter().filter(|member| member.role != MemberRole::Learner);
     let voters: Vec<_> = voters.map(|member| member.name.as_str()).collect();
     let needs_witness = witness::votes(status) && voters.contains(&name);
     let quorum = if needs_witness { 1 } else { QuorumSet::size(voters.len()) };
-    let mut ready: Vec<(&str, &Condition)> = Vec::new();
+    let mut counted_voters: Vec<(&str, &Condition)> = Vec::new();
     let mut not_ready = Vec::new();
     for other in voters.iter().copied().filter(|voter| *voter != name) {
         // Voters that reach this node may still not reach each other.
-        let cut = ready.iter().find_map(|(counted, _)| conditions.describe_cut(other, counted));
-        match conditions.fit(other).and_then(|condition| cut.map_or(Ok(condition), Err)) {
-            Ok(condition) => ready.push((other, condition)),
-            Err(why) => not_ready.push(why),
+        let cut =
+            counted_voters.iter().find_map(|(counted, _)| conditions.describe_cut(other, counted));
+        match (conditions.fit(other), cut) {
+            (Ok(condition), None) => counted_voters.push((other, condition)),
+            (Err(why), _) | (Ok(_), Some(why)) => not_ready.push(why),
         }
     }
+    // These voters have to be a quorum, and have the large files. After a wipe, a whole quorum needs the files.
     let mut reasons: Vec<_> = status.data_differences.iter().map(ToString::to_string).collect();
-    if ready.len() < quorum {
+    if counted_voters.len() < quorum {
         reasons.push(format!("without {name}, the voters that are ready would be no quorum"));
         reasons.extend(not_ready);
     } else if wipe {
-        reasons.extend(lacking(&ready, quorum));
+        reasons.extend(lacking(&counted_voters, quorum));
     } else {
         // One copy keeps the files readable until the member is back.
-        reasons.extend(lacking(&ready, 1));
+        reasons.extend(lacking(&counted_voters, 1));
     }
+    // The remaining node has to be able to borrow the witness's vote, and the backup has to go on.
     if needs_witness {
-        reasons.extend(ready.iter().filter_map(|(other, one)| witness::obstacle(other, one)));
+        reasons.extend(
+            counted_voters
+                .iter()
+                .filter_map(|(other, condition)| witness::obstacle(other, condition)),
+        );
     }
     if voters.contains(&name) {
-        reasons.extend(backup_obstacles(status, conditions, name, &ready));
+        reasons.extend(backup_obstacles(status, conditions, name, &counted_voters));
     }
+    // A wipe must not destroy what only this member has, or may have.
     if wipe {
-        reasons.extend(conditions.get(name).ok().and_then(|own| own.describe_unpublished(name)));
+        reasons.extend(
+            conditions.get(name).ok().and_then(|condition| condition.describe_unpublished(name)),
+        );
         if let bytes @ 1.. = conditions.most_bytes(|blocks| blocks.lost_bytes) {
             reasons.push(format!(
                 "{} in large files are lost, and the disk of {name} may have them; replace or remove the files that litefs-py status names",
@@ -65,12 +76,15 @@ pub fn check_stop(status: &Status, conditions: &Conditions, name: &str, wipe: bo
             ));
         }
     }
-    let reported = |member: &str| conditions.get(member).map_or(&[][..], |one| &one.problems);
+    // Two kinds of the problems that members report stand in the way.
+    let reported =
+        |member: &str| conditions.get(member).map_or(&[][..], |condition| &condition.problems);
     for member in status.members.iter().map(|member| member.name.as_str()) {
         let blocking = reported(member).iter().filter(|problem| match problem.kind {
-            // Its next start would fail.
+            // The member that stops could not start again.
             ProblemKind::SetupBroken => member == name && !wipe,
-            // The connections that keep working with an expired certificate end with the stop.
+            // Another member's certificate has expired. Its open connections still work, but it could make no new one to
+            // the stopped member when that returns.
             ProblemKind::CertificateExpiring => {
                 member != name && problem.level == SafetyLevel::Failing
             }
@@ -78,7 +92,9 @@ pub fn check_stop(status: &Status, conditions: &Conditions, name: &str, wipe: bo
         });
         reasons.extend(blocking.map(ToString::to_string));
     }
-    let stranded = status.applications.iter().filter(|one| depends_on(one, conditions, name));
+    // Each application needs another machine. A guard is its supervisor on one machine, and a drained machine runs none.
+    let stranded =
+        status.applications.iter().filter(|application| depends_on(application, conditions, name));
     reasons.extend(stranded.map(|ApplicationStatus { name: application, guards, .. }| {
         let drained = status.drained.iter().find(|node| *node != name && guards.contains(node));
         let advice = drained.map_or_else(
@@ -87,6 +103,7 @@ pub fn check_stop(status: &Status, conditions: &Conditions, name: &str, wipe: bo
         );
         format!("no other machine could run {application}; {advice}, or run litefs-py app stop {application}")
     }));
+    // Only one machine at a time may be down for an upgrade.
     let upgrades = conditions.upgrades();
     let others = upgrades.iter().filter(|(other, _)| *other != name);
     reasons.extend(others.map(|(other, stage)| stage.describe(other)));
@@ -108,27 +125,38 @@ fn backup_obstacles(
     status: &Status,
     conditions: &Conditions,
     name: &str,
-    ready: &[(&str, &Condition)],
+    counted_voters: &[(&str, &Condition)],
 ) -> Vec<String> {
-    let differs = status.config_differences.iter().any(|one| one.key == "backup.targets");
+    // If the members' targets differ, another member may have a backup although this node has none.
+    let differs =
+        status.config_differences.iter().any(|difference| difference.key == "backup.targets");
     if status.backups.is_empty() && !differs {
         return Vec::new();
     }
     let mut reasons =
         Vec::from_iter(clock_problem(status, conditions, name).map(|problem| problem.to_string()));
-    let can_back_up = conditions.get(name).is_ok_and(|own| own.backup_obstacle.is_none());
-    // Any voter may become the next leader.
+    let can_back_up =
+        conditions.get(name).is_ok_and(|condition| condition.backup_obstacle.is_none());
+    // Any voter may become the next leader, so each has to be able to use the targets. If the present leader cannot use
+    // them either, its stop makes nothing worse.
     if status.leader.as_deref() == Some(name) && can_back_up {
-        reasons.extend(ready.iter().filter_map(|(other, one)| one.describe_backup_obstacle(other)));
+        reasons.extend(
+            counted_voters
+                .iter()
+                .filter_map(|(other, condition)| condition.describe_backup_obstacle(other)),
+        );
     }
     reasons
 }
 
 /// Describes what the voters lack, unless `copies` of them have every block that is not lost.
-fn lacking(ready: &[(&str, &Condition)], copies: usize) -> Vec<String> {
-    let lacking = ready.iter().filter(|(_, one)| one.blocks.missing_bytes > one.blocks.lost_bytes);
-    let lacking: Vec<_> = lacking.map(|(name, one)| one.describe_missing(name)).collect();
-    if ready.len() - lacking.len() < copies { lacking } else { Vec::new() }
+fn lacking(counted_voters: &[(&str, &Condition)], copies: usize) -> Vec<String> {
+    let lacking = counted_voters
+        .iter()
+        .filter(|(_, condition)| condition.blocks.missing_bytes > condition.blocks.lost_bytes);
+    let lacking: Vec<_> =
+        lacking.map(|(name, condition)| condition.describe_missing(name)).collect();
+    if counted_voters.len() - lacking.len() < copies { lacking } else { Vec::new() }
 }
 
 /// Whether the member `name` is the only machine left that could run the application.
@@ -146,26 +174,32 @@ pub fn clock_problem(
     conditions: &Conditions,
     without: &str,
 ) -> Option<SafetyProblem> {
+    // Collect the clock of each voter. For the witness's clock, this node's own reading is preferred.
     let voters = status.members.iter().filter(|member| member.role != MemberRole::Learner);
     let mut clocks: Vec<_> = voters
-        .map(|voter| (voter.name.as_str(), conditions.0.get(&voter.name).and_then(|it| it.clock)))
+        .map(|voter| {
+            (voter.name.as_str(), conditions.0.get(&voter.name).and_then(|health| health.clock))
+        })
         .collect();
     if witness::votes(status) {
-        let own = conditions.0.get(&status.name).into_iter();
-        let clock = own.chain(conditions.0.values()).find_map(|one| one.witness_clock);
+        let own_health = conditions.0.get(&status.name).into_iter();
+        let clock = own_health.chain(conditions.0.values()).find_map(|health| health.witness_clock);
         clocks.push(("the witness", clock));
     }
     let voter_count = clocks.len();
-    let left = clocks.into_iter().filter(|(name, _)| *name != without);
-    let mut left: Vec<_> = left.filter_map(|(name, it)| Some((it?.ahead_ms(), name))).collect();
-    left.sort_unstable();
-    let ((first_ms, first), others) = left.split_first()?;
+    // Sort the remaining clocks from the slowest to the fastest, and measure the others against the slowest.
+    let remaining = clocks.into_iter().filter(|(name, _)| *name != without);
+    let mut remaining: Vec<_> =
+        remaining.filter_map(|(name, clock)| Some((clock?.ahead_ms(), name))).collect();
+    remaining.sort_unstable();
+    let ((first_ms, first), others) = remaining.split_first()?;
     let others_ms: Vec<_> = others.iter().map(|(ms, _)| ms.saturating_sub(*first_ms)).collect();
-    let is_quorum = left.len() >= QuorumSet::size(voter_count);
+    let is_quorum = remaining.len() >= QuorumSet::size(voter_count);
     if !is_quorum || agreed_offset_ms(&others_ms, voter_count).is_some() {
         return None;
     }
     let (_, last) = others.last()?;
+    // The difference is rounded to whole seconds.
     let text = format!(
         "the clock of {first} is {} s behind that of {last}, so the backup would stop without {without}",
         others_ms.last()?.saturating_add(500) / 1000

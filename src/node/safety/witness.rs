@@ -37,17 +37,18 @@ fn holder<'a>(status: &'a Status, conditions: &'a Conditions) -> Option<&'a str>
     views(status, conditions).find_map(|(_, witness)| witness?.holder.as_deref())
 }
 
-/// The holder, unless it is known to commit together with its partner again.
+/// The node that works alone. That is the holder, unless its own report says that it commits with its partner again.
 fn lone_node<'a>(status: &'a Status, conditions: &'a Conditions) -> Option<&'a str> {
     let holder = holder(status, conditions)?;
     let own_view = views(status, conditions).find(|(name, _)| *name == holder);
-    own_view.and_then(|(_, witness)| witness).is_none_or(|it| it.works_alone).then_some(holder)
+    own_view.and_then(|(_, witness)| witness).is_none_or(|view| view.works_alone).then_some(holder)
 }
 
 /// Sets `has_one_copy` in the status. Data has one copy until the partner has the log and the content of all large
 /// files.
 pub fn count_copies(status: &mut Status, conditions: &Conditions) {
-    let lacks_blocks = voters(status, conditions).any(|(_, one)| one.blocks.missing_bytes > 0);
+    let lacks_blocks =
+        voters(status, conditions).any(|(_, condition)| condition.blocks.missing_bytes > 0);
     let has_one_copy = votes(status) && (lone_node(status, conditions).is_some() || lacks_blocks);
     if let Some(witness) = &mut status.witness {
         witness.has_one_copy = has_one_copy;
@@ -62,7 +63,9 @@ pub fn assess(status: &Status, conditions: &Conditions) -> Vec<SafetyProblem> {
     let in_use = |text: String| SafetyProblem::new(ProblemKind::WitnessInUse, "", text);
     let unusable = |text: String| SafetyProblem::new(ProblemKind::WitnessUnusable, "", text);
     let has_quorum = status.leader.is_some() && status.quorum.ok;
+    // At most one problem describes the vote itself. The arms go from the most urgent case to the least.
     let loan = match (lone_node(status, conditions), holder(status, conditions)) {
+        // The node that works alone is gone, and this one cannot continue without it.
         (Some(holder), _) if !has_quorum && holder != status.name => Some(
             in_use(format!(
                 "{holder} holds the witness's vote, and may have the only copy of newer data"
@@ -76,7 +79,10 @@ pub fn assess(status: &Status, conditions: &Conditions) -> Vec<SafetyProblem> {
         (None, Some(holder)) => Some(in_use(format!(
             "{holder} has not returned the witness's vote yet, so its loss would stop all writes"
         ))),
-        (None, None) if !has_quorum && status.witness.as_ref().is_some_and(|it| !it.reachable) => {
+        // Nobody holds the vote, and both the partner and the witness are gone.
+        (None, None)
+            if !has_quorum && status.witness.as_ref().is_some_and(|view| !view.reachable) =>
+        {
             Some(
                 unusable("the witness cannot be replaced without a quorum".to_owned())
                     .with_level(Failing)
@@ -85,14 +91,15 @@ pub fn assess(status: &Status, conditions: &Conditions) -> Vec<SafetyProblem> {
                     ),
             )
         }
-        (None, None) if status.witness.as_ref().is_some_and(|it| it.has_one_copy) => {
+        (None, None) if status.witness.as_ref().is_some_and(|view| view.has_one_copy) => {
             Some(in_use("some large files have one copy".to_owned()))
         }
         (None, None) => None,
     };
-    let mut found = Vec::from_iter(loan);
+    let mut problems = Vec::from_iter(loan);
+    // Each voter has to be able to borrow the vote, in case its partner fails.
     for (name, witness) in views(status, conditions) {
-        found.extend(match witness.filter(|witness| witness.votes) {
+        problems.extend(match witness.filter(|witness| witness.votes) {
             Some(witness) => describe_problem(name, witness).map(unusable),
             None => Some(
                 unusable(format!("{name} has not reported that the witness votes"))
@@ -101,10 +108,11 @@ pub fn assess(status: &Status, conditions: &Conditions) -> Vec<SafetyProblem> {
         });
     }
     let warning = views(status, conditions).find_map(|(_, witness)| witness?.warning.clone());
-    found.extend(warning.map(unusable));
-    found
+    problems.extend(warning.map(unusable));
+    problems
 }
 
+/// Says why the node `name` could not borrow the vote, if it has reported a reason.
 fn describe_problem(name: &str, witness: &WitnessStatus) -> Option<String> {
     let why = witness.problem.as_ref()?;
     Some(if witness.works_alone {

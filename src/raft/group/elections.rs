@@ -16,8 +16,8 @@
 //!
 //! # Rules
 //! - **Late answers count.** A late answer to a heartbeat or a vote still counts, and the answer to a heartbeat does
-//!   not wait for the disk. Without it, a node that is 60 ms away looks healthy but completes no quorum, and a large
-//!   copy through a slow router ends an application's right to run.
+//!   not wait for the disk. Otherwise a node that is 60 ms away would look healthy but never complete a quorum. And a
+//!   large copy through a slow router would cost the leader its quorum, which stops the applications.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -76,12 +76,13 @@ pub struct Elections {
     joining: Arc<Joining>,
     /// In a two-node cluster: casts the vote of the third voter, the witness, while this node has borrowed it.
     proxy: Arc<Proxy>,
-    /// Whether this node must not campaign yet.
+    /// Whether this node must not campaign yet, because it has just started. [`Self::release`] ends that.
     is_held: AtomicBool,
-    /// How many pre-votes this node has granted to candidates that rank before it, by a longer log or a lower id.
+    /// How many pre-votes this node has granted to better candidates, which have a longer log or a lower id. If this grows
+    /// during its own pre-vote, this node leaves the election to that candidate.
     concessions: AtomicU64,
-    /// Locked for writing while this node's own election is under way. It grants no pre-vote then, because the other node
-    /// would vote for itself before it is asked for its vote.
+    /// Locked for writing while this node's own election is under way. It grants no pre-vote then. The other node would
+    /// begin an election too, and vote for itself before this node's request arrives, which splits the vote.
     candidacy: RwLock<()>,
     /// The last leader whose process died, and when this node learned of that.
     dead_leader: watch::Sender<Option<(NodeId, Instant)>>,
@@ -126,15 +127,17 @@ impl Elections {
         self.dead_leader.send_replace(Some((leader, Instant::now())));
     }
 
-    /// How long this node has known that its leader is dead, or `None` if it is not. A leader that is restarted can go
-    /// on in the same term, so it counts as alive again if a message comes from it more than a lease after the news.
+    /// How long this node has known that its leader is dead, or `None` if the leader is not known to be dead. A leader
+    /// counts as alive again if a message from it arrives more than a lease after the news of its death.
     fn since_leader_died(&self, view: &CoreState) -> Option<Duration> {
-        let (leader, at) = (*self.dead_leader.borrow())?;
-        let is_back = at.elapsed().saturating_sub(view.silence()) >= self.lease(view);
-        (view.follows(leader) && !is_back).then(|| at.elapsed())
+        let (leader, learned_at) = (*self.dead_leader.borrow())?;
+        // The subtraction gives the time from the news to the leader's last message.
+        let is_back = learned_at.elapsed().saturating_sub(view.silence()) >= self.lease(view);
+        (view.follows(leader) && !is_back).then(|| learned_at.elapsed())
     }
 
-    /// Campaigns whenever that is due. News that changes the odds abandons the present attempt and begins a new one.
+    /// Campaigns whenever that is due. The first two branches cancel the present wait or attempt, so that the next one
+    /// takes their news into account.
     async fn watch_leader(self: Arc<Self>, raft: Raft) {
         let mut dead_leader = self.dead_leader.subscribe();
         loop {
@@ -148,6 +151,7 @@ impl Elections {
         }
     }
 
+    /// Makes one attempt when it is due, and then pauses for an election timeout.
     async fn campaign_when_due(&self, raft: &Raft) -> Result<(), RaftError> {
         let election_timeout = self.timers.draw_election_timeout();
         let view = self.wait_until_due(raft, election_timeout).await?;
@@ -167,12 +171,14 @@ impl Elections {
             let lease = self.lease(&view);
             let silence = view.silence();
             let since_death = self.since_leader_died(&view);
-            let left = if !self.may_campaign(&view) {
+            let time_left = if !self.may_campaign(&view) {
+                // This node only looks again later.
                 election_timeout
             } else if silence < lease && since_death.is_none() {
                 lease.saturating_sub(silence)
             } else {
-                // The lease is over. `rank` counts the other surviving voters with a lower id, which campaign first.
+                // The lease is over, or the leader is dead. `rank` counts the other voters with a lower id, apart from the
+                // old leader, which campaign first after its death. The loop also opens a stream to each voter.
                 let mut rank = 0;
                 let voters = view.quorum(None).voters().into_iter().map(|voter| voter.0);
                 for voter in voters.filter(|voter| ![self.id, view.vote.node].contains(voter)) {
@@ -184,12 +190,13 @@ impl Elections {
                     None => (lease + election_timeout).saturating_sub(silence),
                 }
             };
-            if left.is_zero() {
+            if time_left.is_zero() {
                 return Ok(view);
             }
-            let due = Instant::now() + left;
+            let due = Instant::now() + time_left;
             sleep_until(due).await;
-            // A follower that was too busy to wake this task in time may not have read its heartbeats either.
+            // A follower that was too busy to wake this task in time may not have read its heartbeats either. The timers
+            // remember such a delay, and allow for it in the lease.
             if !view.is_leader {
                 self.timers.note_delay(due.elapsed(), Instant::now());
             }
@@ -203,29 +210,30 @@ impl Elections {
         let concessions = self.concessions.load(Ordering::Relaxed);
         let is_leader_dead = self.since_leader_died(view).is_some();
         let pre_vote = self.pre_vote(view, is_leader_dead).await;
-        let now = CoreState::read(raft).await?;
-        let is_still_dead = self.since_leader_died(&now).is_some();
+        let after_pre_vote = CoreState::read(raft).await?;
+        let is_still_dead = self.since_leader_died(&after_pre_vote).is_some();
         let is_due = match pre_vote {
             // A message from the leader during the pre-vote cancels the election, unless the leader is dead: its last
             // entries may be read after the news of its death.
-            PreVote::Won => now.last_contact == view.last_contact || is_still_dead,
+            PreVote::Won => after_pre_vote.last_contact == view.last_contact || is_still_dead,
             PreVote::Refused => false,
-            // This election fails, but only a new term keeps this node from reporting a dead node as its leader.
+            // This election will fail, but only a new term keeps this node from reporting a dead node as its leader.
             PreVote::NoQuorum => is_still_dead,
         };
         if !is_due {
             return Ok(());
         }
         let _candidacy = self.candidacy.write().await;
-        // Two nodes that ask within one round trip would split the vote, so the one that ranks lower gives up.
+        // Two nodes that ask within one round trip would split the vote. So this node gives up if it has granted a
+        // pre-vote to a better candidate meanwhile.
         if self.concessions.load(Ordering::Relaxed) != concessions {
             return Ok(());
         }
-        self.start_election(raft, now.vote).await?;
+        self.start_election(raft, after_pre_vote.vote).await?;
         if pre_vote == PreVote::Won {
             let mut server = raft.server_metrics();
             let decided = server.wait_until(|now| now.state != ServerState::Candidate);
-            // The voters need a round trip and a sync each, like this node so far.
+            // The voters need a round trip and a sync each, which is what this node has needed since `began`.
             let _ = timeout(began.elapsed() * 2, decided).await;
         }
         Ok(())
@@ -246,6 +254,7 @@ impl Elections {
     async fn pre_vote(&self, view: &CoreState, is_leader_dead: bool) -> PreVote {
         let vote = WireVote { term: view.vote.term + 1, node: self.id, committed: false };
         let request = WireVoteRequest { vote, last: self.log.last(), transfer: is_leader_dead };
+        // Gives the voter and whether it agrees, or `None` if the call fails.
         let ask = async |voter: NodeId| {
             let call = PreVoteCall::call(&*self.links, voter, &request, ANSWER_TIMEOUT);
             Some((voter, call.await.ok()?.granted))
@@ -257,24 +266,30 @@ impl Elections {
         let mut deadline = Instant::now() + ANSWER_TIMEOUT;
         let mut failure = PreVote::NoQuorum;
         while !quorum.is_met(|node| agreed.contains(&node)) {
-            match timeout_at(deadline, answers.next()).await {
-                Ok(Some(Some((voter, true)))) => _ = agreed.insert(voter),
-                // That voter may agree in a moment, so the attempt does not wait long for a leader that never answers.
-                Ok(Some(Some((_, false)))) => {
+            let Ok(Some(answer)) = timeout_at(deadline, answers.next()).await else {
+                // The time is up, or all calls have ended.
+                return failure;
+            };
+            match answer {
+                Some((voter, true)) => _ = agreed.insert(voter),
+                // A voter that refuses may agree in a moment, when its lease ends. So this attempt is cut short, instead
+                // of waiting long for a dead leader's answer.
+                Some((_, false)) => {
                     deadline = deadline.min(Instant::now() + self.timers.heartbeat);
                     failure = PreVote::Refused;
                 }
-                Ok(Some(None)) => {}
-                Ok(None) | Err(_) => return failure,
+                None => {}
             }
         }
+        // A node does not elect itself if it has heard of a commit that its own log lacks.
         if self.joining.may_elect(request.last).is_ok() { PreVote::Won } else { PreVote::Refused }
     }
 
     /// Makes openraft begin a new term after that of the vote `last`. Returns when this node has stored its vote.
     async fn start_election(&self, raft: &Raft, last: WireVote) -> Result<(), RaftError> {
         let started = if last.committed {
-            // Only a transfer of leadership ends the lease of openraft early.
+            // A committed vote means that this node follows a leader, for which openraft's own long lease still runs. Only
+            // a transfer of leadership ends that lease early, so this node sends one to itself.
             let request = TransferLeaderRequest::new(last.vote(), self.id, None);
             raft.handle_transfer_leader(request).await.map(drop)
         } else {
@@ -316,8 +331,8 @@ impl Elections {
         view.silence() >= self.lease(view)
     }
 
-    /// The lease of the node for which this one has voted, which is zero for itself. A candidate has a lease like a
-    /// leader, because its first heartbeat takes a round trip.
+    /// The lease of the node for which this one has voted, or zero if it has voted for itself. A candidate gets a lease
+    /// like a leader, because its first heartbeat takes a round trip.
     fn lease(&self, view: &CoreState) -> Duration {
         if view.vote.node == self.id { Duration::ZERO } else { self.timers.lease(Instant::now()) }
     }

@@ -10,18 +10,18 @@
 //! 2. It takes entries, or a snapshot, until it has applied everything that was committed when it asked.
 //! 3. Only then does it vote, campaign and take over leadership.
 //!
-//! If all nodes answer, and none has more than the first entry of a group, the group is new, and this node is a full
-//! member at once. A majority is not enough, because this node and a silent one may have committed entries together.
-//! Nor does it hold if this node knows that its cluster was created before: then all nodes have lost their log, and
-//! only an operator can decide.
+//! There is a shortcut for a new group. If all nodes answer, and none has more than the first entry of a group, this
+//! node is a full member at once. Answers from a majority are not enough, because this node and a silent one may have
+//! committed entries together. The shortcut is not taken if this node knows that its cluster was created before. All
+//! nodes have then lost their log, and only an operator can decide.
 //!
 //! [`Joining`] has the present phase, which the network code checks for each request. A file named `joining` in the Raft
 //! directory, written before anything else, says that the node has not caught up yet.
 //!
 //! # Rules
 //! - **A known commit is never voted away.** A process that has heard of a commit helps to elect no candidate that
-//!   lacks it, not even itself. Without it, a lagging node and a restored one elect a leader while the intact node
-//!   restarts, although waiting would have lost nothing.
+//!   lacks it, not even itself. Otherwise, while the only intact node restarts, a lagging node and one that was restored
+//!   from an old copy could elect a leader and lose the commit. Waiting would have lost nothing.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -74,9 +74,8 @@ enum Phase {
     /// The node asks the others for their status, and takes no part.
     Asking,
     /// The node takes entries of leaders from this term on, but does not vote.
-    Following {
-        from_term: u64,
-    },
+    Following { from_term: u64 },
+    /// The node votes, and may lead.
     Member,
     /// The node takes no part any more, because its committed entries contradict its leader's log.
     Halted,
@@ -88,7 +87,7 @@ pub struct Joining {
     mark: PathBuf,
     phase: Mutex<Phase>,
     /// The last entry that any leader has reported as committed to this process.
-    floor: Mutex<Option<EntryId>>,
+    known_commit: Mutex<Option<EntryId>>,
 }
 
 impl Joining {
@@ -101,7 +100,7 @@ impl Joining {
             sync_directory(directory)?;
         }
         let phase = if mark.exists() { Phase::Asking } else { Phase::Member };
-        Ok(Self { mark, phase: Mutex::new(phase), floor: Mutex::default() })
+        Ok(Self { mark, phase: Mutex::new(phase), known_commit: Mutex::default() })
     }
 
     pub fn is_member(&self) -> bool {
@@ -118,13 +117,13 @@ impl Joining {
 
     /// Notes the commit index that a leader has reported, which may be beyond this node's log.
     pub fn note_committed(&self, committed: Option<EntryId>) {
-        let mut floor = self.floor.lock();
-        *floor = committed.max(*floor);
+        let mut known_commit = self.known_commit.lock();
+        *known_commit = committed.max(*known_commit);
     }
 
     /// Whether a log that ends with this entry lacks one that this process has heard to be committed.
     pub fn lacks_committed(&self, last: Option<EntryId>) -> bool {
-        last < *self.floor.lock()
+        last < *self.known_commit.lock()
     }
 
     /// Whether this node may help to elect a candidate whose log ends with this entry, which may be itself.
@@ -188,6 +187,7 @@ impl Joining {
     }
 }
 
+/// The error with which a node in [`Phase::Halted`] refuses requests.
 pub fn halted() -> LinkError {
     LinkError::new("this node has halted, because its history differs from the leader's")
 }
@@ -244,11 +244,12 @@ impl Joiner {
     async fn join(mut self) -> io::Result<()> {
         tracing::info!("this node has no log: asking the other nodes for theirs");
         let mut reminder_due = Instant::now() + FIRST_REMINDER_DELAY;
+        // Step 1: ask until the answers allow a decision. `new` says whether the whole group is new.
         let new = loop {
             let statuses = self.ask().await;
             let own = self.joining.join_status(&self.log);
             let is_reminder_due = Instant::now() >= reminder_due;
-            match next(own, &statuses, self.peers.len() + 1, self.founded) {
+            match next_step(own, &statuses, self.peers.len() + 1, self.founded) {
                 JoinStep::New => break true,
                 JoinStep::Follow { from_term } => {
                     self.joining.follow(from_term);
@@ -279,12 +280,13 @@ impl Joiner {
         };
         if !new {
             tracing::info!("joining the group: this node will vote once it has caught up");
-            // Until its first entries arrive, an old leader may still count entries that this node
-            // acknowledged before it lost its log, and commit with them. After the first round it
-            // no longer does, so the second round covers everything that was committed so.
+            // Step 2, which takes two rounds. Until its first entries arrive here, the leader may still count the
+            // acknowledgements that this node gave before it lost its log, and commit entries with them. After the first
+            // round it no longer does, so the second round covers all entries that were committed in that way.
             self.catch_up().await;
             self.catch_up().await;
         }
+        // Step 3: vote and campaign from now on.
         self.joining.joined()?;
         self.raft.runtime_config().elect(true);
         if new && let Some(members) = self.bootstrap.take() {
@@ -309,7 +311,7 @@ impl Joiner {
         loop {
             if let Some(index) = self.read_index().await {
                 let reached = self.applied.wait_for(|id| id.is_some_and(|id| id.index >= index));
-                // If that leader is gone, the next one will send what it had committed.
+                // If the entries do not arrive in time, the leader may be gone, and the next one is asked.
                 if timeout(CALL_TIMEOUT, reached).await.is_ok_and(|done| done.is_ok()) {
                     return;
                 }
@@ -330,7 +332,7 @@ impl Joiner {
 }
 
 /// Decides the next step from this node's status and the answers of the others, in a group of so many `members`.
-fn next(
+fn next_step(
     own: JoinStatus,
     others: &BTreeMap<NodeId, JoinStatus>,
     members: usize,
@@ -344,9 +346,10 @@ fn next(
         }
         return if answers == members { JoinStep::New } else { JoinStep::Incomplete };
     }
-    let recovered = others.values().filter(|join_status| !join_status.joining);
-    let (count, term) = recovered
-        .fold((0, own.term), |(count, term), join_status| (count + 1, term.max(join_status.term)));
+    // Only full members count, because a node that is joining may have forgotten its votes too.
+    let full_members = others.values().filter(|join_status| !join_status.joining);
+    let count = full_members.clone().count();
+    let term = full_members.map(|join_status| join_status.term).fold(own.term, u64::max);
     // In a group of two, only one other node can answer.
     if count >= majority.min(members - 1)
         && others.values().any(|join_status| !join_status.is_new())
@@ -392,17 +395,17 @@ mod tests {
     #[test]
     fn a_new_group_needs_all_members() {
         let begun = JoinStatus { last: Some(EntryId::default()), ..NEW };
-        assert_eq!(next(NEW, &replies(&[NEW, begun]), 3, false), JoinStep::New);
+        assert_eq!(next_step(NEW, &replies(&[NEW, begun]), 3, false), JoinStep::New);
         // This node has lost its disk, and the one that answers has been down from the first second.
         for answers in [&[NEW][..], &[JoinStatus { joining: false, ..begun }], &[]] {
-            assert_eq!(next(NEW, &replies(answers), 3, false), JoinStep::Incomplete);
+            assert_eq!(next_step(NEW, &replies(answers), 3, false), JoinStep::Incomplete);
         }
-        assert_eq!(next(NEW, &replies(&[NEW; 3]), 5, false), JoinStep::Incomplete);
-        assert_eq!(next(NEW, &replies(&[NEW]), 3, true), JoinStep::Lost);
+        assert_eq!(next_step(NEW, &replies(&[NEW; 3]), 5, false), JoinStep::Incomplete);
+        assert_eq!(next_step(NEW, &replies(&[NEW]), 3, true), JoinStep::Lost);
         // All have lost their disks, so founding again would begin a second history.
-        assert_eq!(next(NEW, &replies(&[NEW, NEW]), 3, true), JoinStep::Lost);
+        assert_eq!(next_step(NEW, &replies(&[NEW, NEW]), 3, true), JoinStep::Lost);
         assert_eq!(
-            next(NEW, &replies(&[has(7, 50), has(7, 50)]), 3, true),
+            next_step(NEW, &replies(&[has(7, 50), has(7, 50)]), 3, true),
             JoinStep::Follow { from_term: 7 }
         );
     }
@@ -411,18 +414,21 @@ mod tests {
     #[test]
     fn a_node_without_a_log_needs_answers_from_a_majority_of_full_members() {
         assert_eq!(
-            next(NEW, &replies(&[has(7, 50)]), 3, false),
+            next_step(NEW, &replies(&[has(7, 50)]), 3, false),
             JoinStep::Wait,
             "the other may know more"
         );
         assert_eq!(
-            next(NEW, &replies(&[has(7, 50), NEW]), 3, false),
+            next_step(NEW, &replies(&[has(7, 50), NEW]), 3, false),
             JoinStep::Wait,
             "it forgot, too"
         );
         let both = replies(&[has(7, 50), has(9, 3)]);
-        assert_eq!(next(NEW, &both, 3, false), JoinStep::Follow { from_term: 9 });
-        assert_eq!(next(NEW, &replies(&[has(7, 50), has(7, 50)]), 5, false), JoinStep::Wait);
-        assert_eq!(next(NEW, &replies(&[has(2, 9)]), 2, false), JoinStep::Follow { from_term: 2 });
+        assert_eq!(next_step(NEW, &both, 3, false), JoinStep::Follow { from_term: 9 });
+        assert_eq!(next_step(NEW, &replies(&[has(7, 50), has(7, 50)]), 5, false), JoinStep::Wait);
+        assert_eq!(
+            next_step(NEW, &replies(&[has(2, 9)]), 2, false),
+            JoinStep::Follow { from_term: 2 }
+        );
     }
 }

@@ -5,14 +5,14 @@
 //! clock. It does so for each *barrier*, which waits until a node is up to date, and for each renewal of a *grant*,
 //! which is a node's right to run an application.
 //!
-//! openraft's `ReadPolicy::ReadIndex` is not enough. It takes each answer to an append request for the answer to a
-//! heartbeat (`handle_response_stream` in `replication/mod.rs`, 0.10.2), and the leader answers some of those requests
-//! itself, from what the follower has said earlier (`network/shortcut.rs`).
+//! openraft's `ReadPolicy::ReadIndex` is not enough. It treats each answer to an append request as the answer to a
+//! heartbeat (`handle_response_stream` in `replication/mod.rs`, 0.10.2). But this crate's network layer makes up some of
+//! those answers on the leader, from what the follower has said earlier (`network/shortcut.rs`).
 //!
 //! # Rules
 //! - **Only fresh heartbeats confirm a leader.** A barrier and the renewal of a grant count only answers to heartbeats
-//!   that the leader has sent after they began. Without it, delayed answers reach a leader that has been replaced. It
-//!   passes a barrier without the newest commits, or renews a grant that its successor gives to another node.
+//!   that the leader has sent after they began. Otherwise delayed answers could reach a leader that has been replaced.
+//!   It would pass a barrier without the newest commits, or renew a grant that its successor gives to another node.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -41,7 +41,7 @@ const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(1);
 /// The outcome of the last heartbeat to one voter.
 #[derive(Default)]
 struct Probe {
-    /// The number of reads that had begun when the heartbeat was sent.
+    /// The number of reads that had begun when the heartbeat was sent. It is fresh enough for the reads up to this number.
     reads: u64,
     /// The leadership that the voter has acknowledged, if any.
     acknowledged: Option<WireVote>,
@@ -66,12 +66,14 @@ impl ReadIndex {
     /// Returns the read index, or fails unless a quorum confirms that this node leads.
     pub async fn read(&self, raft: &Raft, proxy: &Proxy) -> Result<EntryId, RaftError> {
         let index = unconfirmed_index(raft).await?;
+        // In openraft, a committed vote identifies a leader in its term.
         let vote = WireVote { term: index.term, node: self.own_id.0, committed: true };
         let mut server = raft.server_metrics();
         // In a two-node cluster, this node may have borrowed the vote of a third voter, the witness. No other leader can
         // then be elected without this node's vote, so it need not ask the other node.
         let borrowed = proxy.voter();
         let view = CoreState::read(raft).await?;
+        // The borrowed vote counts only if this node is still the leader of that term.
         let quorum = view.quorum(if view.vote == vote { borrowed } else { None });
         tokio::select! {
             biased;
@@ -82,24 +84,28 @@ impl ReadIndex {
 
     /// Waits until a quorum has acknowledged `vote` in answer to heartbeats that were sent after this call.
     async fn confirm(&self, vote: WireVote, quorum: &QuorumSet) -> Result<(), RaftError> {
-        let read = self.reads.fetch_add(1, Ordering::SeqCst) + 1;
+        let read_number = self.reads.fetch_add(1, Ordering::SeqCst) + 1;
         let mut agreed = BTreeSet::from([self.own_id]);
         let mut answers: FuturesUnordered<_> = quorum
             .voters()
             .difference(&agreed)
-            .map(|voter| self.ask(voter.0, vote, read))
+            .map(|voter| self.ask(voter.0, vote, read_number))
             .collect();
         while !quorum.is_met(|node| agreed.contains(&node)) {
-            agreed.extend(answers.next().await.ok_or(RaftError::NoQuorum)?.map(NodeId));
+            let Some(answer) = answers.next().await else { return Err(RaftError::NoQuorum) };
+            if let Some(voter) = answer {
+                agreed.insert(NodeId(voter));
+            }
         }
         Ok(())
     }
 
     /// Returns the voter if it acknowledges a heartbeat that is sent after the read of this number began.
-    async fn ask(&self, voter: u64, vote: WireVote, read: u64) -> Option<u64> {
+    async fn ask(&self, voter: u64, vote: WireVote, read_number: u64) -> Option<u64> {
         let probe = Arc::clone(self.probes.lock().entry(voter).or_default());
         let mut probe = probe.lock_owned().await;
-        if probe.reads < read {
+        // If the last heartbeat was sent before this read began, a new one is needed. Otherwise its answer is reused.
+        if probe.reads < read_number {
             cov_mark::hit!(read_needs_a_new_heartbeat);
             let links = Arc::clone(&self.links);
             let reads = self.reads.load(Ordering::SeqCst);
@@ -126,6 +132,7 @@ async fn acknowledges(links: &dyn Links, voter: u64, vote: WireVote) -> bool {
 /// The commit index, or the first entry of this leader's term if that is later. This fails on a leader that has not heard
 /// from a quorum lately, so its reads send no heartbeats that would keep the others from an election.
 async fn unconfirmed_index(raft: &Raft) -> Result<EntryId, RaftError> {
+    // These options ask openraft only for the index, and leave the confirmation to `ReadIndex::confirm`.
     match raft.get_read_log_id(LinearizerOption::new(None, true)).await {
         Ok((read, _)) => Ok(entry_id(read.log_id())),
         Err(error) => match error.forward_to_leader() {

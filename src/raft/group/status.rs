@@ -43,7 +43,7 @@ pub struct Leadership {
     /// Whether this node is the leader.
     pub is_leader: bool,
     /// Whether this node leads and has applied an entry of its own term. Only then does it know everything that was
-    /// committed before. A write lock that it granted earlier could have two holders.
+    /// committed before. If it granted a database's write lock sooner, that lock could have two holders.
     pub first_entry_applied: bool,
 }
 
@@ -86,7 +86,7 @@ impl RaftStatus {
     pub fn has_caught_up(&self, id: NodeId) -> bool {
         let Some(peer) = self.peers.get(&id) else { return false };
         let purged = self.purged.map_or(0, |entry| entry.index);
-        peer.lag <= LAG_MAX_ENTRIES && peer.matched.is_some_and(|at| at.index >= purged)
+        peer.lag <= LAG_MAX_ENTRIES && peer.matched.is_some_and(|matched| matched.index >= purged)
     }
 }
 
@@ -142,14 +142,14 @@ async fn leadership(
             }
         };
         let term = now.term;
-        let first = |applied: &Option<EntryId>| applied.is_some_and(|id| id.term == term);
-        now.first_entry_applied = now.is_leader && first(&applied.borrow());
+        let is_of_this_term = |applied: &Option<EntryId>| applied.is_some_and(|id| id.term == term);
+        now.first_entry_applied = now.is_leader && is_of_this_term(&applied.borrow());
         leadership.send_if_modified(|last| std::mem::replace(last, now) != now);
         // Applied entries matter only until the first one of this term.
         let changed = if now.is_leader && !now.first_entry_applied {
             tokio::select! {
                 changed = server.changed() => changed.is_ok(),
-                reached = applied.wait_for(first) => reached.is_ok(),
+                reached = applied.wait_for(is_of_this_term) => reached.is_ok(),
             }
         } else {
             server.changed().await.is_ok()

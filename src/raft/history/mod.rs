@@ -2,7 +2,7 @@
 //!
 //! Raft assumes that no disk goes back in time. If a quorum is restored from older copies, it elects a leader that
 //! lacks committed entries, and may use the same terms and indexes for other ones. That is a *fork*. openraft does not
-//! notice it: it takes every entry up to its commit index for its own (`has_log_id` in
+//! notice it, because a follower assumes that any entry up to its commit index equals its own (`has_log_id` in
 //! `raft_state/log_state_reader.rs`, 0.10.2).
 //!
 //! So a leader compares its log with a [`Sample`] of a follower's before it sends entries or a snapshot. The sample has
@@ -12,8 +12,8 @@
 //!
 //! # Rules
 //! - **Compare before replicating.** Before a leader sends entries or a snapshot over a new stream, it compares its log
-//!   with a sample of the follower's, including the checksums of the entries. Without it, a restored leader is elected
-//!   in the same term a second time, and its entries pass for those that the follower has.
+//!   with a sample of the follower's, including the checksums of the entries. Otherwise a restored leader could be
+//!   elected in the same term a second time, and its new entries would be mistaken for those that the follower has.
 
 pub mod halt;
 mod landmarks;
@@ -61,7 +61,7 @@ impl History {
 
     /// On a follower: describes this node's log for the leader.
     pub fn sample(&self) -> Sample {
-        // The vote is read last, so it is at least that of the leader which has reported the commit.
+        // The vote is read after the commit. So `term` is at least the term of the leader that has reported that commit.
         let committed = self.log.known_committed();
         let landmarks = self.landmarks.all().into_iter().rev();
         let mut marks: Vec<EntryDigest> = landmarks.take(SAMPLE_ENTRIES as usize).collect();
@@ -97,7 +97,8 @@ impl History {
         Err(LinkError { why: "the follower has another history".into(), unreachable: true })
     }
 
-    /// The lowest index at which the sample is known to differ from this node's history.
+    /// The lowest index at which the sample is known to differ from this node's history. There are two kinds of evidence:
+    /// the follower has committed an entry that this node lacks, or both have an entry with one id and different content.
     fn find_fork(&self, sample: &Sample) -> Option<u64> {
         let landmarks = self.landmarks.all();
         let is_committed =
@@ -109,15 +110,16 @@ impl History {
         lacked.chain(changed.map(|digest| digest.id)).map(|id| id.index).min()
     }
 
-    /// Whether this entry is certainly not in this node's history. In the purged part, only a contradiction in the terms
-    /// shows that.
+    /// Whether this entry is certainly not in this node's history.
     fn lacks(&self, id: EntryId, landmarks: &[EntryDigest]) -> bool {
         if let Some(own) = self.log.id_at(id.index) {
             return own != id;
         }
+        // The log does not have this index. If it is not purged either, it is beyond the end of the log.
         let Some(purged) = self.log.purged().filter(|purged| id.index <= purged.index) else {
             return true;
         };
+        // The entry is purged here. Terms never fall within a log, so its id can still contradict a known one.
         contradict(id, purged) || landmarks.iter().any(|own| contradict(id, own.id))
     }
 
@@ -145,7 +147,8 @@ impl History {
         self.forked.lock().clone()
     }
 
-    /// Forgets the fork of a node that has reconnected, because a halted node does not start again with the same history.
+    /// Forgets the fork of a node that has reconnected. A halted node starts again only after an operator has resolved the
+    /// fork.
     pub fn note_return(&self, node: NodeId) {
         self.forked.lock().remove(&node);
     }

@@ -113,6 +113,7 @@ impl Memory {
 
     /// The indexes of the entries with which a new term begins.
     pub fn term_starts(&self) -> Vec<u64> {
+        // Finds the first entry of a later term than that of `before`, by binary search, because terms never fall.
         let next_start = |before: Option<EntryId>| {
             let term = before.map(|id| id.term);
             let position =
@@ -130,7 +131,7 @@ impl Memory {
             return false;
         }
         self.bytes += disk_bytes(&slot);
-        self.cache_bytes += cached(&slot);
+        self.cache_bytes += cache_cost(&slot);
         self.slots.push_back(slot);
         self.cache.push_back(entry);
         true
@@ -152,7 +153,7 @@ impl Memory {
             let oldest = self.slots.len() - self.cache.len();
             match self.slots.get(oldest) {
                 Some(slot) if slot.location.is_some() => {
-                    self.cache_bytes -= cached(slot);
+                    self.cache_bytes -= cache_cost(slot);
                     self.cache.pop_front();
                 }
                 _ => return,
@@ -167,7 +168,7 @@ impl Memory {
             let Some(slot) = self.slots.pop_back() else { break };
             self.bytes -= disk_bytes(&slot);
             if self.cache.pop_back().is_some() {
-                self.cache_bytes -= cached(&slot);
+                self.cache_bytes -= cache_cost(&slot);
             }
         }
         self.flushed = self.flushed.min(next);
@@ -176,9 +177,10 @@ impl Memory {
     /// Drops everything up to `upto`.
     pub fn purge(&mut self, upto: EntryId) {
         while self.slots.front().is_some_and(|slot| slot.id.index <= upto.index) {
+            // The cache has the newest entries, so it has the oldest one only if it has all of them.
             if self.cache.len() == self.slots.len() {
                 self.cache.pop_front();
-                self.cache_bytes -= self.slots.front().map_or(0, cached);
+                self.cache_bytes -= self.slots.front().map_or(0, cache_cost);
             }
             let Some(slot) = self.slots.pop_front() else { break };
             self.bytes -= disk_bytes(&slot);
@@ -213,8 +215,8 @@ impl Memory {
         found
     }
 
-    /// The index of the newest entry that does not fit into `keep` bytes together with all later ones, or `None` if all
-    /// fit.
+    /// The index up to which the log has to be purged so that at most `keep` bytes are left, or `None` if it is small
+    /// enough.
     pub fn purgeable(&self, keep: u64) -> Option<u64> {
         let mut kept = 0;
         for slot in self.slots.iter().rev() {
@@ -238,6 +240,6 @@ fn disk_bytes(slot: &Slot) -> u64 {
 }
 
 /// The bytes that an entry takes in the cache. For a small one that is mostly the size of the type.
-fn cached(slot: &Slot) -> u64 {
+fn cache_cost(slot: &Slot) -> u64 {
     u64::from(slot.len) + size_of::<Entry>() as u64
 }

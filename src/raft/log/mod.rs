@@ -7,10 +7,11 @@
 //! error. docs/internals/decisions/own-raft-log.md gives the reasons for a log of our own.
 //!
 //! - An entry or a vote is acknowledged once it is durable, and after the first failed write or sync nothing is
-//!   acknowledged any more. So no acknowledged commit is lost (no-lost-ack).
+//!   acknowledged any more. So no acknowledged commit is lost.
 //! - A restart loads the *state file*, which has the replicated state as of one entry, and replays the log from there
-//!   to the committed mark. [`Log::wait_flushed`] and [`Log::sync_committed`] keep the databases from getting ahead of
-//!   that, and [`Log::purge`] keeps the log from beginning after the state file.
+//!   to the committed mark. The databases must never be ahead of what that replay reaches, so their writers first call
+//!   [`Log::wait_flushed`] and [`Log::sync_committed`]. And the log must never begin after the state file ends, so
+//!   [`Log::purge`] waits for that file.
 //! - A transaction that is too large for an entry has its pages in a [`staged`] file. Its entry counts as flushed only if
 //!   that file is there.
 
@@ -255,9 +256,11 @@ impl Log {
         self.shared.state().memory.committed
     }
 
-    /// Calls `done` when the committed mark, as it is at this moment, is durable. A database that was written before
-    /// that could be ahead of what a restart replays. This also succeeds on a closed log, whose mark is durable
-    /// already, because applied entries may still be on their way into the databases during a stop.
+    /// Calls `done` when the committed mark, as it is at this moment, is durable. Databases are written only after that,
+    /// or they could be ahead of what a restart replays.
+    ///
+    /// This also succeeds on a closed log, whose mark is durable already. During a stop, applied entries may still be on
+    /// their way into the databases.
     pub fn sync_committed(&self, done: Done) -> io::Result<()> {
         let mut state = self.shared.unfailed()?;
         if *self.shared.flushed.borrow() == CLOSED {
@@ -307,8 +310,11 @@ impl Log {
     pub fn state_is_durable(&self, index: u64) {
         let next = index.saturating_add(1);
         self.shared.state_next.send_if_modified(|now| {
-            let before = std::mem::replace(now, next.max(*now));
-            before != *now
+            let has_advanced = next > *now;
+            if has_advanced {
+                *now = next;
+            }
+            has_advanced
         });
         // The writer looks at the value and goes to sleep under this lock. Taking it here makes
         // sure that the writer either sees the new value or is woken.
@@ -394,6 +400,7 @@ impl Shared {
         }
     }
 
+    /// Queues a write, releases the lock, and wakes the writer.
     fn enqueue(&self, mut state: MutexGuard<'_, State>, work: QueuedWrite) {
         state.queue.push_back(work);
         drop(state);
@@ -403,16 +410,17 @@ impl Shared {
     /// Waits for the next batch to write. Returns `None` if the log is closed, and nothing is left that could be written.
     fn next_batch(&self) -> Option<WriteBatch> {
         let mut state = self.state();
-        let mut waited = false;
+        let mut mark_delay_passed = false;
         loop {
             let state_next = *self.state_next.borrow();
             let queue = &state.queue;
             // A purge that is ahead of the state file has to wait, and so has everything behind it in the queue.
-            let early = |work: &QueuedWrite| matches!(work, QueuedWrite::Purge { upto } if upto.index >= state_next);
-            let ready = queue.iter().position(early).unwrap_or(queue.len());
-            let mark_due = state.mark_changed && (waited || state.stop);
-            if ready > 0 || !state.syncs.is_empty() || mark_due {
-                let writes = state.queue.drain(..ready).collect();
+            let is_blocked_purge = |work: &QueuedWrite| matches!(work, QueuedWrite::Purge { upto } if upto.index >= state_next);
+            let writable = queue.iter().position(is_blocked_purge).unwrap_or(queue.len());
+            // A changed mark goes along with any batch. By itself it causes one only after its delay, or at the stop.
+            let mark_due = state.mark_changed && (mark_delay_passed || state.stop);
+            if writable > 0 || !state.syncs.is_empty() || mark_due {
+                let writes = state.queue.drain(..writable).collect();
                 let changed = std::mem::take(&mut state.mark_changed);
                 let mark = changed.then_some(CommittedMark(state.memory.committed));
                 return Some(WriteBatch { writes, mark, syncs: std::mem::take(&mut state.syncs) });
@@ -420,14 +428,16 @@ impl Shared {
             if state.stop {
                 return None;
             }
-            // After one timed wait without a changed mark, only a caller can bring more work.
-            state.asleep = waited && !state.mark_changed;
+            // Nothing is to be written yet. The writer first waits for `COMMITTED_MARK_DELAY`, so that on a busy log
+            // `save_committed` need not wake it. If that time passes without a changed mark, it sleeps until it is woken.
+            state.asleep = mark_delay_passed && !state.mark_changed;
             if state.asleep {
                 self.work.wait(&mut state);
                 state.asleep = false;
-                waited = false;
+                mark_delay_passed = false;
             } else {
-                waited = self.work.wait_for(&mut state, COMMITTED_MARK_DELAY).timed_out();
+                mark_delay_passed =
+                    self.work.wait_for(&mut state, COMMITTED_MARK_DELAY).timed_out();
             }
         }
     }
@@ -454,13 +464,14 @@ impl Shared {
             self.flushed.send_replace(CLOSED);
             std::mem::take(&mut state.syncs)
         };
-        // After a failure `fail` has answered them with the error; otherwise all that is written is
-        // synced.
+        // After a failure, `fail` has already answered these callers with the error. So any that are left had their
+        // mark written and synced.
         for done in syncs {
             done(Ok(()));
         }
     }
 
+    /// Fails unless the staged file of an entry exists. The writer checks that before the entry counts as flushed.
     fn check_staged(&self, staged: &StagedName) -> io::Result<()> {
         if self.staged.has(staged.sha256, staged.len) {
             return Ok(());
@@ -501,18 +512,19 @@ impl Log {
         on_fatal: OnFatal,
     ) -> Result<Self, LogError> {
         let io = |what| move |source| LogError::Io { what, source };
-        let found = recover(&*disk)?;
+        let recovered = recover(&*disk)?;
         let state = State {
-            segments: found.segments,
+            segments: recovered.segments,
             queue: VecDeque::new(),
             mark_changed: false,
             syncs: Vec::new(),
             asleep: false,
             stop: false,
             failed: None,
-            memory: found.memory,
+            memory: recovered.memory,
         };
         let flushed = watch::Sender::new(state.memory.flushed);
+        // What was purged is in the state file, because a purge waits for that.
         let durable = state.memory.purged.map_or(0, |id| id.index.saturating_add(1));
         let shared = Arc::new(Shared {
             state: Mutex::new(state),
@@ -524,10 +536,15 @@ impl Log {
             config,
             sync_timer: SyncTimer::default(),
         });
-        let janitor =
-            JanitorJobs::start(Arc::clone(&disk), config.segment, found.spares, config.background)
-                .map_err(io("tidy the files"))?;
-        let writer = Writer::resume(Arc::clone(&shared), disk, janitor, found.active)
+        // The janitor prepares new segments and removes purged ones, so that the writer need not wait for that.
+        let janitor = JanitorJobs::start(
+            Arc::clone(&disk),
+            config.segment,
+            recovered.spares,
+            config.background,
+        )
+        .map_err(io("tidy the files"))?;
+        let writer = Writer::resume(Arc::clone(&shared), disk, janitor, recovered.active)
             .map_err(io("begin a segment"))?;
         let thread = std::thread::Builder::new()
             .name("raft-log".into())

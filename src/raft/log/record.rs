@@ -1,10 +1,26 @@
 //! The on-disk format of the Raft log. The log is a series of preallocated files, the *segments*, each of which has a
 //! header and then records. The log's writer encodes them with this module, and recovery and readers decode them.
 //!
-//! All numbers are little-endian. The header has 64 bytes: magic (8), version (4), zero (4), number
-//! of the segment (8), nonce (8), end of the previous segment (8), CRC-32C of those 40 bytes (4),
-//! zeros. A record begins at a multiple of 8: length of the body (4), CRC-32C (4), kind (1), zeros
-//! (3), synced (4), body, zeros up to a multiple of 8.
+//! All numbers are little-endian. The header of a segment has 64 bytes:
+//!
+//! | Offset | Bytes | Content |
+//! |---|---|---|
+//! | 0 | 8 | magic |
+//! | 8 | 4 | version, followed by 4 zeros |
+//! | 16 | 8 | number of the segment |
+//! | 24 | 8 | nonce |
+//! | 32 | 8 | end of the previous segment |
+//! | 40 | 4 | CRC-32C of the first 40 bytes, followed by zeros |
+//!
+//! A record begins at a multiple of 8:
+//!
+//! | Offset | Bytes | Content |
+//! |---|---|---|
+//! | 0 | 4 | length of the body |
+//! | 4 | 4 | CRC-32C |
+//! | 8 | 1 | kind, followed by 3 zeros |
+//! | 12 | 4 | `synced` |
+//! | 16 | | body, followed by zeros up to a multiple of 8 |
 //!
 //! - The CRC of a record covers the nonce of the segment, the offset of the record, and the record
 //!   without the CRC itself. Files are reused, and the nonce keeps records of their earlier use
@@ -143,6 +159,7 @@ pub const fn record_len(body: usize) -> usize {
     (RECORD_HEADER + body).next_multiple_of(ALIGN)
 }
 
+/// Computes the CRC of a record. It skips the bytes 4 to 8 of the header, which are the CRC itself.
 fn record_crc(nonce: u64, offset: usize, header: &[u8], body: &[u8]) -> u32 {
     let len = header.get(..4);
     let rest = header.get(8..RECORD_HEADER);
@@ -176,7 +193,8 @@ pub fn write_record(
     out.resize(end, 0);
 }
 
-/// Whether the bytes at `offset` have the zeros and the `synced` of a record's header. This costs far less than a CRC.
+/// Whether the bytes at `offset` could be a record's header: the three zeros are there, and `synced` is an aligned offset
+/// before the record. This costs far less than a CRC, and recovery uses it to search for records after a torn one.
 pub fn has_plausible_header(segment: &[u8], offset: usize) -> bool {
     let synced = u32_at(segment, offset + 12).unwrap_or_default() as usize;
     segment.get(offset + 9..offset + 12) == Some(&[0; 3])
@@ -195,15 +213,15 @@ pub fn parse_record(bytes: &[u8], nonce: u64, offset: usize) -> Option<RaftLogRe
     let header = bytes.get(..RECORD_HEADER)?;
     let kind = RecordKind::from_number(*header.get(8)?)?;
     let len = usize::try_from(u32_at(header, 0)?).ok()?;
-    let whole = RECORD_HEADER.checked_add(len)?.checked_next_multiple_of(ALIGN)?;
+    let padded_len = RECORD_HEADER.checked_add(len)?.checked_next_multiple_of(ALIGN)?;
     let body = bytes.get(RECORD_HEADER..RECORD_HEADER + len)?;
     // The padding belongs to the record: the next record can only begin after it.
-    if bytes.get(RECORD_HEADER + len..whole)?.iter().any(|byte| *byte != 0) {
+    if bytes.get(RECORD_HEADER + len..padded_len)?.iter().any(|byte| *byte != 0) {
         return None;
     }
-    let sound = u32_at(header, 4)? == record_crc(nonce, offset, header, body);
-    let end = offset.checked_add(whole)?;
-    sound.then_some(RaftLogRecord { kind, synced: u32_at(header, 12)?, body, end })
+    let has_right_crc = u32_at(header, 4)? == record_crc(nonce, offset, header, body);
+    let end = offset.checked_add(padded_len)?;
+    has_right_crc.then_some(RaftLogRecord { kind, synced: u32_at(header, 12)?, body, end })
 }
 
 #[cfg(test)]

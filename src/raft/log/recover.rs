@@ -46,7 +46,7 @@ pub enum LogError {
     Version { file: String, version: u32 },
 }
 
-/// A stretch of a segment that was never written.
+/// [`check_tail`] skips unwritten space in steps of about this size.
 const EMPTY: [u8; 4096] = [0; 4096];
 
 /// The log as it was found.
@@ -71,6 +71,7 @@ pub struct ActiveSegment {
 /// Reads all segments of a directory, cuts off a torn tail, and makes what is left durable.
 pub fn recover(disk: &dyn Disk) -> Result<Recovered, LogError> {
     let io = |what: &'static str| move |source| LogError::Io { what, source };
+    // Sort the files into segments and spares, and remove those that were still being created.
     let mut numbers = BTreeMap::new();
     let mut spares = Vec::new();
     for (name, len) in disk.list().map_err(io("list the directory"))? {
@@ -84,17 +85,18 @@ pub fn recover(disk: &dyn Disk) -> Result<Recovered, LogError> {
     }
     // Recovery relies on the file names, so they must be durable.
     disk.sync_directory().map_err(io("sync the directory"))?;
+    // Open the segments, whose numbers must have no gap, and read their headers.
     let mut replay = Replay::default();
     let mut segments = BTreeMap::new();
     let mut active = None;
     let mut files = Vec::new();
-    let mut expected = None;
+    let mut next_number = None;
     for number in numbers.into_keys() {
-        if expected.is_some_and(|expected| expected != number) {
-            let missing = expected.unwrap_or_default();
+        if next_number.is_some_and(|next_number| next_number != number) {
+            let missing = next_number.unwrap_or_default();
             return Err(LogError::Missing { file: file_name(missing) });
         }
-        expected = number.checked_add(1);
+        next_number = number.checked_add(1);
         let file = disk.open(&file_name(number)).map_err(io("open a segment"))?;
         let header = header(number, &*file)?;
         files.push((number, file, header));
@@ -102,20 +104,21 @@ pub fn recover(disk: &dyn Disk) -> Result<Recovered, LogError> {
     // Each header has the offset at which the previous segment ends. The end of the last segment is unknown.
     let ends: Vec<_> =
         files.iter().skip(1).map(|(.., header)| Some(header.previous_end)).chain([None]).collect();
+    // Replay each segment. Only the last one may end early, with a torn tail.
     for ((number, file, header), end) in files.into_iter().zip(ends) {
         let bytes = read(&*file).map_err(io("read a segment"))?;
         let name = file_name(number);
         let mut segment = Segment { file, last_index: None, len: bytes.len() as u64 };
         let limit = end.map_or(usize::MAX, |end| usize::try_from(end).unwrap_or(usize::MAX));
-        let found = replay.segment(number, &bytes, header.nonce, limit, &mut segment)?;
+        let valid_end = replay.segment(number, &bytes, header.nonce, limit, &mut segment)?;
         if end.is_none() {
-            check_tail(&name, &bytes, header.nonce, found)?;
-            rewrite(&*segment.file, bytes, replay.proven, found)?;
-            active = Some(ActiveSegment { number, nonce: header.nonce, end: found });
-        } else if found != limit {
-            return Err(damaged(&name, found, "the record there cannot be read"));
+            check_tail(&name, &bytes, header.nonce, valid_end)?;
+            rewrite(&*segment.file, bytes, replay.proven, valid_end)?;
+            active = Some(ActiveSegment { number, nonce: header.nonce, end: valid_end });
+        } else if valid_end != limit {
+            return Err(damaged(&name, valid_end, "the record there cannot be read"));
         }
-        tracing::debug!(segment = number, end = found, "log segment read");
+        tracing::debug!(segment = number, end = valid_end, "log segment read");
         segments.insert(number, segment);
     }
     Ok(Recovered { memory: replay.finish()?, segments, active, spares })
@@ -150,12 +153,15 @@ fn check_tail(name: &str, bytes: &[u8], nonce: u64, end: usize) -> Result<(), Lo
     while offset < bytes.len() {
         // Most of a segment is usually unwritten space, in which no record begins.
         if bytes.get(offset..).is_some_and(|rest| rest.starts_with(&EMPTY)) {
+            // The last zeros of this stretch could be the beginning of a record's header, so they are not skipped.
             offset += EMPTY.len() - RECORD_HEADER;
             continue;
         }
-        // A reused file has old pages here, and many of their words look like the length of a record of megabytes.
+        // A reused file has old database pages here, and many of their words look like the length of a record of
+        // megabytes. The cheap test avoids a CRC over each of those.
         let record = has_plausible_header(bytes, offset).then(|| read_record(bytes, nonce, offset));
         let Some(record) = record.flatten() else {
+            // Records begin at multiples of 8.
             offset += 8;
             continue;
         };
@@ -170,9 +176,11 @@ fn check_tail(name: &str, bytes: &[u8], nonce: u64, end: usize) -> Result<(), Lo
     Ok(())
 }
 
-/// Writes the records from `proven`, the offset up to which the segment is known to be durable, to `end` again, and
-/// zeros after them. The disk may hold other bytes there than were read, and they must not look like records once new
-/// ones are written before them.
+/// Makes the tail of the last segment durable as it was read. `proven` is the offset up to which the segment is known to
+/// be durable, and the valid records stop at `end`. This writes the records between the two again, and zeros after them.
+///
+/// The zeros erase any records behind the torn one. Otherwise those could become readable again once new records are
+/// written before them.
 fn rewrite(
     file: &dyn DiskFile,
     mut bytes: Vec<u8>,

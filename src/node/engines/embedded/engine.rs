@@ -2,11 +2,13 @@
 //!
 //! [`EmbeddedEngine`] implements the API's trait [`Engine`]. Most of this file assembles the status, the list of
 //! databases and the metrics from the node's parts. The rest passes requests on: changes of settings, switchovers of
-//! the leader, checks of the copies, and *barriers*, which wait until this node shows all that was committed before.
+//! the leader, checks of the copies, and *barriers*, which wait until readers on this node see all earlier commits.
 //!
 //! Health checks ask for the status, so it has to answer while the disk hangs. Whatever may wait for the disk goes
-//! through [`EmbeddedEngine::inspect`]. The *arbiter* is the part of the leader that hands out each database's write
-//! lock.
+//! through [`EmbeddedEngine::inspect`].
+//!
+//! The *arbiter* is the part of the leader that hands out each database's write lock. An *incarnation* tells a database
+//! from an earlier one of the same name. Beside databases, the mount has *ordinary files*.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -42,11 +44,11 @@ use litefs_py_raft::{DatabaseTransfer, Stage};
 /// default. With slow heartbeats, it waits longer ([`NodeGroup::quorum_age_max`]).
 const QUORUM_AGE_MAX: Duration = Duration::from_millis(900);
 
-/// After this time without a quorum, a switchover is refused at once. Before, it may only have met a pause.
+/// After this time without a quorum, a switchover is refused at once. A shorter gap may be only a pause of a node.
 const SWITCHOVER_QUORUM_AGE_MAX: Duration = Duration::from_secs(3);
 
-/// A node that has heard of a commit helps to elect no candidate that lacks it. That can keep a quorum that was
-/// restored from disk images from electing anybody, so the status names the way out.
+/// A reason for not being ready. A node that has heard of a commit votes for no candidate that lacks it. If a quorum was
+/// restored from older disk images, no candidate may have it, and nobody is elected. So the text names the way out.
 const LACKS_COMMITTED: &str = "this node has heard of commits that it lacks, and elects only a node that has them; start \
                                such a node, or restart this one if they are lost for good";
 
@@ -82,11 +84,14 @@ pub struct EmbeddedEngine {
     name: String,
     started: Instant,
     quorum_age_max: Duration,
+    /// The imports of databases that are being received.
     pub uploads: Arc<Uploads>,
+    /// Samples the machine's resources for the metrics.
     machine: Arc<MachineWatch>,
     pub services: Services,
-    /// The ordinary files of the mount. `None` if this is only the common part of the LiteFS engine.
+    /// The ordinary files of the mount. `None` with the LiteFS engine, which uses this type for members and settings.
     pub files: Option<Arc<Files>>,
+    /// Runs the reads of [`Self::inspect`] on another thread.
     reader: StateReader,
     /// A reference to this engine, which [`Self::inspect`] moves to another thread.
     weak_self: Weak<Self>,
@@ -139,7 +144,7 @@ impl EmbeddedEngine {
         if !self.context.peers.is_up(node) {
             return Copy::Unread { why: "the node cannot be reached".to_owned() };
         }
-        // It has to answer before this node gives up.
+        // The other node gets half of the time, so that its answer arrives before this call times out.
         let timeout_ms = u64::try_from(timeout.as_millis() / 2).unwrap_or(u64::MAX);
         let request = (database.clone(), timeout_ms);
         let answer = CheckCall::call(&self.context.peers, node, &request, timeout).await;
@@ -151,13 +156,14 @@ impl EmbeddedEngine {
     pub fn members(&self, leader: Option<NodeId>) -> Vec<MemberStatus> {
         let raft = self.context.raft.status();
         let known = self.context.peers.known();
-        // The list of a new node is from its configuration, in which every member votes.
-        let me = self.context.peers.own_id();
-        let is_new =
-            known.index.is_none() && !self.context.raft.membership().borrow().voters.contains(&me);
+        // Until a new node has a list of members from the log (`known.index`), it uses that of its configuration, in
+        // which every member votes. In truth it is a learner until Raft counts it among the voters.
+        let own_id = self.context.peers.own_id();
+        let is_new = known.index.is_none()
+            && !self.context.raft.membership().borrow().voters.contains(&own_id);
         let role = |id: &NodeId| match leader {
             Some(leader) if leader == *id => MemberRole::Leader,
-            _ if is_new && *id == me => MemberRole::Learner,
+            _ if is_new && *id == own_id => MemberRole::Learner,
             _ if known.voters.contains(id) => MemberRole::Voter,
             _ => MemberRole::Learner,
         };
@@ -184,6 +190,7 @@ impl EmbeddedEngine {
             .collect()
     }
 
+    /// Says when this node last had a sign of a quorum, and whether that is recent enough.
     fn quorum(&self) -> Quorum {
         let age = self.context.group.quorum_age();
         Quorum {
@@ -198,18 +205,19 @@ impl EmbeddedEngine {
         let locks: Option<HashMap<_, _>> = locks
             .as_ref()
             .map(|locks| locks.databases.iter().map(|lock| (&lock.database, lock)).collect());
-        let decided = self.context.raft.state();
+        let in_log = self.context.raft.state();
         self.context
             .databases
             .all()
             .into_iter()
             .filter_map(|database| {
                 let store = database.store();
-                let held = locks.as_ref().and_then(|locks| locks.get(&database.name));
-                let holder = match held {
+                let arbiter_lock = locks.as_ref().and_then(|locks| locks.get(&database.name));
+                let holder = match arbiter_lock {
                     Some(lock) => lock.holder.map(|id| self.name_of(id)),
                     None => database.state().holds_cluster_lock().then(|| self.name.clone()),
                 };
+                // A database without an incarnation is not in the log yet, and is left out.
                 Some(DatabaseStatus {
                     name: database.name.clone(),
                     incarnation: database.state().incarnation()?,
@@ -229,18 +237,20 @@ impl EmbeddedEngine {
                         pid: writer.pid,
                         program: writer.program,
                     }),
-                    waiting: held.map_or(0, |lock| lock.waiting.len() as u32),
-                    behind: decided
+                    waiting: arbiter_lock.map_or(0, |lock| lock.waiting.len() as u32),
+                    // The number of transactions that the log has for this incarnation, and the file does not.
+                    behind: in_log
                         .database(&database.name)
-                        .filter(|known| Some(known.incarnation) == database.state().incarnation())
-                        .map_or(0, |known| {
-                            known.position.txid.0.saturating_sub(store.position().txid.0)
+                        .filter(|logged| Some(logged.incarnation) == database.state().incarnation())
+                        .map_or(0, |logged| {
+                            logged.position.txid.0.saturating_sub(store.position().txid.0)
                         }),
                 })
             })
             .collect()
     }
 
+    /// Collects the [`LocalData`]. This may wait for the disk.
     fn local_data(&self) -> LocalData {
         let files = self.files.as_deref();
         LocalData {
@@ -280,7 +290,8 @@ impl EmbeddedEngine {
         self.context.raft.transfers().into_iter().map(progress).collect()
     }
 
-    /// `contradicting` are the databases whose files differ from this node's own log.
+    /// Lists the differences between the members' data. `contradicting` are the databases whose files differ from this
+    /// node's own log, and they are added as a difference that names only this node.
     fn data_differences(&self, contradicting: Vec<DatabaseName>) -> Vec<DataDifference> {
         let mut differences = self.services.health.data_differences();
         if !contradicting.is_empty() {
@@ -295,10 +306,12 @@ impl EmbeddedEngine {
         let quorum = self.quorum();
         let stopping = self.context.tasks.is_stopping();
         let leading = raft.leader == Some(self.id);
+        // Collect the reasons why this node is not ready. The first ones concern the cluster and its leader.
         let mut not_ready = Vec::new();
         if stopping {
             not_ready.push("the node is stopping".to_owned());
         }
+        // The members may not agree yet on which engine the cluster uses.
         let dispute = self.context.membership.engine_dispute();
         not_ready.extend(dispute.as_ref().map(|problem| problem.text.clone()));
         if leading && !self.context.arbiter.is_open() {
@@ -313,6 +326,7 @@ impl EmbeddedEngine {
         {
             not_ready.push(LACKS_COMMITTED.to_owned());
         }
+        // Then come this node's disk and its data.
         let disk = self.services.health.disk.condition();
         if disk.is_stalled() {
             not_ready.extend(disk.fault);
@@ -322,6 +336,7 @@ impl EmbeddedEngine {
             LocalData::default()
         });
         not_ready.extend(local.obstacles());
+        // The last reasons say that this node is behind the others.
         if self.context.databases.is_catching_up() {
             not_ready.push("this node has not caught up since it was started".to_owned());
         }
@@ -341,6 +356,7 @@ impl EmbeddedEngine {
         if !leading && let Some(behind @ LAG_MAX_MS..) = lag_ms {
             not_ready.push(describe_lag(behind, &self.context.databases.shared().work.progress()));
         }
+        // The members compare digests of the settings that have to be equal on all of them.
         let digests = shared_digests(&self.services.runtime_config.running());
         Status {
             cluster: self.cluster.clone(),
@@ -402,9 +418,13 @@ impl Engine for EmbeddedEngine {
         self.inspect(Self::list_databases)
     }
 
+    /// The access that a local user has to a path of the mount, by its Unix permissions.
     fn rights(&self, user: &LocalUser, path: &str) -> Rights {
-        let found = self.files.as_ref().and_then(|files| files.attributes.permissions_at(path));
-        found.map_or(Rights::None, |found| user.rights(found.mode, found.uid, found.gid))
+        let permissions =
+            self.files.as_ref().and_then(|files| files.attributes.permissions_at(path));
+        permissions.map_or(Rights::None, |permissions| {
+            user.rights(permissions.mode, permissions.uid, permissions.gid)
+        })
     }
 
     fn history(&self) -> Vec<LeaderChange> {
@@ -442,6 +462,7 @@ impl Engine for EmbeddedEngine {
         self.services.runtime_config.view()
     }
 
+    /// Changes settings on this node. New backup settings are checked first.
     fn change_config(
         &self,
         patch: serde_json::Value,
@@ -466,6 +487,7 @@ impl Engine for EmbeddedEngine {
         })
     }
 
+    /// Waits first for the databases, and then until the kernel's cache of the ordinary files is current too.
     fn barrier(&self, timeout: Duration) -> BoxedFuture<'_, Result<BarrierPassed, Unavailable>> {
         Box::pin(async move {
             let index = self
@@ -497,6 +519,8 @@ impl Engine for EmbeddedEngine {
         })
     }
 
+    /// Hands the leadership to the member `to`, or to any suitable one. `asked` says what has requested that, for the
+    /// history of leaders. If this node leads and the timeout passes, the switchover is reported only as accepted.
     fn switchover(
         &self,
         to: Option<String>,
@@ -554,6 +578,7 @@ impl Engine for EmbeddedEngine {
         Box::pin(self.services.backups.back_up_now(request, timeout))
     }
 
+    /// Makes all members read their copy of a database at the same time, and collects the results.
     fn check(&self, database: DatabaseName, timeout: Duration) -> BoxedFuture<'_, CheckedDatabase> {
         Box::pin(async move {
             let known = self.context.peers.known();
@@ -569,7 +594,8 @@ impl Engine for EmbeddedEngine {
             });
             let copies = futures::future::join_all(copies).await.into_iter().collect();
             let differences = self.services.health.data_differences();
-            let has_difference = differences.iter().any(|one| one.databases.contains(&database));
+            let has_difference =
+                differences.iter().any(|difference| difference.databases.contains(&database));
             CheckedDatabase { name: database, copies, has_difference }
         })
     }

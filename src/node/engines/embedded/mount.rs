@@ -25,14 +25,17 @@ use litefs_py_mount::{HelperConfig, Mount, MountConfig, MountError, PausedMount}
 /// Each start of the node has a range of file handles of its own, with this many bits.
 const HANDLE_BITS: u32 = 24;
 
-/// Returns the lease time of file locks, and the time for which unused content of files stays. Tests shorten both with
-/// environment variables.
+/// Returns two times of the ordinary files: how long a node keeps its file locks without renewing its lease, and how
+/// long content that no file uses any more is kept. Tests shorten both with environment variables.
 fn timing() -> Timing {
-    let set = |name| Some(Duration::from_millis(std::env::var(name).ok()?.parse().ok()?));
+    let from_variable = |name| Some(Duration::from_millis(std::env::var(name).ok()?.parse().ok()?));
     let Timing { lease, expiry } = Timing::default();
     Timing {
-        lease: Lease { time: set("LITEFS_PY_DEV_LEASE_MS").unwrap_or(lease.time), ..lease },
-        expiry: set("LITEFS_PY_DEV_EXPIRY_MS").unwrap_or(expiry),
+        lease: Lease {
+            time: from_variable("LITEFS_PY_DEV_LEASE_MS").unwrap_or(lease.time),
+            ..lease
+        },
+        expiry: from_variable("LITEFS_PY_DEV_EXPIRY_MS").unwrap_or(expiry),
     }
 }
 
@@ -47,6 +50,7 @@ pub fn mount_config(
     let settings = &config.mount;
     let owner = accounts::user(&settings.owner)?;
     let group = accounts::group(Some(&settings.group))?.unwrap_or(0);
+    // The default permissions of files: the configured mode, without the bits for execution.
     let defaults = Permissions {
         mode: libc::S_IFREG | u32::from(settings.mode.0 & 0o666),
         uid: owner,
@@ -66,7 +70,8 @@ pub fn mount_config(
         immutable: settings.immutable == Immutable::Auto,
         helper: Some(HelperConfig { has_fd_store: fd_store::is_available() }),
         data: directory.path().to_owned(),
-        // Each start has a higher boot number, and opens fewer files than its range has handles.
+        // Programs may still use handles of the previous daemon, so the ranges must not overlap. Each start has a higher
+        // boot number, and opens fewer files than its range has handles.
         first_handle: directory.boot().0 << HANDLE_BITS,
     })
 }
@@ -86,13 +91,13 @@ pub async fn end_late_mount(
 
 /// Ends the inherited mount, and forgets the files that programs had open on it.
 async fn disconnect_programs(paused: PausedMount, databases: Arc<AllDatabases>, why: &'static str) {
-    let let_go = move || {
+    let disconnect = move || {
         fd_store::end_inherited_mount(paused.path(), &why);
         for database in databases.all() {
             database.close_all_handles();
         }
     };
-    if let Err(error) = run_blocking(let_go).await {
+    if let Err(error) = run_blocking(disconnect).await {
         tracing::error!(%error, "cannot end the inherited mount; programs may still wait for it");
     }
 }
@@ -110,6 +115,7 @@ pub async fn mount(config: &Config, parts: &Parts) -> Result<Mount, NodeError> {
         }
         None => {}
     }
+    // There is no mount to resume, so a new one is made.
     let settings = &config.mount;
     std::fs::create_dir_all(&settings.path).or_else(|error| match error.kind() {
         // It is there already, or a dead daemon is still mounted on it: `Mount::start` tells them apart.
@@ -124,7 +130,7 @@ pub async fn mount(config: &Config, parts: &Parts) -> Result<Mount, NodeError> {
         let databases = Arc::clone(&parts.context.databases);
         let config = mount_config.clone();
         match run_blocking(move || Mount::start(config, databases)).await? {
-            // The mount of a daemon that was just killed ends a little later than its lock.
+            // A daemon that was just killed releases the data directory a little before its mount ends.
             Err(MountError::InUse { .. }) if started.elapsed() < KILL_VISIBLE_TIMEOUT => {
                 tokio::time::sleep(RETRY_DELAY).await;
             }

@@ -53,9 +53,9 @@ const BACKUP_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long the API may take to answer the requests that it has.
 const API_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How long a starting node waits for a leader to tell it what is committed, which its own log does not say of the last
-/// transactions. Without a quorum, applications then see the databases without those transactions, because reads must
-/// continue. The timeout is longer than a single node waits before it leads.
+/// How long a starting node waits for a leader to tell it what is committed. The commit index on its own disk may lack
+/// the last transactions. Without a quorum, the node mounts all the same, because reads must continue, and applications
+/// see the databases without those transactions. The timeout is longer than a single node takes to elect itself.
 const FIRST_CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Serves until a signal, the removal of the node, or a failure.
@@ -70,6 +70,7 @@ pub async fn run(
     signals: &mut StopSignals,
     set_level: fn(LogLevel),
 ) -> Result<EngineExit, NodeError> {
+    // Step 1: replay the log, mount, and start the services.
     let databases = &parts.context.databases;
     databases.begin_catching_up();
     // A node that has just joined is mounted first, and shows its progress while it fetches the databases.
@@ -81,7 +82,8 @@ pub async fn run(
         parts.hand_over().await;
         return Ok(EngineExit::BeforeReplay);
     }
-    // The replay has gone on after a halt, so that the databases are complete if they are set aside.
+    // If the node has halted, the replay above was still completed. The operator may move this node's databases out of
+    // the way to resolve the conflict, and they then have all of its transactions.
     let halt = parts.context.raft.halted().borrow().clone();
     if let Some(why) = halt {
         if parts.paused_mount.lock().is_some() {
@@ -94,6 +96,7 @@ pub async fn run(
     let mount = mount(config, parts).await?;
     end_mount_with_process(config);
     let engine = start_engine(config, parts, services, Arc::clone(&mount.files))?;
+    // Guards are the processes that supervise the applications on this machine. They may report from now on.
     services.applications.admit_guards(&parts.context, Arc::clone(&mount.files), is_new_mount);
     let api = start_services(config, parts, services, &engine, set_level).await?;
     sd_status::report_ready();
@@ -101,6 +104,7 @@ pub async fn run(
     let raft = Arc::clone(&parts.context.raft);
     parts.context.tasks.spawn(watch_lag(engine, raft, config.data_dir.clone()));
 
+    // Step 2: serve, until one branch of the `select!` below gives a reason to stop.
     let mut mount_ended = mount.ended();
     let mount_watch = MountWatch::new(&mount);
     parts.context.tasks.spawn(Arc::clone(&services.health.disk).watch_mount(mount_watch.clone()));
@@ -118,6 +122,7 @@ pub async fn run(
                 && run_blocking(move || fd_store::is_restart(signal)).await?;
             if is_restart { EngineExit::Restart } else { EngineExit::Stopped(Ok(())) }
         }
+        // `catch_up` runs beside the serving, and returns only with an error.
         failed = catch_up(parts, newcomer) => EngineExit::Stopped(failed),
         () = mount_is_gone => {
             let path = config.mount.path.display().to_string();
@@ -129,17 +134,21 @@ pub async fn run(
         why = parts.failed() => return Err(NodeError::Stopped(why)),
     };
 
+    // Step 3: restart or stop.
     tracing::info!("stopping");
     sd_status::report_stopping();
-    // During a restart, a program that waits for a conversion must not get an error.
+    // Long work on a database, such as a change of its journal mode, is aborted only for a stop. During a restart, a
+    // program that waits for such work must not get an error.
     if matches!(outcome, EngineExit::Stopped(_)) {
         databases.shared().work.end(WORK_TIMEOUT);
     }
     if matches!(outcome, EngineExit::Restart | EngineExit::Stopped(Ok(()))) {
         prepare_next_start(parts, services, stop_signal).await;
     }
+    // This only marks the node as stopping. Its tasks keep running.
     parts.context.tasks.announce_stop();
     if matches!(outcome, EngineExit::Restart) {
+        // The other nodes keep this node's write locks for the next daemon. `parts.hand_over` passes on the leadership.
         services.exchange.announce_restart().await;
         parts.hand_over().await;
         services.backups.hand_over().await;
@@ -147,27 +156,29 @@ pub async fn run(
         wiring::pause_for_restart(databases, move || mount.leave()).await?;
         return Ok(outcome);
     }
+    // The rest is a stop: move the applications, finish the writes and the backup, pass on the leadership, and unmount.
     if matches!(outcome, EngineExit::Stopped(_)) {
         services.applications.hand_over().await;
     }
     finish_writes(databases, Arc::clone(&mount.files)).await?;
     if parts.context.membership.leads() {
-        // There may be no next leader to send the last transactions. The backup logs its own failures.
+        // No next leader may follow that would upload the last transactions. The backup logs its own failures.
         let _ = services.backups.back_up_as_leader(BackupRequest::default(), BACKUP_TIMEOUT).await;
     }
     parts.hand_over().await;
     services.backups.hand_over().await;
     api.stop(API_TIMEOUT).await;
-    let used = Arc::clone(databases);
+    let mounted_databases = Arc::clone(databases);
     let unmount = move || {
         let unmounted = mount.stop();
-        for database in used.all() {
+        for database in mounted_databases.all() {
             database.close_all_handles();
         }
         unmounted
     };
     let unmounted = run_blocking(unmount).await?;
     fd_store::clear();
+    // A failure to unmount is reported only if there is no earlier error.
     Ok(match outcome {
         EngineExit::Stopped(Ok(())) => EngineExit::Stopped(unmounted.map_err(NodeError::from)),
         outcome => outcome,
@@ -215,6 +226,7 @@ async fn start_services(
         backups.set(&config.backup);
         webhooks.set(&config.webhooks);
     });
+    // This task gives up the leadership when this node's disk has a fault.
     parts.context.tasks.spawn(Handover::new(&parts.context, health).leave_faulty_disk());
     let console = NodeConsole::new(Arc::clone(engine) as _, &parts.context, services);
     Ok(api::serve(Arc::clone(engine) as _, console, options).await?)
@@ -291,8 +303,10 @@ async fn open_unless_stopped(parts: &Parts, signals: &mut StopSignals) -> Result
 async fn open(parts: &Parts) -> Result<(), NodeError> {
     let databases = &parts.context.databases;
     wiring::begin_to_serve(databases).await?;
-    // This finds files that contradict the log before programs read them. The status repeats it every second.
+    // This finds files that contradict the log before programs read them. The result is stored, and each status repeats
+    // the comparison.
     off_worker(|| databases.compare_with_log(&parts.context.raft.state()));
+    // Databases that were damaged here are fetched from other nodes in the background.
     parts.context.tasks.spawn(Arc::clone(databases).fetch_lost());
     Ok(())
 }

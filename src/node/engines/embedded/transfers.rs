@@ -41,6 +41,8 @@ impl Transfers for EmbeddedEngine {
         Box::pin(blocking(move || uploads.piece(&id, offset, &piece)))
     }
 
+    /// Imports the complete upload. Once that is done, this also waits until programs on this node can open the new
+    /// database by its path, so that a client can use it at once.
     fn finish_upload(
         &self,
         id: UploadId,
@@ -50,13 +52,14 @@ impl Transfers for EmbeddedEngine {
             let imported = self.uploads.finish(id, timeout).await?;
             if let (Some(files), Some(done)) = (self.files.clone(), &imported) {
                 let name = done.database.clone();
-                // If this fails, the leader makes the directories within seconds.
-                let maker = Arc::clone(&files);
-                let made = name.clone();
+                // Create the directories in the database's path. If this fails, the leader does it within seconds.
+                let moved_files = Arc::clone(&files);
+                let moved_name = name.clone();
                 let _ = tokio::task::spawn_blocking(move || {
-                    maker.database_entries.make_directory_of(&made)
+                    moved_files.database_entries.make_directory_of(&moved_name)
                 })
                 .await;
+                // The kernel may have cached the path as missing.
                 files.cache.until_name_is_seen(name.as_str().as_bytes()).await;
             }
             Ok(imported)
@@ -76,7 +79,7 @@ impl Transfers for EmbeddedEngine {
         if database.is_tree()
             && let Some(files) = &self.files
         {
-            // The exported tree names blocks, which have to stay until the client has read them too.
+            // The exported tree refers to blocks. They must not be deleted as unused before the client has read them too.
             files.retention.hold_for_export();
         }
         let databases = Arc::clone(&self.context.databases);
@@ -98,6 +101,7 @@ impl Transfers for EmbeddedEngine {
         Box::pin(blocking(move || databases.diverged_data().export(&id, database.as_ref())))
     }
 
+    /// Deletes diverged data, after rescuing those of its blocks that the cluster's files still use.
     fn drop_diverged(&self, id: String) -> BoxedFuture<'_, Result<Diverged, TransferError>> {
         let databases = Arc::clone(&self.context.databases);
         Box::pin(async move {
@@ -142,6 +146,7 @@ pub(super) struct TreeIntake {
 }
 
 impl UploadImporter for TreeIntake {
+    /// Fails if a database of this name exists.
     fn must_be_free(&self, name: &DatabaseName) -> Result<(), TransferError> {
         self.databases.must_be_free(name)
     }
@@ -163,7 +168,8 @@ impl UploadImporter for TreeIntake {
                 })?;
             }
             let imported = Arc::clone(&self.databases).import_upload(id, upload, data).await;
-            // An import that is only unavailable may still be committed, and needs its entry then.
+            // After a definite failure, the new entry is removed again. With `Unavailable` the outcome is open: the import
+            // may still be committed, and then needs its entry.
             if !matches!(imported, Ok(_) | Err(TransferError::Unavailable(_)))
                 && let Some(entry) = new_entry
                 && let Err(error) = entries.abandon_import(&name, entry).await

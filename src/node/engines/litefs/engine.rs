@@ -49,6 +49,7 @@ const BARRIER_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// The LiteFS engine, as the API sees it.
 pub struct LitefsEngine {
+    /// Answers the requests that do not depend on the engine.
     common: Arc<EmbeddedEngine>,
     litefs: Arc<Litefs>,
     tasks: Tasks,
@@ -86,18 +87,19 @@ impl LitefsEngine {
         Ok(engine)
     }
 
-    /// Converts the history of the lease into the API's changes of the leader.
-    fn leader_changes(&self, tenures: &VecDeque<PrimaryPeriod>) -> Vec<LeaderChange> {
+    /// Converts the history of the lease, one period for each primary, into the API's changes of the leader. The number
+    /// of a period stands in for Raft's term.
+    fn leader_changes(&self, periods: &VecDeque<PrimaryPeriod>) -> Vec<LeaderChange> {
         let name = |id| self.common.name_of(id);
-        let changes = tenures.iter().map(|tenure| LeaderChange {
-            term: tenure.number,
-            leader: name(tenure.node),
-            since_ms: i64::try_from(tenure.since_ms).unwrap_or(i64::MAX),
-            before: tenure.before.map(name),
-            cause: tenure.cause(),
-            asked: tenure.asked.clone(),
-            without_leader_ms: tenure.end.map(|_| tenure.vacant_ms),
-            told_by: name(tenure.node),
+        let changes = periods.iter().map(|period| LeaderChange {
+            term: period.number,
+            leader: name(period.node),
+            since_ms: i64::try_from(period.since_ms).unwrap_or(i64::MAX),
+            before: period.before.map(name),
+            cause: period.cause(),
+            asked: period.asked.clone(),
+            without_leader_ms: period.end.map(|_| period.vacant_ms),
+            told_by: name(period.node),
         });
         changes.collect()
     }
@@ -106,16 +108,17 @@ impl LitefsEngine {
     async fn watch_files(self: Arc<Self>) {
         loop {
             let directory = self.litefs.settings().directory.clone();
-            let seen = self.litefs.cached_status();
-            let known = self.shapes.lock().clone();
+            let reported = self.litefs.cached_status();
+            let cached_shapes = self.shapes.lock().clone();
             let read = tokio::task::spawn_blocking(move || {
-                let one = |(name, at): (String, Position)| {
-                    let same = known.get(&name).filter(|cached| cached.position == at);
+                // A database whose file cannot be read is left out.
+                let current_shape = |(name, at): (String, Position)| {
+                    let same = cached_shapes.get(&name).filter(|cached| cached.position == at);
                     let shape = same.map(|cached| cached.shape);
                     let shape = shape.or_else(|| litefs_shape(&directory, &name));
                     shape.map(|shape| (name, CachedShape { position: at, shape }))
                 };
-                seen.positions.into_iter().filter_map(one).collect()
+                reported.positions.into_iter().filter_map(current_shape).collect()
             });
             if let Ok(shapes) = read.await {
                 *self.shapes.lock() = shapes;
@@ -136,11 +139,11 @@ impl Engine for LitefsEngine {
     /// Takes the common status, and replaces Raft's leader and lag by LiteFS's primary and lag.
     fn status(&self) -> Status {
         let mut status = self.common.own_status();
-        let seen = self.litefs.cached_status();
+        let reported = self.litefs.cached_status();
         let lease = self.litefs.lease();
         let holder = lease.holder().map(|holder| holder.node);
         // What LiteFS reported is some moments old; the lease is up to date.
-        let primary = seen.primary && holder == Some(status.id);
+        let primary = reported.primary && holder == Some(status.id);
         status.role = if primary { Role::Primary } else { Role::Replica };
         status.leader = holder.map(|holder| self.common.name_of(holder));
         status.members = self.common.members(holder);
@@ -148,15 +151,15 @@ impl Engine for LitefsEngine {
             self.litefs.lag().map(|lag| u64::try_from(lag.as_millis()).unwrap_or(u64::MAX));
         status.not_ready.extend(self.litefs.failures());
         let mounted = self.litefs.mounted();
-        if seen.running && !mounted {
+        if reported.running && !mounted {
             status.not_ready.push("LiteFS has not mounted yet".to_owned());
         }
         if holder.is_none() {
             status.not_ready.push("no primary is known".to_owned());
-        } else if seen.running && !seen.primary && seen.attached_to.is_none() {
+        } else if reported.running && !reported.primary && reported.attached_to.is_none() {
             status.not_ready.push("LiteFS is not attached to the primary".to_owned());
         }
-        status.serving = seen.running && mounted && !self.tasks.is_stopping();
+        status.serving = reported.running && mounted && !self.tasks.is_stopping();
         let services = &self.common.services;
         let status =
             safety::complete(status, &services.health.conditions(), &services.incidents.history);
@@ -164,12 +167,14 @@ impl Engine for LitefsEngine {
         Status { safety, ..status }
     }
 
+    /// Lists the databases that LiteFS has reported, and whose shape [`Self::watch_files`] has read.
     fn databases(&self) -> Result<Vec<DatabaseStatus>, Unavailable> {
         let shapes = self.shapes.lock();
-        let one = |(name, position): (String, Position)| {
+        let describe = |(name, position): (String, Position)| {
             let shape = &shapes.get(&name)?.shape;
             Some(DatabaseStatus {
                 name: DatabaseName::new(name.clone()).ok()?,
+                // Only the embedded engine tells databases of the same name apart.
                 incarnation: Incarnation::default(),
                 position,
                 page_size: shape.page_size,
@@ -183,7 +188,7 @@ impl Engine for LitefsEngine {
                 behind: 0,
             })
         };
-        Ok(self.litefs.cached_status().positions.into_iter().filter_map(one).collect())
+        Ok(self.litefs.cached_status().positions.into_iter().filter_map(describe).collect())
     }
 
     /// The directory and all its files have the same permissions.
@@ -221,17 +226,17 @@ impl Engine for LitefsEngine {
         self.common.change_config_everywhere(patch)
     }
 
-    /// Waits until this node has everything that the primary has now. The primary shows a commit before it
-    /// acknowledges it.
+    /// Waits until this node has every transaction that the primary has now. That includes all acknowledged commits,
+    /// because the primary's position advances before it acknowledges a commit.
     fn barrier(&self, timeout: Duration) -> BoxedFuture<'_, Result<BarrierPassed, Unavailable>> {
         Box::pin(async move {
             let begun = Instant::now();
             let wanted = self.primary_positions(timeout).await?;
             loop {
                 let left = timeout.saturating_sub(begun.elapsed());
-                let seen = self.litefs.client().status(left.min(STATUS_TIMEOUT)).await;
-                let seen = seen.map_err(|error| Unavailable(error.to_string()))?;
-                if holds_all_of(&seen.positions, &wanted) {
+                let reported = self.litefs.client().status(left.min(STATUS_TIMEOUT)).await;
+                let reported = reported.map_err(|error| Unavailable(error.to_string()))?;
+                if holds_all_of(&reported.positions, &wanted) {
                     let index = self.common.status().applied_index;
                     return Ok(BarrierPassed { index });
                 }
@@ -244,6 +249,7 @@ impl Engine for LitefsEngine {
         })
     }
 
+    /// Makes the member `to`, or any suitable one, the primary. `asked` says what has requested that, for the history.
     fn switchover(
         &self,
         to: Option<String>,
@@ -332,8 +338,8 @@ impl Transfers for LitefsEngine {
     ) -> BoxedFuture<'_, Result<Export, TransferError>> {
         Box::pin(async move {
             let unavailable = |why: String| TransferError::Unavailable(why);
-            let seen = self.litefs.cached_status();
-            if !seen.positions.contains_key(database.as_str()) {
+            let reported = self.litefs.cached_status();
+            if !reported.positions.contains_key(database.as_str()) {
                 return Err(TransferError::Missing(format!("there is no database {database}")));
             }
             let spooled = tokio::time::timeout(timeout, self.litefs.spool(database.as_str())).await;
@@ -373,6 +379,7 @@ pub struct LitefsIntake {
 }
 
 impl UploadImporter for LitefsIntake {
+    /// Fails if this name cannot be used for a new database.
     fn must_be_free(&self, name: &DatabaseName) -> Result<(), TransferError> {
         self.litefs.must_be_free(name)
     }
@@ -385,14 +392,14 @@ impl UploadImporter for LitefsIntake {
     ) -> BoxFuture<'static, Result<Imported, TransferError>> {
         Box::pin(async move {
             let name = upload.database.clone();
-            let looked = tokio::task::spawn_blocking(move || verify_upload(&upload, &data));
-            let outside = match looked.await {
-                Ok(outside) => outside?,
+            let verifying = tokio::task::spawn_blocking(move || verify_upload(&upload, &data));
+            let verified_file = match verifying.await {
+                Ok(verified_file) => verified_file?,
                 Err(_) => {
                     return Err(TransferError::Unavailable("the node is stopping".to_owned()));
                 }
             };
-            self.litefs.import_database(name, outside, self.as_wal).await
+            self.litefs.import_database(name, verified_file, self.as_wal).await
         })
     }
 }

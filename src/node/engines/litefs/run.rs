@@ -52,6 +52,7 @@ pub fn build(
     if config.engine != EngineKind::Litefs {
         return Ok(None);
     }
+    // The owner and the mode that the mount and all its files have.
     let access = Access {
         uid: accounts::user(&config.mount.owner)?,
         gid: accounts::group(Some(&config.mount.group))?.unwrap_or(0),
@@ -63,6 +64,7 @@ pub fn build(
         return Err(NodeError::LockedOut);
     }
     let data = directory.path().to_owned();
+    // Whether the bare mount point is protected, so that programs cannot write into it while nothing is mounted.
     let protects = config.mount.immutable == Immutable::Auto;
     Ok(Some(Litefs::new(LitefsParts {
         node_id: NodeId(config.node.id),
@@ -75,6 +77,7 @@ pub fn build(
             directory.part("aside"),
         ),
         unmount: Arc::new(end_by_force),
+        // This runs before LiteFS mounts. Like LiteFS itself, it mounts over files that are in the mount point.
         prepare_mount_point: Arc::new(move |path| {
             let bare = BareDirectory::prepare(path, &data, protects, IfForeign::Hide);
             Ok(Box::new(bare.map_err(std::io::Error::other)?))
@@ -95,6 +98,7 @@ pub async fn run(
     signals: &mut StopSignals,
     set_level: fn(LogLevel),
 ) -> Result<EngineExit, NodeError> {
+    // Start LiteFS, make changes of the settings take effect, and start the API.
     end_mount_with_process(config);
     litefs.start().await?;
     let engine = LitefsEngine::new(config, parts, services, Arc::clone(litefs))?;
@@ -112,6 +116,7 @@ pub async fn run(
     parts.context.tasks.spawn(report_ready_when_mounted(Arc::clone(litefs)));
     parts.context.tasks.spawn(sd_status::report(engine));
 
+    // Serve, and run the application of `litefs.exec`, until one branch gives a reason to stop.
     let mut application = Application::new(litefs);
     // What the application is sent when the node stops.
     let mut signal = Signal::TERM;
@@ -132,18 +137,21 @@ pub async fn run(
 
     tracing::info!("stopping");
     sd_status::report_stopping();
-    // SIGUSR1 says that something has failed, so that stop is not announced as planned.
+    // A planned stop is recorded as an incident, so that the node's absence causes no notification. SIGUSR1 says that
+    // something has failed, so that stop is not recorded, and the application gets an ordinary SIGTERM.
     if signal == Signal::USR1 {
         signal = Signal::TERM;
     } else if matches!(outcome, EngineExit::Stopped(Ok(()))) {
         services.incidents.announce_stop().await;
     }
+    // This only marks the node as stopping. Its tasks keep running.
     parts.context.tasks.announce_stop();
     // Another node becomes primary first, so that writes elsewhere go on while the application here stops.
     // LiteFS stops last: the application still uses its mount.
     litefs.retire(HANDOVER_TIMEOUT).await;
     application.stop(signal).await;
     litefs.stop().await;
+    // Raft's leadership is separate from the primary's role, and is passed on too.
     parts.hand_over().await;
     api.stop(API_TIMEOUT).await;
     Ok(outcome)
