@@ -1,13 +1,10 @@
 //! [`AllDatabases`], the entry point of the write path for the FUSE mount, for Raft and for the node's services.
 //!
 //! It is mostly a facade. It starts the databases, creates and deletes them for the mount, and hands out short-lived
-//! views for each other job. Its comments use these terms:
+//! views for each other job.
 //!
-//! - A *verdict* is the Raft log's decision to accept or refuse a proposal. A *pending* commit has returned to its
-//!   application before that, as it does with write-behind, and the frames of such commits are the WAL's *tail*.
-//! - A *lost* database has damaged or missing files, and is fetched from another node. Files that are *set aside* are
-//!   moved out of the way and kept for the operator.
-//! - The *arbiter* is the leader's table of the cluster-wide write locks.
+//! A *verdict* is the Raft log's decision to accept or refuse a proposal. With write-behind, a commit returns to its
+//! application before its verdict, and is *pending* until then. The frames of such commits are the WAL's *tail*.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -47,44 +44,47 @@ use litefs_py_base::{Clock, DatabaseName, EntryId, Position, TransactionId};
 use litefs_py_logic::cluster::{Command, State, Verdict};
 use litefs_py_store::{self as store, Store, StoreError};
 
-/// All databases of this node. It owns the [`Catalog`], and hands each request to the part that has that job. The mount
-/// knows it as [`file_api::Databases`], and Raft as [`litefs_py_raft::Replica`].
+/// All databases of this node. It owns the [`Catalog`], the map from names to databases, and hands each request to the
+/// part that has that job. The mount knows it as [`file_api::Databases`], and Raft as [`litefs_py_raft::Replica`].
 ///
 /// # Life cycle
 /// 1. [`Self::new`] takes the databases that the store has, and [`Self::resume`] takes over the files that applications
-///    had open under the previous daemon. [`Self::with_arbiter`] must follow before the first entry arrives.
+///    had open under the previous daemon. [`Self::create_arbiter`] must follow before the first entry arrives.
 /// 2. Raft replays the log. Only resumed databases are open to applications.
-/// 3. [`Self::begin_to_serve`] checks the files and gives applications access. [`Self::fetch_lost`] replaces those that
-///    failed the check.
+/// 3. [`Self::begin_to_serve`] checks the files and gives applications access. A database with damaged or missing files
+///    is *lost*, and [`Self::fetch_lost`] replaces it with another node's copy.
 /// 4. [`Self::closing`] lets running transactions end and makes the files durable. Nothing is applied after that.
 ///
 /// # Invariants
 /// - A name has at most one database at a time.
 /// - Entries arrive in the order of the log. Each accepted transaction goes either to the application that waits for
-///   it, or into its database's queue, before [`Self::applied`] passes it.
-/// - Committed files are removed only for a deletion that is durable in the log. Otherwise they are set aside,
-///   unless a snapshot replaces a lost database, or one that `litefs-py convert` has made.
-/// - No part owns this type, and no database owns the catalog. The references that lead back, through the arbiter and
-///   the code for ordinary files, are weak.
+///   it, or into its database's queue, before [`Self::applied`] reports its entry.
+/// - Committed files are removed only for a deletion that is durable in the log. Otherwise they are *set aside*: moved
+///   out of the way and kept for the operator. The exception is a snapshot that replaces a lost database, or one that
+///   `litefs-py convert` has made.
+/// - There are no reference cycles. No part owns this type, no database owns the catalog, and the references that lead
+///   back here are weak.
 pub struct AllDatabases {
     catalog: Arc<Catalog>,
     ordinary_files: OrdinaryFiles,
+    /// See [`Self::begin_catching_up`].
     catching_up: AtomicBool,
-    /// The databases that the last [`Self::compare_with_log`] has found.
+    /// The databases that the last [`Self::compare_with_log`] has found to contradict the log.
     of_other_history: Mutex<Vec<DatabaseName>>,
+    /// The notices with which nodes tell each other of changes of ordinary files, ahead of the log.
     pub(crate) announcements: Arc<Announcements>,
 }
 
 impl AllDatabases {
-    /// `found` has the databases that were in the store at the start. `names` looks up node names for messages.
+    /// `on_disk` has the databases that were in the store at the start. `names` looks up node names for messages.
     pub fn new(
         shared: &Arc<Shared>,
         store: Store,
-        found: Vec<Arc<store::Database>>,
+        on_disk: Vec<Arc<store::Database>>,
         names: NodeNames,
     ) -> Arc<Self> {
         shared.set_node_names(names);
-        let catalog = Arc::new(Catalog::new(shared, store, found));
+        let catalog = Arc::new(Catalog::new(shared, store, on_disk));
         Arc::new(Self {
             ordinary_files: OrdinaryFiles::new(Arc::clone(&catalog)),
             catalog,
@@ -99,12 +99,14 @@ impl AllDatabases {
     /// # Errors
     /// The previous daemon's record of a database cannot be used.
     pub fn resume(&self) -> Result<(), StoreError> {
-        // The pending commits of an application's databases are resumed together, keyed by the epoch of its run.
+        // Write-behind sends the pending commits of all databases of an application together. So they are collected by
+        // epoch, the number that identifies one run of an application.
         let mut tails = BTreeMap::<u64, Vec<_>>::new();
         for database in self.all() {
-            if let Some(left) = database.store().restart_state().take_inherited() {
-                resume(&database, &left)?;
+            if let Some(inherited) = database.store().restart_state().take_inherited() {
+                resume(&database, &inherited)?;
             }
+            // A group commit concerns one database only, and continues by itself.
             database.resume_group();
             if let Some((epoch, tail)) = database.inherited_tail()? {
                 tails.entry(epoch).or_default().push(tail);
@@ -114,8 +116,9 @@ impl AllDatabases {
         Ok(())
     }
 
-    /// Like [`Self::resume`], when the previous daemon's mount has ended. The store has then kept the previous daemon's
-    /// state only for databases with pending commits, whose handles are closed here.
+    /// Like [`Self::resume`], when the mount has ended together with the previous daemon. The store has then kept that
+    /// daemon's state only for databases with pending commits, which still have to be sent. Their recorded handles
+    /// belong to the old mount, and are closed here.
     ///
     /// # Errors
     /// As for [`Self::resume`].
@@ -132,9 +135,12 @@ impl AllDatabases {
         self.catalog.databases_in(directory).iter().map(|database| database.commit_wait()).sum()
     }
 
-    /// Creates the leader's side of the write locks for these databases.
+    /// Creates the *arbiter*, which grants the cluster-wide write locks while this node is the Raft leader.
+    // RENAME with_arbiter -> create_arbiter
     pub fn with_arbiter(&self, clock: Arc<dyn Clock>) -> Arc<Arbiter> {
+        // Through this, the arbiter asks which locks this node holds, and takes them back.
         let holder: Weak<dyn LocalHolder> = Arc::downgrade(&self.catalog) as _;
+        // With each lock, the arbiter names the database's last entry, up to which the new holder has to catch up.
         let last_index = {
             let catalog = Arc::downgrade(&self.catalog);
             Arc::new(move |name: &_| {
@@ -162,15 +168,17 @@ impl AllDatabases {
         self.lost_databases().list()
     }
 
-    /// Returns the databases whose files are of another history than `log`, which is the state of this node's own log.
-    /// Programs cannot use them from now on. It blocks the thread.
+    /// Returns the databases whose files are *of another history* than `log`, the state of this node's own log: they
+    /// have transactions that the log does not have. Programs cannot use them from now on. It blocks the thread.
     ///
-    /// That can happen because a snapshot brings files that are ahead of the log, and a quorum that is restored from
-    /// older copies may then continue that log differently.
+    /// That can happen because a snapshot brings files that are ahead of the log. If the cluster is then restored from
+    /// older copies, it continues the log with other transactions.
     pub fn compare_with_log(&self, log: &State) -> Vec<DatabaseName> {
+        // A comparison is valid only once the databases have got all entries of `log`. Until then, the last result
+        // stands.
         if self.shared().applied.borrow().index >= log.applied().index {
-            let foreign = self.all().into_iter().filter(|one| one.compare_with_log(log));
-            let names = foreign.map(|one| one.name.clone()).collect();
+            let diverged = self.all().into_iter().filter(|database| database.compare_with_log(log));
+            let names = diverged.map(|database| database.name.clone()).collect();
             *self.of_other_history.lock() = names;
         }
         self.of_other_history.lock().clone()
@@ -217,9 +225,11 @@ impl AllDatabases {
         self.catalog.find(name)
     }
 
-    /// Forbids all database handles that are open in a directory to write again, so that an old instance of an
-    /// application cannot overwrite a later one. Returns an id that is above those of all transactions that were made
-    /// through these handles. It blocks the thread.
+    /// Forbids ("fences") all database handles that are open in a directory to write again, so that a leftover process
+    /// of an application cannot overwrite what a later run has written. It blocks the thread.
+    ///
+    /// Returns an id that is above those of all transactions that were made through these handles, so that the log can
+    /// refuse the ones that are still on their way.
     pub fn fence_directory(&self, directory: &str) -> TransactionId {
         for database in self.catalog.databases_in(directory) {
             database.fence_open_handles();
@@ -227,7 +237,8 @@ impl AllDatabases {
         self.shared().proposer.next_id()
     }
 
-    /// Reads a whole database to check that its pages match its checksum. It blocks the thread.
+    /// Reads a whole database to check that its pages match its checksum, and returns the state of this node's copy. It
+    /// blocks the thread.
     pub fn check(&self, name: &DatabaseName, timeout: Duration) -> Copy {
         check(&self.catalog, name, timeout)
     }
@@ -295,8 +306,8 @@ impl AllDatabases {
         AnnouncedChanges::new(&self.catalog, &self.announcements)
     }
 
-    /// Passes the keys of each such announced change, which identify the files and names, to `listener`. Only the first
-    /// call counts.
+    /// Sets the function that is called for each announced change, with the keys that identify its files and names.
+    /// Only the first listener is kept.
     pub fn listen_to_announcements(&self, listener: AnnouncementListener) {
         let _ = self.announcements.listener.set(listener);
     }
@@ -370,14 +381,17 @@ impl file_api::Databases for AllDatabases {
         let Some(incarnation) = database.state().incarnation() else {
             return reply(Err(Errno(libc::EBUSY)));
         };
-        let gone = name.clone();
-        let make = move |id| Command::Delete { id, database: gone, incarnation };
+        let deleted_name = name.clone();
+        let make_command = move |id| Command::Delete { id, database: deleted_name, incarnation };
+
+        // No commit may become pending until the deletion is decided. The log would refuse a commit that follows the
+        // deletion, and with it the commits of the application's other databases in the same entry.
+        let suspension = database.suspend_pending();
+        // A timeout is followed by a late verdict, so the callback may run twice. Only the first event is answered.
         let mut reply = Some(reply);
-        // A pending commit behind the deletion would be refused, and with it all commits that are sent together with
-        // it.
-        let no_tail = database.suspend_pending();
         let on_event = Box::new(move |_, event| {
-            let _until_the_verdict = &no_tail;
+            // This makes the callback own the suspension, which so lasts until the proposal's final event.
+            let _until_the_verdict = &suspension;
             let Some(reply) = reply.take() else { return };
             reply(match event {
                 Event::Verdict { verdict: Verdict::Accepted { .. }, .. } => Ok(()),
@@ -386,12 +400,17 @@ impl file_api::Databases for AllDatabases {
                 }
             });
         });
-        // The kernel keeps the directory locked during this call. So without a timeout, the deletion is proposed only
-        // after a quorum has just answered.
+
+        // The `preparation` has to succeed before the deletion is proposed. It waits for the pending commits. The
+        // kernel keeps the directory locked during this call, so without a timeout, it also checks that a quorum
+        // answers now.
         let timeout = self.shared().settings.current().directory_timeout();
         let confirmation = if timeout.is_none() { self.shared().confirmation() } else { None };
         let preparation =
             self.shared().after_pending(name, timeout.or(Some(STALL_TIMEOUT)), confirmation);
+
+        // The proposal is given up at the timeout, if the caller is killed, or if the caller's lock on an ordinary file
+        // has expired, so that another node may be doing its work.
         let shared = Arc::clone(self.shared());
         let until_killed = Arc::new(move || shared.until_killed(Caller::Thread(thread)));
         let shared = Arc::clone(self.shared());
@@ -401,7 +420,7 @@ impl file_api::Databases for AllDatabases {
             until_killed: Some(until_killed),
             has_lost_lock: Some(has_lost_lock),
         };
-        self.shared().proposer.submit(preparation, make, limit, on_event);
+        self.shared().proposer.submit(preparation, make_command, limit, on_event);
     }
 
     fn primary(&self) -> Option<String> {
@@ -428,12 +447,13 @@ impl UploadImporter for AllDatabases {
     ) -> BoxFuture<'static, Result<Imported, TransferError>> {
         Box::pin(async move {
             let this = Arc::clone(&self);
-            let what = upload.clone();
+            let description = upload.clone();
+            // The uploaded file is checked and encoded on a blocking thread, and then committed as one transaction.
             let prepared = tokio::task::spawn_blocking(move || {
-                let file = verify_upload(&what, &data)?;
+                let file = verify_upload(&description, &data)?;
                 prepare_file(
                     this.shared(),
-                    &what.database,
+                    &description.database,
                     &file,
                     id.as_str(),
                     ImportedFrom::Upload,

@@ -4,12 +4,12 @@
 //! mount calls these traits for the requests of programs, and this crate implements them.
 //!
 //! Every call either returns at once or answers later through its [`Reply`]. A reply comes within a known time, unless
-//! it waits for a quorum of the Raft cluster. Then it also comes when its caller is killed. The most important such
-//! wait is at the *commit point*, the operation that completes a transaction. It is answered only after the *verdict*,
-//! the log's decision to accept or refuse the transaction.
+//! it waits for a quorum of the Raft cluster. That wait has no limit, but ends if the calling process is killed. The
+//! most important such wait is at the *commit point*, the operation that completes a transaction. It is answered only
+//! after the *verdict*, the log's decision to accept or refuse the transaction.
 //!
-//! The *native library* is an optional part of this project that programs load into SQLite to save requests. *shm* is
-//! the `-shm` file, SQLite's wal-index.
+//! The *main file* is the database file itself, and *shm* is the `-shm` file, SQLite's wal-index. The *native library*
+//! is an optional part of this project that programs load into SQLite to save requests.
 
 use std::any::Any;
 use std::fs::File;
@@ -56,19 +56,20 @@ impl Access {
     }
 }
 
-/// The origin of a write. The kernel names the owner of the process's own locks. A lock of an open file description
-/// (`F_OFD_SETLK`) has another owner.
+/// The origin of a write, which is compared with the holder of the write lock.
 #[derive(Clone, Copy)]
 pub struct Writer<'a> {
+    /// The lock owner that the kernel reports. It is that of the process's POSIX locks, so it does not match a lock of
+    /// an open file description (`F_OFD_SETLK`).
     pub owner: Option<Owner>,
-    /// Returns the process id, as in [`LockRequest::pid`]. It reads /proc.
+    /// Returns the process id, as in [`LockRequest::pid`]. It reads /proc, so it is called only if the owners differ.
     pub pid: &'a dyn Fn() -> u32,
 }
 
-/// The file on disk behind a shm, to which the kernel passes accesses through.
+/// The file on disk behind a shm, which the kernel accesses directly with FUSE passthrough.
 pub struct ShmBacking {
     pub file: File,
-    /// The file is not replaced while this reference exists.
+    /// An opaque guard. The daemon does not replace the file while this reference exists.
     pub keeps: Arc<dyn Any + Send + Sync>,
 }
 
@@ -97,16 +98,20 @@ pub trait Databases: Send + Sync {
     fn lag_ms(&self) -> i64;
 }
 
-/// A read of the WAL. In a group commit, frames are in the WAL before their verdict, and reads of them wait for it. The
-/// native library encodes its special requests in the high bits of the offset, which no WAL reaches
-/// (`src/native/connections.c`).
+/// A read of the WAL.
+///
+/// In a *group commit*, several transactions are written to the WAL before their common verdict, and ordinary reads of
+/// those frames wait for it. The native library needs two further kinds of reads for that, and encodes them in the high
+/// bits of the offset, which no real WAL reaches (`src/native/connections.c`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum WalRead {
     /// The ordinary read of any program.
     Bytes { offset: u64, len: u32 },
-    /// A read that does not wait, by a writer that will ask for the verdict before its program sees a row.
+    /// A read that does not wait for the verdict. It comes from the holder of the write lock, whose library asks for
+    /// the verdict before the program sees a row.
     Provisional { offset: u64, len: u32 },
-    /// A request for the verdict on a frame. The answer is one byte, or an error.
+    /// Not a real read, but a wait for the verdict on a frame. `request` says whether a COMMIT, a query or a rollback
+    /// waits. The answer is one byte if the frame is committed, and otherwise an error.
     Verdict { request: FrameRequest, frame: u32 },
 }
 
@@ -152,8 +157,8 @@ pub trait DatabaseFiles: Send + Sync {
     fn open(&self, kind: FileKind, handle: Handle, access: Access) -> Result<(), Errno>;
 
     /// The *unproven* processes: those that have locked the database in WAL mode, and have not looked into its
-    /// directory since. Such a process may see the file alone, as in a container, and would then commit into a WAL of
-    /// its own.
+    /// directory on the mount since. Such a process may see the file without its directory, as when only the file is
+    /// bound into a container. It would then commit into a WAL outside the mount, so the mount does not let it read.
     fn unproven_processes(&self) -> Vec<u32> {
         Vec::new()
     }
@@ -166,7 +171,7 @@ pub trait DatabaseFiles: Send + Sync {
         reply(Ok(()));
     }
 
-    /// Handles the last close of a handle. Returns false if the handle was closed before.
+    /// Handles the last close of a handle (FUSE RELEASE). Returns false if the handle was closed before.
     fn release(&self, kind: FileKind, handle: Handle, owner: Option<Owner>) -> bool;
 
     /// Handles any close by `owner`, which ends that owner's POSIX locks on this file.
@@ -221,7 +226,8 @@ pub trait DatabaseFiles: Send + Sync {
     /// The file behind the shm, for FUSE passthrough.
     fn shm_backing(&self) -> Result<ShmBacking, Errno>;
 
-    /// Records the number by which the kernel knows that file, or `None` if it no longer does.
+    /// Records the id under which the kernel has registered that file for passthrough, or `None` when it is
+    /// unregistered.
     fn set_backing_id(&self, _id: Option<u32>) {}
 
     /// Whether the WAL has transactions that the database file lacks.
@@ -259,7 +265,7 @@ pub trait DatabaseFiles: Send + Sync {
         Vec::new()
     }
 
-    /// Whether one of its handles is *fenced*: it stems from an earlier run of an application, and so must not write.
+    /// Whether one of its handles is *fenced*: it stems from an earlier run of an application, and so must never write.
     fn has_fenced_handle(&self) -> bool {
         false
     }
@@ -274,7 +280,8 @@ pub trait DatabaseFiles: Send + Sync {
         true
     }
 
-    /// Makes the main file complete, unless a program holds a lock on it.
+    /// Makes reads of the main file include the WAL's transactions, so that `cp` of that file alone is a complete copy.
+    /// It does nothing while a program holds a lock on the file.
     fn complete_main_file(&self, reply: Reply<()>) {
         reply(Ok(()));
     }
@@ -289,7 +296,8 @@ pub trait DatabaseFiles: Send + Sync {
         None
     }
 
-    /// The backing id and the number of open handles of the shm, as inherited from the previous daemon.
+    /// The id from [`Self::set_backing_id`] and the number of open handles of the shm, with which the mount continues
+    /// after a restart of the daemon. It is `None` if the shm is not open with passthrough.
     fn inherited_backing(&self) -> Option<(u32, u64)> {
         None
     }

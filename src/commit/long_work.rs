@@ -26,7 +26,7 @@ pub struct LongWork {
 /// What the jobs share about a stop of the node.
 #[derive(Default)]
 struct StopRequest {
-    /// How long a job may take in all. It is set when the node stops.
+    /// How long a job may take in all, counted from its beginning. It is unset until the node stops.
     timeout: OnceLock<Duration>,
     /// The databases whose jobs have been cancelled by that timeout.
     databases: Mutex<BTreeSet<DatabaseName>>,
@@ -74,8 +74,9 @@ impl LongWork {
         self.jobs.lock().iter().filter_map(Weak::upgrade).filter_map(progress_of).collect()
     }
 
-    /// Makes each job fail from now on, once it has taken `timeout`. Those of the *tree*, the internal database of
-    /// directories and files, go on, because the stop has to write files.
+    /// Cancels long jobs, because the node stops. From now on, a job's report fails once the job has run for `timeout`.
+    /// Jobs on the *tree*, the internal database of directories and files, go on, because the stop still has to write
+    /// files.
     pub fn end(&self, timeout: Duration) {
         let _ = self.stop.timeout.set(timeout);
     }
@@ -98,7 +99,8 @@ impl Job {
             _ => Instant::now(),
         };
         *progress = Some(Progress { stage, began, done: done.min(bytes), bytes });
-        let is_over = self.stop.timeout.get().is_some_and(|it| self.began.elapsed() >= *it);
+        let is_over =
+            self.stop.timeout.get().is_some_and(|timeout| self.began.elapsed() >= *timeout);
         if !is_over || self.database.is_tree() {
             return Ok(());
         }

@@ -62,13 +62,13 @@ impl OrdinaryFiles {
         }
     }
 
-    /// Returns the name of a node whose use of this path satisfies `counts`, or `None` if there is none. The local
-    /// programs in `except` do not count. An unreachable node is ignored, because the log refuses its commits to a
-    /// deleted database.
+    /// Returns the name of a node that uses this path in a way that `is_relevant` accepts, or `None` if there is none.
+    /// The local programs in `except` do not count. An unreachable node is ignored. That is safe, because the log
+    /// refuses that node's commits once the database is deleted.
     pub fn user_of(
         &self,
         name: &DatabaseName,
-        counts: fn(Usage) -> bool,
+        is_relevant: fn(Usage) -> bool,
         except: IgnoredUsers,
     ) -> Result<Option<String>, TransferError> {
         let shared = self.catalog.shared();
@@ -78,23 +78,19 @@ impl OrdinaryFiles {
             IgnoredUsers::PlainHandles => !database.is_used(),
             IgnoredUsers::Anybody => true,
         });
-        if !is_excepted && counts(self.usage_here(name)) {
+        if !is_excepted && is_relevant(self.usage_here(name)) {
             return Ok(Some(shared.name_or_id(shared.group.own_id())));
         }
-        MemberSurvey::new(shared).user_elsewhere(name, counts)
+        MemberSurvey::new(shared).user_elsewhere(name, is_relevant)
     }
 
     /// Makes a database of a file that the caller has checked. Its bytes stay as they are, and so does its journal
     /// mode.
     pub fn import_file(&self, name: &DatabaseName, file: &SqliteFile) -> Result<(), TransferError> {
         let shared = self.catalog.shared();
-        let prepared = prepare_file(
-            shared,
-            name,
-            file,
-            &format!("{:016x}", rand::random::<u64>()),
-            ImportedFrom::Mount,
-        )?;
+        let import_id = format!("{:016x}", rand::random::<u64>());
+        // The file is encoded as the database's first transaction, which is then committed through the Raft log.
+        let prepared = prepare_file(shared, name, file, &import_id, ImportedFrom::Mount)?;
         let catalog = Arc::clone(&self.catalog);
         let name = name.clone();
         shared.wait_for(
@@ -102,9 +98,10 @@ impl OrdinaryFiles {
         )?
     }
 
-    /// Deletes a database on all nodes, and returns whether it did. The log refuses that if the database is no longer
-    /// at the position `base` (transaction number and checksum), or if the name has another `incarnation` (life) by
-    /// then.
+    /// Deletes a database on all nodes, and returns whether it did. The log refuses the deletion if the database has
+    /// had a commit since the position `base` (transaction number and checksum), so that no transaction is lost. It
+    /// also refuses if the name belongs to another `incarnation`, that is, to a database that was deleted and created
+    /// again.
     pub fn delete_at(
         &self,
         name: &DatabaseName,
@@ -112,28 +109,33 @@ impl OrdinaryFiles {
         base: Position,
     ) -> Result<bool, TransferError> {
         let shared = self.catalog.shared();
-        let make = |id| Command::DeleteAt { id, database: name.clone(), incarnation, base };
-        let used = self
+        let make_command = |id| Command::DeleteAt { id, database: name.clone(), incarnation, base };
+        // The files are taken now, because the database is gone after the deletion.
+        let files_in_use = self
             .catalog
             .find(name)
             .filter(|database| database.is_open())
             .and_then(|database| database.store().files().ok());
-        // With write-behind, a COMMIT returns before the log has it. The log has to know of all those before it
-        // compares the position, and no further one may return early.
-        let _no_tail = self.catalog.find(name).map(|database| database.suspend_pending());
+        // With write-behind, a COMMIT returns before the log has it. The log needs all such commits before it compares
+        // the position. So write-behind is suspended until this function ends, and the earlier commits are sent first.
+        let _suspension = self.catalog.find(name).map(|database| database.suspend_pending());
         let timeout = shared.settings.current().unlink_timeout;
         block_on(shared.commit_pending(name.as_str().as_bytes(), timeout))?;
-        let verdict = OwnProposals::new(shared).verdict_on(make, timeout)?;
+        let verdict = OwnProposals::new(shared).verdict_on(make_command, timeout)?;
         let is_deleted = matches!(verdict, Verdict::Accepted { .. });
-        // SQLite takes every refused lock for "busy", so the program that moves its database would try for minutes.
-        // With a closed wal-index, it gets an error at once.
-        if is_deleted && let Some(Err(error)) = used.map(|files| files.close_index()) {
+        // A program that still has the database open gets no lock any more. SQLite takes every refused lock for "busy",
+        // and would retry for minutes. With an invalidated wal-index, the program gets an error at once.
+        if is_deleted
+            && let Some(files) = files_in_use
+            && let Err(error) = files.close_index()
+        {
             tracing::debug!(database = %name, %error, "cannot close the wal-index of a deleted database");
         }
         Ok(is_deleted)
     }
 
-    /// Removes a database to which nothing was committed, unless a program has it open. Returns whether it did.
+    /// Removes a database to which nothing was committed, unless a program that `except` does not cover has it open.
+    /// `Process` covers nobody here. Returns whether the database was removed.
     pub fn discard_empty(&self, name: &DatabaseName, except: IgnoredUsers) -> bool {
         let is_deleted = self.catalog.find(name).is_some_and(|database| {
             let is_needed = match except {

@@ -9,8 +9,10 @@
 //!    to accept or refuse them. It returns when this node *shows* the transaction, that is, when a new reader sees it.
 //!
 //! The log refuses a transaction that is not based on the database's last state, and that alone keeps all nodes on one
-//! history. The cluster's write lock only makes the nodes take turns. Without it, the leader would win every race. The
-//! *gate* of the database is the state machine that holds that lock for this node. Calls that are not `async` block.
+//! history. The cluster's write lock only makes the nodes take turns. Without it, the leader would win every race.
+//!
+//! Each database has a *gate*, a state machine that requests and holds that lock for this node (`gate.cluster`), and
+//! knows which entries readers see. Calls that are not `async` block.
 
 use std::sync::mpsc::RecvTimeoutError;
 use std::sync::{Arc, OnceLock};
@@ -41,8 +43,9 @@ const READ_RETRY_DELAY: Duration = Duration::from_micros(100);
 /// The interval for polling conditions that no step of the gate announces, such as a lost quorum.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// How long this node may keep the write lock for its transaction after the leader has asked for it back. A disk that
-/// hangs holds up the other nodes' changes for this long, so it is far shorter than the lease of their file locks.
+/// How long this node may keep the write lock for its transaction, even if the leader asks for it back. If this node's
+/// disk hangs, the other nodes cannot change the tree for this long. They renew their file locks through the tree, so
+/// this is far shorter than the lease of those locks.
 const TURN_MAX: Duration = Duration::from_secs(2);
 
 /// Proof that this node has the cluster's write lock, and shows all that was committed before. The lock is not given to
@@ -57,6 +60,7 @@ impl WriteReservation {
 impl Drop for WriteReservation {
     fn drop(&mut self) {
         if let Some(database) = &self.0 {
+            // This gives the cluster's write lock back to the leader.
             database.step(gate::Event::Idle);
         }
     }
@@ -69,7 +73,8 @@ pub enum OwnOutcome {
     Shown,
     /// Another transaction came first.
     Refused,
-    /// The transaction may be committed, but this node does not show it yet.
+    /// The outcome is open: the log has not decided yet, or has accepted the transaction and this node does not show it
+    /// yet.
     Open(Undecided),
 }
 
@@ -85,7 +90,8 @@ impl<'a> OwnDatabases<'a> {
         Self { catalog, announcements }
     }
 
-    /// Begins a transaction in which the connection sees what this node shows. Returns whether the database exists.
+    /// Begins a transaction in which the connection sees what this node shows. Returns whether the database exists,
+    /// which it does from its first commit on. Otherwise the connection sees an empty one.
     pub fn begin(
         self,
         name: &DatabaseName,
@@ -94,22 +100,24 @@ impl<'a> OwnDatabases<'a> {
         let deadline = Instant::now() + READ_TIMEOUT;
         loop {
             let database = self.catalog.find(name);
-            if !self.catalog.is_serving()
-                || database
-                    .as_ref()
-                    .is_some_and(|found| found.state().lock().gate.life != LifeStage::Serving)
-            {
+            // A database is not "serving" while the log is replayed, or while its damaged files are fetched again.
+            let is_not_serving =
+                |database: &Arc<Database>| database.state().lock().gate.life != LifeStage::Serving;
+            if !self.catalog.is_serving() || database.as_ref().is_some_and(is_not_serving) {
                 return Err(unavailable(format_args!("this node does not have {name} yet")));
             }
-            let is_foreign =
-                |found: &Arc<Database>| found.state().lock().is_of_other_history(found.storage());
-            if database.as_ref().is_some_and(is_foreign) {
+            let contradicts_log = |database: &Arc<Database>| {
+                database.state().lock().is_of_other_history(database.storage())
+            };
+            if database.as_ref().is_some_and(contradicts_log) {
                 return Err(unavailable(format_args!(
                     "this node has other data than its log says in {name}"
                 )));
             }
-            let database = database.filter(|found| found.state().incarnation().is_some());
-            match connection.begin(database.as_ref().map(|found| found.store())) {
+            // A database gets its incarnation with its first commit.
+            let database = database.filter(|database| database.state().incarnation().is_some());
+            match connection.begin(database.as_ref().map(|database| database.store())) {
+                // A transaction is being written to the files at this moment.
                 Err(StoreError::Busy { .. } | StoreError::Unpublished { .. })
                     if Instant::now() < deadline =>
                 {
@@ -120,23 +128,27 @@ impl<'a> OwnDatabases<'a> {
         }
     }
 
-    /// Ends the connection's transaction. Returns whether it has found a corrupt page that is now being repaired.
+    /// Ends the connection's transaction. If that has met a corrupt page, the page is queued for repair. Returns true
+    /// if such a repair is under way, so that a retry may succeed.
     pub fn end(self, name: &DatabaseName, connection: &mut OwnConnection) -> bool {
-        connection.end().is_some_and(|pgno| {
-            self.catalog
-                .find(name)
-                .is_some_and(|database| database.storage().report_corrupt_page(pgno))
-        })
+        let Some(corrupt_page) = connection.end() else { return false };
+        let Some(database) = self.catalog.find(name) else { return false };
+        database.storage().report_corrupt_page(corrupt_page)
     }
 
     /// Waits until this node has the cluster's write lock and has caught up. Fails at once without a quorum.
+    ///
+    /// With the lock, the leader names the database's last entry (`held.index`), which this node has to show before it
+    /// writes. A node that is behind normally gives the lock back when another node wants it. But a slow node would
+    /// then be behind at every grant, and never commit while the others do. So it may keep the lock to catch up if it
+    /// has made progress, that is, if it has reached the entry that it lacked at an earlier grant.
     pub fn reserve(
         self,
         name: &DatabaseName,
         deadline: Instant,
     ) -> Result<WriteReservation, TransferError> {
-        // This is the database's last entry at the first grant of the lock for which this node was not caught up.
-        let mut missed_index = None;
+        // The entry that this node lacked at an earlier grant of the lock.
+        let mut lacked_index = None;
         let shared = self.catalog.shared();
         loop {
             if !shared.has_recent_quorum() {
@@ -147,8 +159,11 @@ impl<'a> OwnDatabases<'a> {
                     "this node was behind or other nodes were changing {name} for too long"
                 )));
             }
+            // A database that does not exist yet has no lock.
             let Some(database) = self.catalog.find(name) else { return Ok(WriteReservation::NONE) };
-            // The gate asks the leader for the lock. The inner loop looks at the result after each of its steps.
+            // This event makes the gate ask the leader for the lock. The inner loop looks at the result after each
+            // event of the gate, and returns to the checks above after `POLL_INTERVAL` or when the gate has given the
+            // lock up.
             database.step(gate::Event::AskAhead);
             let mut state = database.state().lock();
             let until = Instant::now() + POLL_INTERVAL;
@@ -156,27 +171,25 @@ impl<'a> OwnDatabases<'a> {
                 if let Some(held) =
                     state.gate.cluster.usable(shared.leadership().term, shared.now())
                 {
-                    // The log counts, too: a snapshot may have brought this database, and not yet the others.
+                    // Both the log and the database have to be up to date. A snapshot may have brought this database
+                    // already, and not yet the others.
                     let applied = shared.applied.borrow().index;
-                    if applied >= held.index && state.gate.is_visible_up_to(u64::MAX) {
+                    let shows_all_applied = || state.gate.is_visible_up_to(u64::MAX);
+                    if applied >= held.index && shows_all_applied() {
                         state.gate.reserve(shared.now() + TURN_MAX);
                         return Ok(WriteReservation(Some(Arc::clone(&database))));
                     }
-                    // The lock was granted again, and this node has caught up with the earlier grant at least. So it is
-                    // slow, but not stuck, and keeps the lock to catch up. Otherwise it would never commit while others
-                    // do.
-                    let missed = *missed_index.get_or_insert(held.index);
-                    if missed < held.index
-                        && applied >= missed
-                        && state.gate.is_visible_up_to(missed)
-                    {
+                    // This node is behind. It keeps the lock to catch up if this is a later grant, and it has made
+                    // progress.
+                    let lacked = *lacked_index.get_or_insert(held.index);
+                    let is_later_grant = lacked < held.index;
+                    if is_later_grant && applied >= lacked && state.gate.is_visible_up_to(lacked) {
                         state.gate.reserve(shared.now() + TURN_MAX);
-                        missed_index = Some(held.index);
+                        lacked_index = Some(held.index);
                     }
                 }
-                if !database.state().wait_for_step(&mut state, until)
-                    || state.gate.cluster == ClusterLock::None
-                {
+                let has_stepped = database.state().wait_for_step(&mut state, until);
+                if !has_stepped || state.gate.cluster == ClusterLock::None {
                     break;
                 }
             }
@@ -196,12 +209,13 @@ impl<'a> OwnDatabases<'a> {
         timeout: Duration,
     ) -> Result<OwnOutcome, TransferError> {
         let shared = self.catalog.shared();
-        let target =
+        // Encode the changed pages as an LTX file. A large one is written to disk, under this temporary name.
+        let output =
             LtxOutput::new(shared, transaction.bytes(), "making-own").map_err(unavailable)?;
-        let target = transaction
-            .encode(target, shared.group.own_id().0, signed_unix_ms())
+        let output = transaction
+            .encode(output, shared.group.own_id().0, signed_unix_ms())
             .map_err(unavailable)?;
-        let payload = target.finish(shared).map_err(unavailable)?;
+        let payload = output.finish(shared).map_err(unavailable)?;
         // A large transaction is sent to the other nodes as a file, ahead of its log entry.
         if let Some(staged) = StagedPayload::from_payload(&payload) {
             let group = Arc::clone(&shared.group);
@@ -209,10 +223,12 @@ impl<'a> OwnDatabases<'a> {
                 return Err(unavailable("no leader accepted the transaction in time"));
             }
         }
+
+        // Announce and propose the transaction, and wait for its verdict.
         let OwnTransaction { incarnation, base, new, pages, .. } = *transaction;
         let database = name.clone();
         let page_size = OwnTransaction::PAGE_SIZE;
-        let make = |id| {
+        let make_command = |id| {
             Command::Commit(Commit {
                 id,
                 database,
@@ -225,7 +241,7 @@ impl<'a> OwnDatabases<'a> {
             })
         };
         let announced = self.announcements.send(shared, Announced::Transaction(new.txid.0), keys);
-        let index = match OwnProposals::new(shared).verdict_on(make, timeout) {
+        let index = match OwnProposals::new(shared).verdict_on(make_command, timeout) {
             Ok(Verdict::Accepted { index, .. }) => index,
             Ok(Verdict::Refused(_)) => return Ok(OwnOutcome::Refused),
             Err(undecided) => return Ok(OwnOutcome::Open(undecided)),
@@ -233,7 +249,11 @@ impl<'a> OwnDatabases<'a> {
         // The next node need not wait until this one has applied the transaction.
         drop(reservation);
         // This waits until the other nodes have the announcement, and fails only if the node is stopping.
-        let _ = announced.map(futures::executor::block_on);
+        if let Some(announced) = announced {
+            let _ = futures::executor::block_on(announced);
+        }
+
+        // The pages come back through the log. Wait until they are applied here, which may first create the database.
         let deadline = Instant::now() + shared.settings.current().stall_timeout();
         while Instant::now() < deadline {
             let Some(database) = self.catalog.find(name) else {
@@ -250,7 +270,8 @@ impl<'a> OwnDatabases<'a> {
     }
 }
 
-/// A proposal that had no verdict when the wait for it ended. It is being given up, and may be committed nevertheless.
+/// The outcome of a proposal whose wait has ended before its verdict. The proposer then tries to cancel the proposal,
+/// which may be committed nevertheless. The cell is set when the verdict comes.
 #[derive(Debug, Clone, Default)]
 pub struct Undecided(Arc<OnceLock<bool>>);
 
@@ -283,8 +304,10 @@ impl<'a> OwnProposals<'a> {
         Self { shared }
     }
 
-    /// Tells the cluster that the tree contains all changes of files that the log has as separate records up to the
-    /// entry `index`, so that the state machine can drop those.
+    /// Tells the cluster that the tree is up to date with the *records* up to the log entry `index`.
+    ///
+    /// Some changes of files are first logged as small records, and later *folded*, that is, written into the tree by a
+    /// transaction. After this command, the state machine can drop those records.
     pub async fn commit_folded(self, index: u64, timeout: Duration) -> Result<(), TransferError> {
         if !self.shared.has_recent_quorum() {
             return Err(unavailable("no quorum answers in time"));
@@ -293,34 +316,37 @@ impl<'a> OwnProposals<'a> {
         let on_silence = sender.clone();
         // Nobody listens for a verdict that comes late.
         let on_event = Box::new(move |_, event| _ = sender.send(event));
-        let make = |id| Command::Folded { id, index };
-        self.shared.proposer.submit_external(make, WaitLimit::after(timeout), on_event);
+        let make_command = |id| Command::Folded { id, index };
+        self.shared.proposer.submit_external(make_command, WaitLimit::after(timeout), on_event);
+        // This task ends the wait like a timeout, as soon as no quorum answers.
         let shared = Arc::clone(self.shared);
-        let watch = self.shared.runtime.spawn(async move {
+        let quorum_watch = self.shared.runtime.spawn(async move {
             while shared.has_recent_quorum() {
                 tokio::time::sleep(SILENCE_POLL_INTERVAL).await;
             }
             let _ = on_silence.send(Event::TimedOut);
         });
         let event = receiver.recv().await;
-        watch.abort();
+        quorum_watch.abort();
         match event {
             Some(Event::Verdict { .. }) => Ok(()),
             _ => Err(Undecided::default().into()),
         }
     }
 
-    /// Proposes a command whose pages are not in this node's files, and blocks until its verdict.
+    /// Proposes the command that `make_command` builds for a new id, and blocks until its verdict. It gives up at
+    /// `timeout`, or when no quorum answers. An accepted transaction is applied from the log, like another node's.
     pub(crate) fn verdict_on(
         self,
-        make: impl FnOnce(TransactionId) -> Command,
+        make_command: impl FnOnce(TransactionId) -> Command,
         timeout: Duration,
     ) -> Result<Verdict, Undecided> {
         let (sender, receiver) = std::sync::mpsc::channel();
         let undecided = Undecided::default();
         let is_accepted = Arc::clone(&undecided.0);
         let on_event = move |_, event| {
-            // Each proposal has one final event, for which this call may no longer wait.
+            // The final event may come after this call has given up, so it is also stored for the holder of
+            // `undecided`.
             let _ = match event {
                 Event::Verdict { verdict: Verdict::Accepted { .. }, .. } => is_accepted.set(true),
                 Event::Verdict { .. } | Event::NotProposed => is_accepted.set(false),
@@ -328,7 +354,11 @@ impl<'a> OwnProposals<'a> {
             };
             let _ = sender.send(event);
         };
-        self.shared.proposer.submit_external(make, WaitLimit::after(timeout), Box::new(on_event));
+        self.shared.proposer.submit_external(
+            make_command,
+            WaitLimit::after(timeout),
+            Box::new(on_event),
+        );
         loop {
             match receiver.recv_timeout(SILENCE_POLL_INTERVAL) {
                 Ok(Event::Verdict { verdict, .. }) => return Ok(verdict),

@@ -5,9 +5,9 @@
 //! *verdict*. [`LogEntries`] passes that to the local writer that waits for it, whose pages are in the files already.
 //! Any other accepted transaction goes into the queue of its database, and is written to the files later.
 //!
-//! Directories and ordinary files are stored in an internal database, the *tree*. Some of their changes are logged as
-//! batches of *records* instead, which a later transaction *folds* into the tree. An *incarnation* is one life of a
-//! database's name, from its creation to its deletion.
+//! Directories and ordinary files are stored in an internal database, the *tree*. To be fast, some of their changes are
+//! first logged as small *records*, in *batches*. A later transaction *folds* the records, that is, writes them into
+//! the tree. An *incarnation* identifies one life of a database's name, from its creation to its deletion.
 
 use std::io;
 use std::sync::Arc;
@@ -30,12 +30,14 @@ use litefs_py_store::{StoreError, off_worker};
 /// How long a purge waits for a database that an application keeps busy.
 const BUSY_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// How long the tree waits for its records to be folded before it is sent. The fold may need the vote of the very node
-/// that is to get the snapshot, which then has the records from the state or the log.
+/// Before the tree is sent in a snapshot, its records should be folded into it. The wait for that is limited, because
+/// the fold may need the vote of the very node that waits for the snapshot. That node then gets the records from the
+/// snapshot's state or from the log.
 const FOLD_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl Replica for AllDatabases {
-    /// Takes the state on top of which the log is replayed at the start.
+    /// Takes the state on top of which the log is replayed at the start. Databases whose files are missing or older
+    /// than that state are marked to be fetched from another node.
     fn on_replay_start(&self, state: &State) -> io::Result<()> {
         self.shared().proposer.note_state(state);
         self.shared().batches.take_state(state);
@@ -58,20 +60,24 @@ impl Replica for AllDatabases {
     fn make_durable(&self, up_to: EntryId) -> io::Result<()> {
         let databases = self.all();
         for database in &databases {
-            let was_ended = || self.shared().work.was_ended(&database.name);
+            // A stop of the node can cancel the applying of a large transaction, and the database then gets no further.
+            let is_cancelled = || self.shared().work.was_ended(&database.name);
+            // `shows` means that the entries are in the files, where readers see them. The text is for the timeout's
+            // error.
             wait_until(
                 &database.name,
                 BUSY_TIMEOUT,
                 "to show all that is to be made durable",
-                || database.state().shows(up_to.index) || was_ended(),
+                || database.state().shows(up_to.index) || is_cancelled(),
             )?;
-            if was_ended() {
+            if is_cancelled() {
                 return Err(io::Error::new(io::ErrorKind::ResourceBusy, "the node is stopping"));
             }
         }
-        all_durable(&databases, up_to).map_err(not_yet)
+        all_durable(&databases, up_to).map_err(to_io_error)
     }
 
+    /// Opens a database for sending to another node, as of the entry `at_least` or a later one.
     fn offer(
         &self,
         name: &DatabaseName,
@@ -82,6 +88,7 @@ impl Replica for AllDatabases {
         self.snapshot_source().offered(name, incarnation, at_least)
     }
 
+    /// Opens this node's own copy, so that a sender can leave out the pages that this node has already.
     fn pages_here(&self, name: &DatabaseName) -> Option<Box<dyn Pages>> {
         self.snapshot_source().pages_of(name)
     }
@@ -105,7 +112,7 @@ impl Replica for AllDatabases {
 
 /// Converts an error of the store, with an `ErrorKind` that distinguishes temporary errors from those that stop the
 /// node.
-fn not_yet(error: StoreError) -> io::Error {
+fn to_io_error(error: StoreError) -> io::Error {
     match error {
         StoreError::Busy { .. } | StoreError::Unpublished { .. } => {
             io::Error::new(io::ErrorKind::ResourceBusy, error)
@@ -136,39 +143,30 @@ impl<'a> LogEntries<'a> {
         self.catalog.shared().applied.send_replace(entry);
     }
 
+    /// Passes an accepted command to the databases, and the verdict to its local proposer, if there is one.
     fn apply_command(self, entry: EntryId, command: &Command, effect: Effect) {
         let shared = self.catalog.shared();
         let verdict = effect.verdict();
         // A proposal may be in the log several times, and only its first entry changes anything.
         let is_first = !matches!(effect, Effect::Duplicate(_));
+
+        // The command's records come first, so that no reader sees a row before its file.
         if matches!(effect, Effect::Accepted { .. }) {
             shared.batches.apply(entry.index, command);
         }
         if matches!(command, Command::Folded { .. }) {
-            let shown = self.catalog.position_of(&DatabaseName::tree());
-            shared.batches.lock().drop_folded(shown.txid.0);
+            // Readers no longer need the batches that this node's tree already contains.
+            let tree_position = self.catalog.position_of(&DatabaseName::tree());
+            shared.batches.lock().drop_folded(tree_position.txid.0);
         }
+
+        // `Proposer::decide` delivers the verdict, and does nothing if another node has proposed the command.
         let commits = command.commits();
         if is_first
             && !commits.is_empty()
             && let Verdict::Accepted { incarnation, .. } = verdict
         {
-            for commit in commits {
-                self.catalog.last_entries().note(&commit.database, entry.index);
-                if let Some(database) = self.catalog.find(&commit.database) {
-                    database.storage().last_commit().note_commit(shared, entry.index, commit);
-                }
-            }
-            // Even if a local writer waited, the files may lack the pages in two cases, and `enqueue` skips those that
-            // have them. After a restart, only some databases of an entry with several commits may still have had their
-            // frames. And a first transaction is accepted even if a deletion has taken its writer's database away
-            // meanwhile.
-            let may_be_missing = commits.len() > 1 || commits[0].incarnation.is_none();
-            if !shared.proposer.decide(command.id(), verdict, entry) || may_be_missing {
-                for commit in commits {
-                    self.enqueue(entry, commit, commit.incarnation.unwrap_or(incarnation));
-                }
-            }
+            self.apply_commits(entry, command, verdict, incarnation);
         } else if is_first
             && matches!(verdict, Verdict::Accepted { .. })
             && let Command::Delete { id, database, .. } | Command::DeleteAt { id, database, .. } =
@@ -179,23 +177,59 @@ impl<'a> LogEntries<'a> {
         } else {
             shared.proposer.decide(command.id(), verdict, entry);
         }
-        // The leader grants no write lock of a database while a proposal for it is in flight.
+
+        // The leader grants no write lock of a database while a proposal for it is in flight. This ends that wait.
         shared.arbiter().proposal_finished(command.id());
+    }
+
+    /// Handles an accepted command with one or more transactions. `new_incarnation` is for a transaction that creates
+    /// its database, and so names no incarnation itself.
+    fn apply_commits(
+        self,
+        entry: EntryId,
+        command: &Command,
+        verdict: Verdict,
+        new_incarnation: Incarnation,
+    ) {
+        let shared = self.catalog.shared();
+        let commits = command.commits();
+        // Record each database's last entry, and the time of its last commit.
+        for commit in commits {
+            self.catalog.last_entries().note(&commit.database, entry.index);
+            if let Some(database) = self.catalog.find(&commit.database) {
+                database.storage().last_commit().note_commit(shared, entry.index, commit);
+            }
+        }
+        // A local writer that waits for the verdict has put the pages into the files itself, so nothing has to be
+        // queued. There are two exceptions, in which `enqueue` finds out for each database whether the pages are there:
+        //
+        // - The entry has the commits of several databases. After a restart, only some may still have their frames.
+        // - The transaction creates its database. It is accepted even if a deletion has removed the writer's files.
+        let pages_may_be_missing = commits.len() > 1 || commits[0].incarnation.is_none();
+        let has_local_writer = shared.proposer.decide(command.id(), verdict, entry);
+        if !has_local_writer || pages_may_be_missing {
+            for commit in commits {
+                self.enqueue(entry, commit, commit.incarnation.unwrap_or(new_incarnation));
+            }
+        }
     }
 
     /// Removes the database that this entry has deleted. It blocks the thread.
     fn apply_deletion(self, database: &DatabaseName, entry: EntryId) {
+        // The deletion takes effect now, while earlier changes of the tree may still be queued. So it is noted, and a
+        // lookup of this name waits until the tree has caught up.
         let tree_shows = |index| {
             self.catalog.find(&DatabaseName::tree()).is_none_or(|tree| tree.state().shows(index))
         };
         self.catalog.deletions().note(database, entry.index, tree_shows);
         // During the replay, files that hold a later entry belong to a newer database of this name, which may be open.
-        let is_newer = |found: Arc<Database>| found.store().applied().index > entry.index;
+        let is_newer = |existing: Arc<Database>| existing.store().applied().index > entry.index;
         if self.catalog.find(database).is_some_and(is_newer) {
             return;
         }
         self.catalog.last_entries().forget(database);
-        // The files are removed only once the deletion would be replayed after a power loss.
+        // The "mark" is the log's commit index on disk. With it synced, the deletion is replayed after a power loss,
+        // and only then may the files go.
         if let Err(error) = self.catalog.shared().group.sync_committed_mark() {
             tracing::error!(%database, %error, "the log's mark cannot be synced; stopping");
             stop_to_recover();
@@ -206,7 +240,7 @@ impl<'a> LogEntries<'a> {
     /// Queues an accepted transaction for its database, which is created if this node does not have it yet.
     fn enqueue(self, entry: EntryId, commit: &Commit, incarnation: Incarnation) {
         let shared = self.catalog.shared();
-        let known = self.catalog.find(&commit.database).is_some();
+        let existed = self.catalog.find(&commit.database).is_some();
         let new = commit.new;
         let payload = commit.payload.clone();
         let page_size = commit.page_size;
@@ -217,7 +251,8 @@ impl<'a> LogEntries<'a> {
                 Ok(database) => database,
                 Err(_logged) => stop_to_recover(),
             };
-            if !known {
+            if !existed {
+                // `apply_commits` found no database in which to record the time of this commit.
                 database.storage().last_commit().note_commit(shared, entry.index, commit);
             }
             // Files that already hold this entry, as they may during the replay, are not changed by it again.
@@ -227,7 +262,8 @@ impl<'a> LogEntries<'a> {
             if database.enqueue(&queued) {
                 break;
             }
-            // An application has just removed an empty file of this name. Its database is about to disappear.
+            // A program has just unlinked an empty database of this name, which is about to leave the catalog. The next
+            // round creates a new one.
             std::thread::yield_now();
         }
     }

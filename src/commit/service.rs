@@ -66,10 +66,12 @@ impl Service {
             }
             RecallCall::TAG => {
                 let LockTicket { term, database, ticket } = RecallCall::read_request(request)?;
+                // The leader wants a write lock back from this node.
                 self.on_blocking(move |all| all.catalog().recall(term, &database, ticket)).await?;
                 RecallCall::write_answer(&())
             }
             HeldCall::TAG => {
+                // A new leader asks which write locks this node holds.
                 let term = HeldCall::read_request(request)?;
                 HeldCall::write_answer(&self.databases.catalog().held(term))
             }
@@ -78,33 +80,48 @@ impl Service {
                 StageCall::write_answer(&self.stage(from, sha256, len).await?)
             }
             WriterCall::TAG => {
+                // Who writes this database? The holding node is known only to the leader, and the program only to its
+                // node.
                 let database = WriterCall::read_request(request)?;
                 let node = self.arbiter.holder(&database);
                 WriterCall::write_answer(&Writer { node, program: self.local_writer(&database) })
             }
             WaitedForCall::TAG => {
-                let (term, database, leader) = WaitedForCall::read_request(request)?;
-                let leads = self.arbiter.was_waited_for(term, &database, leader);
-                WaitedForCall::write_answer(&if leads { Progress::Done } else { Progress::Waiting })
+                // The caller was waiting for this lock when the previous leader stopped answering. A program on that
+                // leader's node may still hold the lock, so the arbiter reserves it for that node.
+                let (term, database, previous_leader) = WaitedForCall::read_request(request)?;
+                let is_recorded = self.arbiter.was_waited_for(term, &database, previous_leader);
+                // `Waiting` means that this node does not lead `term` yet, and makes the caller try again.
+                WaitedForCall::write_answer(&if is_recorded {
+                    Progress::Done
+                } else {
+                    Progress::Waiting
+                })
             }
             UsageCall::TAG => {
+                // Does a program here use this path? The caller wants to turn a database into a file, or the reverse.
                 let database = UsageCall::read_request(request)?;
                 let usage = self.on_blocking(move |all| all.ordinary_files().usage_here(&database));
                 UsageCall::write_answer(&usage.await?)
             }
             AnnounceCall::TAG => {
                 let (txid, keys) = AnnounceCall::read_request(request)?;
-                self.receive(Announced::Transaction(txid), keys).await;
+                self.receive_announcement(Announced::Transaction(txid), keys).await;
                 AnnounceCall::write_answer(&())
             }
             AnnounceRecordsCall::TAG => {
+                // The same, for changes of files that are logged as small records instead of a transaction.
                 let (directory, number, keys) = AnnounceRecordsCall::read_request(request)?;
-                self.receive(Announced::Records { node: from, directory, number }, keys).await;
+                self.receive_announcement(
+                    Announced::Records { node: from, directory, number },
+                    keys,
+                )
+                .await;
                 AnnounceRecordsCall::write_answer(&())
             }
             CommitTimeCall::TAG => {
-                let found = self.databases.find(&CommitTimeCall::read_request(request)?);
-                CommitTimeCall::write_answer(&found.and_then(|found| found.commit_time()))
+                let database = self.databases.find(&CommitTimeCall::read_request(request)?);
+                CommitTimeCall::write_answer(&database.and_then(|database| database.commit_time()))
             }
             _ => Err(HandlerError::UnknownTag(WRITE_METHOD)),
         }
@@ -116,23 +133,30 @@ impl Service {
         local_holder(self.databases.shared(), &database.state().lock().gate)
     }
 
-    /// Stores an announcement, whose `keys` identify what will change. It returns when the kernel's cache of those
-    /// names has expired, so that the other node's writer is not answered before that.
-    async fn receive(&self, change: Announced, keys: Vec<u64>) {
+    /// Stores an announcement, whose `keys` identify the files and names that will change.
+    ///
+    /// It returns only when this node's kernel can no longer serve those names from its cache. The other node waits for
+    /// that before it answers its writer, so no reader here sees the old state after the write has returned.
+    async fn receive_announcement(&self, change: Announced, keys: Vec<u64>) {
         let databases = &self.databases;
+        // Stored announcements are dropped once readers here see their change.
         let is_shown = |change: &Announced| databases.announced_changes().is_shown(change);
         let announcements = &databases.announcements;
         announcements.receive(change, keys.clone(), is_shown, std::time::Instant::now());
-        if let Some(until) = announcements.listener.get().and_then(|listener| listener(&keys)) {
-            tokio::time::sleep_until(until.into()).await;
+        // The listener returns until when the old values of these keys may be cached.
+        let cached_until = announcements.listener.get().and_then(|listener| listener(&keys));
+        if let Some(cached_until) = cached_until {
+            tokio::time::sleep_until(cached_until.into()).await;
         }
-        // The kernel may also have names from a time in which only this node wrote in their directory.
-        if let Some(left) = databases.shared().cache_time_left() {
-            tokio::time::sleep(left).await;
+        // While an application runs on this node, the kernel caches all names in its directory for longer. If that has
+        // just ended, those names have to expire too.
+        if let Some(time_left) = databases.shared().cache_time_left() {
+            tokio::time::sleep(time_left).await;
         }
     }
 
-    /// Fetches a staged file in the background. If that takes long, the caller gets `Waiting` and asks again.
+    /// Fetches a staged file from the node `from`, or joins the fetch that is running already. If that takes long, it
+    /// goes on in the background, and the caller gets `Waiting` and asks again.
     async fn stage(
         &self,
         from: NodeId,
@@ -144,20 +168,21 @@ impl Service {
             let under_way = fetching.entry(sha256).or_insert_with(|| {
                 let (sender, receiver) = watch::channel(None);
                 let group = Arc::clone(&self.group);
-                let all = Arc::clone(&self.fetching);
+                let fetches = Arc::clone(&self.fetching);
                 tokio::spawn(async move {
-                    let done = group.fetch_staged(from, sha256, len).await;
-                    all.lock().remove(&sha256);
-                    sender.send_replace(Some(done));
+                    let result = group.fetch_staged(from, sha256, len).await;
+                    fetches.lock().remove(&sha256);
+                    sender.send_replace(Some(result));
                 });
                 receiver
             });
             under_way.clone()
         };
         match timeout(LOCK_CALL_TIME, fetched.wait_for(Option::is_some)).await {
-            Ok(Ok(done)) => {
-                done.clone().transpose().map(|_| Progress::Done).map_err(HandlerError::failed)
-            }
+            Ok(Ok(result)) => match result.clone() {
+                Some(Err(error)) => Err(HandlerError::failed(error)),
+                _ => Ok(Progress::Done),
+            },
             Ok(Err(_ended)) => {
                 Err(HandlerError::failed("the fetch of the staged file ended without a result"))
             }

@@ -1,23 +1,25 @@
 //! Tracks the FUSE file handles through which applications have a database's files open.
 //!
-//! For each handle, [`Handles`] knows which lock owners have locked through it, and two restrictions:
+//! For each handle, [`Handles`] knows which POSIX lock owners have locked through it, so that closing the handle
+//! releases their locks. It also keeps two restrictions:
 //!
-//! - A *fenced* handle must never write again (see below).
-//! - An *unproven* handle belongs to a process that has not looked into the database's directory since it took its
-//!   SHARED lock. The process may see the file alone, as in a container, and would then use a WAL that reaches no other
-//!   node.
+//! - A *fenced* handle belongs to an earlier run of an application, and must never write again (see the rule below).
+//! - An *unproven* handle belongs to a process that may see the database file without its directory, as when only the
+//!   file is bound into a container. SQLite would then create its `-wal` file outside the mount, and those commits
+//!   would reach no other node. A handle becomes unproven with each SHARED lock, and trusted again when its process
+//!   looks for a file beside the database on the mount.
 //!
-//! The table lives under the database's mutex. It lists the handles that have changed, so that only those are written
-//! to the record from which a restarted daemon continues.
+//! The table lives under the database's mutex. The daemon stores it, so that a restarted daemon can go on serving the
+//! same handles. Only the changed handles are written each time ([`Handles::take_changed`]).
 //!
 //! # Rules
 //! A *grant* is the right of one node to run an application, and to write in that application's directory.
 //!
 //! - **Old handles are fenced.** Before a node gets a grant, it fences all handles that are open in the directory.
-//!   Their writes that no other node has yet go to `lost+found`. A fenced handle never writes again, even if its file
-//!   becomes a database, or its database becomes an ordinary file. A fenced SQLite connection cannot write through a
-//!   `-shm` file that it opens later, either. Without this, the application moves from A to B and back, and a leftover
-//!   write of the first instance replaces what B wrote.
+//!   What they have written and no other node has yet goes to `lost+found`. A fenced handle never writes again, even if
+//!   its file becomes a database, or its database becomes an ordinary file. A fenced SQLite connection cannot write
+//!   through a `-shm` file that it opens later, either. Without this, the application moves from node A to B and back,
+//!   and a leftover process of the first run on A overwrites what B wrote.
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -32,10 +34,10 @@ use litefs_py_logic::life_cycle::{Evidence, Reach};
 #[derive(Clone, Serialize, Deserialize)]
 pub struct OpenHandle {
     pub kind: FileKind,
-    /// The owners that took locks through it. A process (POSIX locks) is removed when it closes the file (FLUSH).
-    /// What is left at the last close is the open file description itself (open-file locks).
+    /// The owners that have taken locks through this handle. A process that uses POSIX locks is removed when it closes
+    /// the file (FUSE FLUSH). So at the last close, only the owner of open file description locks can be left.
     lockers: Vec<Owner>,
-    /// Whether the handle is unproven.
+    /// Whether the handle is unproven or trusted.
     #[serde(with = "crate::old_formats::after_unused_byte")]
     reach: Reach,
 }
@@ -44,7 +46,7 @@ pub struct OpenHandle {
 #[derive(Default)]
 pub struct Handles {
     open: HashMap<Handle, OpenHandle>,
-    /// The handles that were open at the last fence.
+    /// The handles that were open at the last call of [`Self::fence_all`].
     fenced: BTreeSet<Handle>,
     /// The id under which the kernel knows the wal-index as a backing file for FUSE passthrough.
     backing_id: Option<u32>,
@@ -61,16 +63,20 @@ impl Handles {
         fenced: BTreeSet<Handle>,
         backing_id: Option<u32>,
     ) -> Self {
-        let unproven = open.iter().filter(|(_, opened)| opened.reach == Reach::Unproven);
-        let unproven = unproven.map(|(handle, _)| *handle).collect();
+        let unproven = open
+            .iter()
+            .filter(|(_, opened)| opened.reach == Reach::Unproven)
+            .map(|(handle, _)| *handle)
+            .collect();
         Self { open, fenced, backing_id, unproven, changed: BTreeSet::new() }
     }
 
-    /// The handles that were opened, changed, fenced or closed since the last call.
+    /// Returns the handles that were opened, changed, fenced or closed since the last call, and clears that list.
     pub fn take_changed(&mut self) -> BTreeSet<Handle> {
         std::mem::take(&mut self.changed)
     }
 
+    /// All open handles.
     pub fn open(&self) -> &HashMap<Handle, OpenHandle> {
         &self.open
     }
@@ -89,9 +95,9 @@ impl Handles {
 
     /// The backing id and the number of open handles of the wal-index, if it is open.
     pub fn backing_in_use(&self) -> Option<(u32, u64)> {
-        let open = self.open.values().filter(|opened| opened.kind == FileKind::Shm).count();
+        let shm_handles = self.open.values().filter(|opened| opened.kind == FileKind::Shm).count();
         let id = self.backing_id?;
-        (open > 0).then_some((id, open as u64))
+        (shm_handles > 0).then_some((id, shm_handles as u64))
     }
 
     pub fn is_empty(&self) -> bool {
@@ -117,8 +123,8 @@ impl Handles {
         self.changed.insert(handle);
     }
 
-    /// Returns the owners that still have locks through the handle, or `None` if it was not open. A fenced handle stays
-    /// fenced until [`Self::forget_fence`].
+    /// Removes a closed handle. Returns the owners whose locks the caller has to release, or `None` if the handle was
+    /// not open. A fenced handle stays fenced while the caller does that, until [`Self::forget_fence`].
     pub fn remove(&mut self, handle: Handle) -> Option<Vec<Owner>> {
         self.unproven.remove(&handle);
         self.changed.insert(handle);
@@ -146,13 +152,15 @@ impl Handles {
 
     /// Whether the request comes from a connection that was open at the last fence.
     ///
-    /// SQLite opens the wal-index only when it first reads in WAL mode (`unixShmMap`, `os_unix.c`), so that handle may
-    /// be newer than the fence. The connection holds SHARED through its handle of the database file by then.
+    /// SQLite opens the wal-index only when it first reads in WAL mode (`unixShmMap`, `os_unix.c`), so an old
+    /// connection can have a `-shm` handle that is newer than the fence. Such a connection is recognised by its lock
+    /// owner, which has taken SHARED through its old, fenced handle of the database file by then.
     pub fn is_fenced(&self, request: LockRequest) -> bool {
-        let is_of_owner =
-            |handle| self.open.get(handle).is_some_and(|it| it.lockers.contains(&request.owner));
+        let has_same_owner = |handle| {
+            self.open.get(handle).is_some_and(|opened| opened.lockers.contains(&request.owner))
+        };
         self.fenced.contains(&request.handle)
-            || (request.file == LockFile::Shm && self.fenced.iter().any(is_of_owner))
+            || (request.file == LockFile::Shm && self.fenced.iter().any(has_same_owner))
     }
 
     /// Records which owner locks through which handle.
@@ -193,9 +201,9 @@ impl Handles {
         self.changed.insert(handle);
     }
 
-    /// The id of the process that reads through this handle, if it may be about to use a WAL in another directory. Such
-    /// a process has not looked into the mount's directory since it locked, and does not have the mount's wal-index
-    /// open.
+    /// Returns the id of the process that reads through this handle, if that process may be about to use a WAL outside
+    /// the mount. That is so if the handle is unproven, and the process holds SHARED without having opened the mount's
+    /// wal-index.
     pub fn unproven_reader(&self, locks: &FileLocks, handle: Handle) -> Option<u32> {
         let opened = self.open.get(&handle).filter(|opened| opened.reach == Reach::Unproven)?;
         opened.lockers.iter().find_map(|owner| locks.reader_without_index(*owner))

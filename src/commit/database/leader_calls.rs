@@ -27,13 +27,17 @@ use litefs_py_logic::gate::Gate;
 use litefs_py_mesh::Call;
 use litefs_py_store::off_worker;
 
-/// Remembers the leader that did not answer this node's last request for the write lock. If that leader has died, its
-/// successor is told ([`LeaderCalls::report_unresponsive_leader`]).
+/// Remembers a leader that has not answered this node's request for the write lock.
+///
+/// That leader's daemon may be restarting while a program on its node holds the lock. Programs keep writing across a
+/// restart, but the next leader cannot ask the absent daemon about its locks. So this node tells the next leader that
+/// it was kept waiting ([`LeaderCalls::report_unresponsive_leader`]), and the lock is then reserved for that node.
 #[derive(Default)]
 pub struct UnresponsiveLeader(Option<NodeId>);
 
 impl UnresponsiveLeader {
-    /// Records the result of a request to the node `asked`. `NotLeader` also stands for a call that got no answer.
+    /// Records the result of a request to the node `asked`, which is `None` if no leader was known. `NotLeader` also
+    /// stands for a call that got no answer. The first such node is remembered until any leader answers.
     pub fn note_answer(&mut self, asked: Option<NodeId>, answer: LockAnswer) {
         match answer {
             LockAnswer::Granted { .. } | LockAnswer::Waiting => self.0 = None,
@@ -73,13 +77,18 @@ impl<'a> LeaderCalls<'a> {
             return arbiter.request(term, database, leader, ticket).await;
         }
         let request = LockTicket { term, database, ticket };
-        let call = ask::<LockCall>(self.shared, leader, &request, LOCK_CALL_TIME + CALL_TIMEOUT);
-        let call = async { Ok(call.await) };
-        unless_changed(leadership, call).await.ok().flatten().unwrap_or(LockAnswer::NotLeader)
+        let timeout = LOCK_CALL_TIME + CALL_TIMEOUT;
+        let call =
+            async { Ok(call_node::<LockCall>(self.shared, leader, &request, timeout).await) };
+        match unless_changed(leadership, call).await {
+            Ok(Some(answer)) => answer,
+            Ok(None) | Err(_) => LockAnswer::NotLeader,
+        }
     }
 
-    /// Tells the new leader that its predecessor `silent` died while this node waited for the lock. An application on
-    /// that node may still hold the lock and go on writing. Returns false if `leader` does not lead yet.
+    /// Tells the new `leader` that this node was waiting for the lock when the previous leader, `silent`, stopped
+    /// answering. Returns whether the caller may go on to request the lock, which is false only if `leader` says that
+    /// it does not lead `term` yet.
     pub async fn report_unresponsive_leader(
         &self,
         term: u64,
@@ -87,38 +96,41 @@ impl<'a> LeaderCalls<'a> {
         silent: NodeId,
     ) -> bool {
         if leader == self.shared.group.own_id() {
+            // Despite its name, this records the report, and returns whether this node leads.
             return self.shared.arbiter().was_waited_for(term, self.name, silent);
         }
         let request = (term, self.name.clone(), silent);
-        ask::<WaitedForCall>(self.shared, leader, &request, CALL_TIMEOUT).await
-            != Some(Progress::Waiting)
+        let answer = call_node::<WaitedForCall>(self.shared, leader, &request, CALL_TIMEOUT).await;
+        answer != Some(Progress::Waiting)
     }
 
     /// Asks the leader which other node has the lock, and that node which program holds it. Returns `None` if nobody on
     /// another node holds it, or a call fails.
     pub async fn ask_lock_holder(&self, leader: NodeId) -> Option<(NodeId, Program)> {
-        let writer_at = |node| ask::<WriterCall>(self.shared, node, self.name, CALL_TIMEOUT);
-        let node = if leader == self.shared.group.own_id() {
+        // Each node answers with the holding node according to its arbiter, and with its own writing program.
+        let ask_for_writer =
+            |node| call_node::<WriterCall>(self.shared, node, self.name, CALL_TIMEOUT);
+        let holding_node = if leader == self.shared.group.own_id() {
             self.shared.arbiter().holder(self.name)?
         } else {
-            let writer = writer_at(leader).await?;
+            let writer = ask_for_writer(leader).await?;
             if writer.node == Some(leader) {
                 return Some((leader, writer.program?));
             }
             writer.node?
         };
-        if node == self.shared.group.own_id() {
+        if holding_node == self.shared.group.own_id() {
             return None;
         }
-        Some((node, writer_at(node).await?.program?))
+        Some((holding_node, ask_for_writer(holding_node).await?.program?))
     }
 }
 
 /// Releases a lock at the leader of `term` in the background, if that node still leads.
 pub fn send_release(shared: &Arc<Shared>, name: &DatabaseName, term: u64, ticket: Ticket) {
-    let now = *shared.group.leadership().borrow();
-    let Some(leader) = now.leader else { return };
-    if now.term != term {
+    let leadership = *shared.group.leadership().borrow();
+    let Some(leader) = leadership.leader else { return };
+    if leadership.term != term {
         return;
     }
     let this = Arc::clone(shared);
@@ -128,13 +140,13 @@ pub fn send_release(shared: &Arc<Shared>, name: &DatabaseName, term: u64, ticket
             this.arbiter().release(term, &database, leader, ticket);
         } else {
             let request = LockTicket { term, database, ticket };
-            ask::<UnlockCall>(&this, leader, &request, CALL_TIMEOUT).await;
+            call_node::<UnlockCall>(&this, leader, &request, CALL_TIMEOUT).await;
         }
     });
 }
 
 /// Makes one call to another node. It logs a failure, and returns `None` for it.
-async fn ask<C: Call>(
+async fn call_node<C: Call>(
     shared: &Shared,
     node: NodeId,
     request: &C::Request,
@@ -153,7 +165,7 @@ async fn ask<C: Call>(
     answer.ok()
 }
 
-/// If a lock that was held for this long causes a refusal, a warning names its holder.
+/// If a program is refused the lock, and the holder has had it for this long, a warning names the holder.
 const LONG_WRITE: Duration = Duration::from_secs(5);
 
 /// How long another node's report stays valid. While a program waits, that node is asked twice a second.
@@ -164,6 +176,7 @@ const REPORT_TTL: Duration = Duration::from_secs(2);
 pub struct LockHolder {
     pub node: NodeId,
     pub pid: Option<u32>,
+    /// The program's name.
     pub program: Option<String>,
     /// For how long the program had held the lock at `reported_at`.
     held: Duration,
@@ -187,12 +200,14 @@ impl LockHolder {
     }
 }
 
-/// The program on this node that holds the write lock, according to the gate, which has the database's locks.
+/// The program on this node that holds the write lock. `gate` is the state machine with the database's SQLite locks,
+/// and its `hold` describes the holder.
 pub fn local_holder(shared: &Shared, gate: &Gate) -> Option<Program> {
-    // The daemon's own holds are too short to be worth reporting.
+    // The daemon's own transactions are too short to be worth reporting.
     let hold = gate.hold.as_ref().filter(|hold| hold.application().is_some())?;
     let held = shared.now().saturating_sub(hold.since);
     let held_ms = u64::try_from(held.as_millis()).unwrap_or(u64::MAX);
+    // The pid is 0 for a process outside the daemon's PID namespace.
     let pid = (hold.pid != 0).then_some(hold.pid);
     Some(Program { pid, name: pid.and_then(|pid| off_worker(|| procfs::program_of(pid))), held_ms })
 }
@@ -211,10 +226,10 @@ impl HolderTracker {
 
     /// The holder on this node, or else a recently reported one on another node.
     pub fn current(&self, shared: &Shared, gate: &Gate) -> Option<LockHolder> {
-        let own = local_holder(shared, gate)
+        let local = local_holder(shared, gate)
             .map(|program| LockHolder::from_program(shared.group.own_id(), program));
         let remote = self.remote.as_ref();
-        own.or_else(|| remote.filter(|holder| holder.reported_at.elapsed() < REPORT_TTL).cloned())
+        local.or_else(|| remote.filter(|holder| holder.reported_at.elapsed() < REPORT_TTL).cloned())
     }
 
     /// Logs a rate-limited warning if the lock has been held for [`LONG_WRITE`]. Call it when the process `refused` did
@@ -222,9 +237,14 @@ impl HolderTracker {
     pub fn warn_if_held_long(&self, storage: &Storage, gate: &Gate, refused: u32) {
         let now = storage.shared().now();
         let is_long = |since| now.saturating_sub(since) >= LONG_WRITE;
-        let here = gate.hold.as_ref().is_some_and(|hold| is_long(hold.since));
-        let there = self.remote.as_ref().is_some_and(|writer| writer.held() >= LONG_WRITE);
-        if !(here || there) || !storage.log().is_due("a write lock that is held for long") {
+        let is_long_here = gate.hold.as_ref().is_some_and(|hold| is_long(hold.since));
+        let is_long_elsewhere =
+            self.remote.as_ref().is_some_and(|writer| writer.held() >= LONG_WRITE);
+        if !is_long_here && !is_long_elsewhere {
+            return;
+        }
+        // This is the rate limit. It comes before `current`, which reads the holder's name from /proc.
+        if !storage.log().is_due("a write lock that is held for long") {
             return;
         }
         if let Some(writer) =

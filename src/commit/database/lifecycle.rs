@@ -1,13 +1,16 @@
 //! Defines [`Database`], one replicated SQLite database on this node, with its creation, its start of service and its
 //! deletion. The other files of this directory add the methods for locks, commits and background work.
 //!
-//! At its centre is the *gate*, a pure state machine that has SQLite's lock tables and decides whether a local writer
-//! or the queued transactions of other nodes use the files next. Everything that touches the gate runs inside
-//! [`Database::with_state`].
+//! Two kinds of writers compete for a database's files: local programs, whose SQLite locks arrive through the FUSE
+//! mount, and the daemon, which applies the transactions that other nodes have committed to the Raft log. The *gate*
+//! decides between them. It is a pure state machine with SQLite's lock tables and the queue of the other nodes'
+//! transactions.
 //!
-//! A *verdict* is the Raft log's decision to accept or refuse a transaction. A *pending* commit is in the WAL before
-//! its verdict, and the frames of such commits are the WAL's *tail*. An *incarnation* identifies one life of a
-//! database's name, from its first commit to its deletion.
+//! The gate is part of the [`State`], which one mutex guards. There are two ways to take that mutex:
+//!
+//! - To pass an event to the gate (`step_locked`), use [`Database::with_state`]. An event can lead to replies to the
+//!   kernel and to background tasks, which are collected in a [`Deferred`] and run after the mutex is released.
+//! - To read the state, or to change it without an event, lock `self.state` directly.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
@@ -33,7 +36,7 @@ use litefs_py_store::{self as store, CommitTime, StoreError, off_worker};
 const FORGET_DELAY: Duration = Duration::from_secs(1);
 
 /// While the Raft log's syncs take longer than this, even a write to the page cache may have to wait for the file
-/// system's journal. Work under the mutex then counts as blocking.
+/// system's journal. [`Database::with_state`] then treats its work as blocking, so that it does not stall other tasks.
 const SYNC_WAIT_MAX: Duration = Duration::from_millis(50);
 
 /// How long the end of a mount waits for a transaction that is being applied.
@@ -41,58 +44,65 @@ const APPLY_TIMEOUT: Duration = Duration::from_secs(1);
 /// How often the end of a mount checks whether that transaction is done.
 const RETRY_DELAY: Duration = Duration::from_millis(1);
 
-/// One database on this node. It passes events to its gate, and has its parts carry out what the gate decides.
+/// One database on this node.
 ///
 /// # Life cycle
-/// The catalog makes one for a database that is in the store at the start, that an application creates, or that the log
-/// or a snapshot brings. The gate's [`Life`] says where it is:
+/// One is created for each database that is on disk at the start, that a program creates, or that the log or a snapshot
+/// brings. The gate's [`LifeStage`] says where it is:
 ///
-/// 1. *Replaying*: entries of the log are applied, and applications cannot open it.
-/// 2. *Serving*, after [`Self::begin_to_serve`] has checked the files, or at once if it is resumed from the previous
-///    daemon. It has no incarnation until its first commit.
+/// 1. *Replaying*: entries of the log are applied, and programs cannot open it.
+/// 2. *Serving*, after [`Self::begin_to_serve`] has checked the files, or at once if programs have kept it open across
+///    a restart of the daemon.
 /// 3. *Lost*, if its files do not match the log. Opening it fails until another node's copy is installed, which
 ///    leads back to the replay.
 /// 4. *Deleted*, which is final. Its files are closed with the last handle. A later database of the same name is
-///    another value.
+///    another value, with another [`Incarnation`].
 ///
 /// # Invariants
-/// - The operation that completes a transaction is performed only after this node's applied log has accepted it, unless
-///   the transaction is pending. A failure after that stops the process.
+/// - The file operation that completes a transaction (the write of the commit frame, or the end of the rollback
+///   journal) is performed only after the log has accepted the transaction. A failure after that stops the process.
+///   Write-behind and group commits are the exception: their frames are written first, and are the WAL's *tail* until
+///   the log decides.
 /// - Other nodes' transactions are applied in the order of the log, by one thread at a time.
-/// - One mutex guards the gate and all that changes with it. Nobody holds it while waiting for another node. A function
-///   that needs it held takes the [`State`], and leaves its answers in a [`Deferred`].
-/// - After each step of the gate, and before its answers, the open files and locks are recorded for the next daemon.
+/// - Nobody holds the mutex while waiting for another node. A function that needs the mutex held takes `&mut State`.
+/// - After each event of the gate, and before the replies to the kernel, the open files and locks are stored, so that a
+///   restarted daemon can continue with them.
 /// - The [`Checkpointer`]'s lock is never taken under the mutex.
 pub struct Database {
     pub name: DatabaseName,
-    /// The number of the database's place in the store, which a later database of the same name does not share.
+    /// A number that identifies this database while the daemon runs. A later database of the same name gets another.
     pub(super) slot: u64,
-    /// The files on disk.
+    /// The files on disk, with their page checksums and their position in the log.
     pub(super) store: Arc<store::Database>,
-    /// What all databases of the node have in common.
+    /// The node's context, which all databases share: settings, counters and the Raft group (`shared.group`).
     pub(super) shared: Arc<Shared>,
-    /// The files as the mount reads and writes them.
+    /// A wrapper of `store` for the mount's reads and writes, which logs errors and turns them into errnos.
     pub(super) storage: Storage,
+    /// The mutex with the gate and all other mutable state.
     pub(super) state: StateMonitor,
+    /// Decides when a checkpoint is due, and lets only one run at a time.
     pub(super) checkpointer: Checkpointer,
+    /// The daemon's own transaction that switches a new database to WAL mode.
     pub(super) wal_switch: WalSwitch,
-    /// The write lock was taken through a handle that is fenced, because a newer instance of its application has taken
-    /// over. Its transaction must not be proposed.
+    /// The holder of the write lock uses a handle that [`Self::fence_open_handles`] has barred from writing, so its
+    /// transaction must not be proposed.
     pub(super) is_writer_fenced: AtomicBool,
-    /// The tail may have been synced to the disk, together with a marker file that has to be removed when the tail
-    /// ends.
+    /// The tail may have been synced to the disk because no quorum answered. That leaves a marker file, which has to be
+    /// removed when the tail ends.
     pub(super) is_tail_synced: AtomicBool,
     /// The sum for [`Self::commit_wait`], in microseconds.
     commit_wait_us: AtomicU64,
-    /// A thread is about to apply the queue, so the further entries of a batch need not wake another one.
+    /// A task that applies the gate's queue is about to run, so further entries need not start another one.
     pub(super) is_apply_scheduled: AtomicBool,
-    /// The node's list of databases whose readers lag behind the log, in which this one enters itself.
+    /// The node's list of databases whose readers do not see all applied entries yet. This database adds and removes
+    /// itself.
     pub(super) lagging: Arc<LaggingDatabases<Database>>,
     pub(super) weak_self: Weak<Database>,
 }
 
 impl Database {
-    /// Creates a database in the state *replaying*. `visible` is the index of the last log entry that its files have.
+    /// Creates a database in the stage *replaying*. `incarnation` is `None` if nothing was ever committed to it, and
+    /// `visible` is the index of the last log entry that its files have.
     pub(crate) fn new(
         shared: &Arc<Shared>,
         lagging: &Arc<LaggingDatabases<Database>>,
@@ -117,15 +127,19 @@ impl Database {
             lagging: Arc::clone(lagging),
             weak_self: Weak::clone(this),
         });
+        // The store's "ports" are its callbacks into the daemon. The kernel's cache is connected later, by the mount.
         database.store.ports().connect(database.daemon_locks(), Arc::new(NoKernelCache));
+        // `LogMark` lets the store sync the log's commit index before it changes the database file.
         database.store.ports().use_mark(Arc::new(LogMark::new(shared)));
+        // The tree is the internal database of the mount's directories and files. The others must not get ahead of it.
         if database.name.is_tree() {
             lagging.set_tree(&database);
         }
         database
     }
 
-    /// Runs `work` under the database's mutex. The answers and tasks that it leaves in the [`Deferred`] run afterwards.
+    /// Runs `work` under the database's mutex. When that is released, it sends the replies to the kernel and starts the
+    /// tasks that `work` has put into the [`Deferred`].
     pub(super) fn with_state<T>(
         self: &Arc<Self>,
         work: impl FnOnce(&mut State, &mut Deferred) -> T,
@@ -159,7 +173,7 @@ impl Database {
         });
     }
 
-    /// The database's locks, in the form that `store` needs. They do not keep the database in memory.
+    /// The interface through which the store's own SQLite connections take locks. It does not keep the database alive.
     pub fn daemon_locks(&self) -> Arc<dyn DaemonLocks> {
         Arc::new(StoreLocks(Weak::clone(&self.weak_self)))
     }
@@ -167,8 +181,9 @@ impl Database {
     /// Ends the replay of the log: checks that the files match the log, so that no damaged page is served, and gives
     /// applications access.
     ///
-    /// Returns false until the entries that were queued at the first call are applied. Later entries wait until the
-    /// caller starts to apply them.
+    /// The first call fixes the end of the replay at the last entry that is queued then. The result is false until that
+    /// entry is applied, and the caller then tries again. After true, the caller has to start applying the later
+    /// entries.
     ///
     /// # Errors
     /// The files do not match the log, or cannot be read.
@@ -182,12 +197,15 @@ impl Database {
                 return Err(store::StoreError::Busy { name: self.name.clone(), what });
             }
         }
-        if !state.gate.fix_replay_end() {
+        let is_replayed = state.gate.fix_replay_end();
+        if !is_replayed {
             return Ok(false);
         }
+        // This compares the checksum of the files with the one in the log.
         self.store.history().finish_recovery()?;
         self.storage.mode_may_have_changed()?;
         state.gate.serve(self.storage.gate_mode());
+        // This starts the timer that closes the files of an unused database.
         self.note_use(&mut state);
         Ok(true)
     }
@@ -200,14 +218,17 @@ impl Database {
         &self.storage
     }
 
+    /// The operations that compare this node's files with the log or a snapshot.
     pub(crate) fn local_copy(&self) -> LocalCopy<'_> {
         LocalCopy::new(&self.storage, &self.state)
     }
 
+    /// The handlers of those writes and truncations that cannot complete a transaction.
     pub(super) fn plain_writes(&self) -> PlainWrites<'_> {
         PlainWrites::new(&self.storage, &self.state)
     }
 
+    /// The operations that checkpoint, sync and close the files.
     pub(super) fn file_upkeep(&self) -> FileUpkeep<'_> {
         FileUpkeep::new(&self.storage, &self.state, &self.checkpointer)
     }
@@ -226,13 +247,14 @@ impl Database {
         self.storage.last_commit().get(&self.store)
     }
 
-    /// How long the oldest entry that the log has applied has been waiting to become visible.
+    /// For how long the oldest committed transaction that is not in the files yet has been waiting. It is zero if there
+    /// is none.
     pub fn delay(&self) -> Duration {
         let since = self.state.lock().gate.behind_since();
         since.map_or_default(|since| self.shared.now().saturating_sub(since))
     }
 
-    /// For how long programs have waited for the verdicts on their commits, since the node's start.
+    /// The total time for which programs have waited for the log to decide their commits, since the node's start.
     pub(crate) fn commit_wait(&self) -> Duration {
         Duration::from_micros(self.commit_wait_us.load(Ordering::Relaxed))
     }
@@ -249,11 +271,12 @@ impl Database {
         state.holders.current(&self.shared, &state.gate)
     }
 
-    /// Forbids all handles that are open now to write again, so that an old instance of an application cannot overwrite
-    /// what a later one has written.
+    /// Forbids all handles that are open now to write again, which is called *fencing* them. The node does this before
+    /// it starts an application, so that a leftover process of an earlier run cannot overwrite newer data.
     pub(crate) fn fence_open_handles(&self) {
         let mut state = self.state.lock();
         state.handles.fence_all();
+        // `state.group` is the group commit. If one is in the WAL, it comes from the fenced handles too.
         state.group.is_fenced = self.group_tail().is_some();
         self.is_writer_fenced.store(true, Ordering::SeqCst);
         state.record_for_restart(&self.storage);
@@ -280,6 +303,7 @@ impl Database {
     /// Closes all handles and releases all locks after the mount has ended, because the kernel sends no release for
     /// them. It blocks the thread.
     pub fn close_all_handles(self: &Arc<Self>) {
+        // A lock cache is shared memory in which a program keeps its locks between transactions. All are removed.
         self.end_lock_caches(|_| true);
         let mut state = self.state.lock();
         let was_open = state.handles.remove_all();
@@ -292,6 +316,7 @@ impl Database {
             );
         }
         for (file, owner) in owners {
+            // No handle is open any more, so the unlock names none.
             self.unlock_all(file, Handle(0), owner);
         }
     }
@@ -301,7 +326,7 @@ impl Database {
         self.step(Event::Deleted);
     }
 
-    /// Closes the files as soon as no application has one open. Call it after they were deleted or set aside.
+    /// Closes the files as soon as no program has one open. Call it after they were deleted or moved away.
     pub(crate) fn release_files(&self) {
         let mut state = self.state.lock();
         state.note_files_removed();
@@ -313,10 +338,12 @@ impl Database {
     /// Makes the kernel forget the names of a deleted database, because they keep its inodes in memory.
     fn forget_names(&self) {
         self.after(FORGET_DELAY, |database| {
-            let gone = Arc::clone(database);
+            let deleted = Arc::clone(database);
             database.shared.runtime.spawn_blocking(move || {
-                if !gone.storage.kernel_cache().deleted() {
-                    gone.forget_names();
+                // This invalidates the kernel's directory entries, which is not possible at every moment.
+                let is_forgotten = deleted.storage.kernel_cache().deleted();
+                if !is_forgotten {
+                    deleted.forget_names();
                 }
             });
         });
@@ -327,11 +354,18 @@ impl Database {
 /// have the old one mapped, and get errors from it instead of stale rows.
 fn replace_index(storage: &Storage, monitor: &StateMonitor) -> Result<(), StoreError> {
     let deadline = Instant::now() + APPLY_TIMEOUT;
-    let was_ended = || storage.shared().work.was_ended(storage.name());
-    let stop_writes =
-        || Some(monitor.lock()).filter(|state| !state.gate.is_applying() || was_ended());
+    // A stop of the node can cancel the applying of a large transaction. Nothing writes then, although the gate still
+    // says "applying".
+    let is_apply_cancelled = || storage.shared().work.was_ended(storage.name());
+    // The store holds the returned guard during the replacement, so that no applying begins. `None` makes it fail with
+    // `Busy`.
+    let lock_unless_applying = || {
+        let state = monitor.lock();
+        let is_writing = state.gate.is_applying() && !is_apply_cancelled();
+        if is_writing { None } else { Some(state) }
+    };
     loop {
-        match storage.store().replace_index(stop_writes) {
+        match storage.store().replace_index(lock_unless_applying) {
             Err(StoreError::Busy { .. }) if Instant::now() < deadline => {
                 std::thread::sleep(RETRY_DELAY);
             }
@@ -345,6 +379,8 @@ fn replace_index(storage: &Storage, monitor: &StateMonitor) -> Result<(), StoreE
 struct StoreLocks(Weak<Database>);
 
 impl DaemonLocks for StoreLocks {
+    /// Takes or releases a lock without waiting, and returns whether that succeeded. `slot` numbers the daemon's
+    /// connection, and has nothing to do with [`Database::slot`].
     fn lock(&self, slot: u64, file: LockFile, range: ByteRange, kind: LockKind) -> bool {
         let Some(this) = self.0.upgrade() else { return kind == LockKind::Unlock };
         if kind == LockKind::Unlock {
@@ -352,7 +388,8 @@ impl DaemonLocks for StoreLocks {
             return true;
         }
         this.with_state(|state, deferred| {
-            // Idle read locks that programs have cached must not block the daemon, so they are taken back first.
+            // Programs keep idle read locks between their transactions. Those would block an exclusive lock, so they
+            // are taken back from all owners first.
             let excludes_readers = file == LockFile::Shm && kind == LockKind::Exclusive;
             this.recall(state, |_| excludes_readers.then_some(range), deferred);
             state.gate.lock_for_daemon(slot, file, range, kind)

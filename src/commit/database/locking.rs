@@ -5,12 +5,13 @@
 //! and keeps the others in [`Requests`] until [`super::steps`] answers them. `EAGAIN` means "busy" to SQLite.
 //!
 //! # Rules
-//! A lock on an ordinary file of the mount is a cluster-wide lease. If its node cannot renew it, the lock is *lost*.
+//! Programs can also lock ordinary files of the mount, for example so that only one node runs a job. Such a lock is a
+//! cluster-wide lease. If its node cannot renew the lease, the lock is *lost*, and another node may take it.
 //!
 //! - **A process that has lost a file lock changes nothing.** It gets no write lock, commits nothing, and changes no
-//!   name or attribute. A change of the directory tree looks for the lock in its own transaction, and a COMMIT that
-//!   waits for a quorum is abandoned. The node kills the holder of a lost lock. Without this, a job bills a customer
-//!   whom the next holder has billed, and removes that holder's file.
+//!   name or attribute. This file refuses the write lock. Elsewhere, a change of a directory checks the lock in its own
+//!   transaction, a COMMIT that waits for a quorum is abandoned, and the node kills the process. Without this, a job
+//!   bills a customer whom the lock's next holder has billed already, and removes that holder's file.
 
 use std::collections::HashMap;
 use std::fs::File;
@@ -35,30 +36,37 @@ const BLOCKING_RETRY_DELAY: Duration = Duration::from_millis(20);
 
 /// Handles a lock or an unlock that does not block (`F_SETLK`).
 pub fn lock_request(database: &Arc<Database>, request: LockRequest, reply: Reply<()>) {
-    // During a restart, some requests stay unanswered, so that the kernel sends them to the next daemon.
+    // While the daemon restarts, a transaction with a rollback journal must not begin. Its request is left unanswered,
+    // so that the kernel sends it again to the next daemon.
     if database.shared.admission.leaves(request) {
         return database.shared.admission.leave(reply);
     }
     database.with_state(|state, deferred| {
-        // Locks that programs only keep cached between transactions are taken back if they concern this request.
+        // A program can keep ("cache") locks between its transactions. Idle ones that would conflict with this request
+        // are released first: the write lock, and then the read locks.
         database.update_hold_for(state, request, deferred);
         database.recall(state, lock_caches::affected_by(request), deferred);
         if request.kind == LockKind::Unlock {
             database.step_locked(state, Event::Unlock(request), deferred);
             database.answer_with_delay(state, request, reply, Ok(()), deferred);
         } else if let Err(errno) = state.refuse_other_history(&database.storage) {
+            // The files contradict the Raft log, so nobody may use them.
             deferred.answer(reply, Err(errno));
         } else if state.journal_choice.locks_out(request)
             || is_fenced_off(&database.storage, state, request)
             || (request.is_to_write() && has_lost_lock(&database.storage, request.pid))
         {
+            // `locks_out` is true while another process is changing the journal mode.
             deferred.answer(reply, Err(Errno(libc::EAGAIN)));
         } else {
+            // The request goes to the gate. The first two calls matter only if it shows that the program is changing
+            // the journal mode, or that a program with `locking_mode=EXCLUSIVE` uses the shared wal-index.
             state.suspend_wal_for_writer(&database.storage, request);
             exclusive_use::note_shared_index(state, request);
             state.handles.note_locker(request);
             if begins_to_read(state, request) {
-                // From each SHARED lock on, the process has to prove again that it sees the database's directory.
+                // A process that sees the file without its directory, as in a container, would use a WAL outside the
+                // mount. So after each SHARED lock, the process has to show again that it sees the directory.
                 state.handles.note_evidence(request.handle, Evidence::BeginsToRead);
             }
             let id = state.requests.add(request, reply);
@@ -67,7 +75,7 @@ pub fn lock_request(database: &Arc<Database>, request: LockRequest, reply: Reply
     });
 }
 
-/// Whether SQLite asks for SHARED, and does not merely give up a stronger lock.
+/// Whether SQLite asks for SHARED to begin a read, and does not merely downgrade a stronger lock to SHARED.
 fn begins_to_read(state: &State, request: LockRequest) -> bool {
     request.is_to_read()
         && is_sqlite_lock(request.range)
@@ -86,9 +94,10 @@ pub fn lock_when_free(database: &Arc<Database>, request: LockRequest, reply: Rep
     try_until(database, deadline, request, reply);
 }
 
+/// Makes one attempt to lock. If the lock is busy, it schedules the next attempt, until `deadline` or a signal.
 fn try_until(database: &Arc<Database>, deadline: Instant, request: LockRequest, reply: Reply<()>) {
     let this = Arc::clone(database);
-    let answered = move |result| {
+    let on_answer = move |result| {
         if result != Err(Errno(libc::EAGAIN)) || Instant::now() >= deadline {
             return reply(result);
         }
@@ -103,11 +112,12 @@ fn try_until(database: &Arc<Database>, deadline: Instant, request: LockRequest, 
             });
         });
     };
-    lock_request(database, request, Box::new(answered));
+    lock_request(database, request, Box::new(on_answer));
 }
 
-/// Whether this asks for the write lock of a database that belongs to an application which runs on another node, or has
-/// done so since the handle was opened. Such a writer's data is outdated. The refusal is logged.
+/// Whether this is a request for the write lock that must be refused because of an application. Only the node that runs
+/// an application may write its databases (`is_granted`). And a handle from an earlier run on this node is *fenced*:
+/// its process has outdated data, and never writes again. The refusal is logged.
 fn is_fenced_off(storage: &Storage, state: &State, request: LockRequest) -> bool {
     let is_fenced_off = request.is_to_write()
         && (state.handles.is_fenced(request) || !storage.shared().is_granted(storage.name()));
@@ -132,7 +142,7 @@ pub fn has_lost_lock(storage: &Storage, pid: u32) -> bool {
 /// if the program gets none.
 pub fn begin_lock_cache(database: &Arc<Database>, request: LockRequest) -> Option<File> {
     // A cache exists already if the kernel has repeated the request, or the program has loaded the library twice.
-    database.end_lock_caches(|cache| lock_caches::is_of(cache, request));
+    database.end_lock_caches(|cache| lock_caches::belongs_to(cache, request));
     let state = &mut *database.state.lock();
     state.lock_caches.create(&database.storage, state.gate.locks(), request)
 }

@@ -23,8 +23,8 @@ use litefs_py_logic::sqlite::wal::{FRAME_HEADER_SIZE, frame_offset};
 use litefs_py_logic::sqlite::{DatabaseHeader, WalTip};
 use litefs_py_store::{self as store, Preview, StoreError};
 
-/// A transaction of the WAL with this many pages leaves out those that it has not changed. A restore writes all pages
-/// of a database, and the log and the backup would otherwise store them again.
+/// From this many pages on, a WAL transaction is compared with the committed pages, and unchanged pages are left out. A
+/// restore writes all pages of a database, and the log and the backup would otherwise store them again.
 const COMPARED_PAGES_MIN: usize = 16;
 
 /// A transaction that is ready to be proposed.
@@ -48,15 +48,18 @@ pub fn is_large(withheld: &Withheld, settings: &Settings, page_size: u32) -> boo
         Withheld::WalWrite { transaction, .. } => transaction.latest.len() as u64,
         Withheld::Journal { commit, .. } => commit.dirty.len() as u64,
     };
+    // The page size of an empty database is 0, and 512 is the smallest that SQLite has.
     pages * u64::from(page_size.max(512)) > settings.staged_above
 }
 
 /// Where the pages of a transaction are.
 #[derive(Clone, Copy)]
 pub enum PageSource<'a> {
-    /// The pages are in the WAL, and in the write that completes the transaction, which has not been performed yet.
+    /// The pages are in the WAL, except for the last bytes. The daemon *withholds* the write that completes the
+    /// transaction until the log has accepted it, so that write's `data` is not at `offset` in the file yet.
     Write { transaction: &'a WalTransaction, offset: u64, data: &'a [u8] },
-    /// The pages are in the WAL, and belong to commits that were written before the log had accepted them.
+    /// The pages are all in the WAL. They belong to write-behind or group commits, which are written before the log has
+    /// accepted them.
     Frames(&'a Frames),
     /// The transaction has a rollback journal, so its pages are in the *overlay*, which keeps uncommitted pages out of
     /// the database file.
@@ -74,27 +77,34 @@ impl<'a> PageSource<'a> {
         }
     }
 
-    /// Whether the first page is still that of a SQLite database after a write.
+    /// Whether page 1 still begins with a SQLite header after the transaction. Only a `Write` is checked.
     pub fn leaves_a_database(self, store: &store::Database) -> bool {
-        self.is_first_page(store, |page| check_first_page(page).is_ok())
+        self.new_first_page_passes(store, |page| check_first_page(page).is_ok())
     }
 
-    /// Whether a write leaves the first page as it is, apart from [its counters](group::changes_only_counters).
+    /// Whether the transaction leaves page 1 as it is, apart from [its counters](group::changes_only_counters). Only a
+    /// `Write` is checked.
     pub fn changes_only_counters(self, store: &store::Database) -> bool {
-        self.is_first_page(store, |page| {
+        self.new_first_page_passes(store, |new_page| {
             store.committed_pages().is_ok_and(|mut pages| {
-                pages.read(1).is_ok_and(|before| group::changes_only_counters(before, page))
+                pages.read(1).is_ok_and(|old_page| group::changes_only_counters(old_page, new_page))
             })
         })
     }
 
-    /// Whether the first page passes `test`. It is true unless this is a `Write` whose transaction has that page.
-    fn is_first_page(self, store: &store::Database, test: impl FnOnce(&[u8]) -> bool) -> bool {
+    /// Whether the page 1 that the transaction writes can be read and passes `test`. The result is true without a test
+    /// if the source is not a `Write`, or if the transaction does not write page 1.
+    fn new_first_page_passes(
+        self,
+        store: &store::Database,
+        test: impl FnOnce(&[u8]) -> bool,
+    ) -> bool {
         let Self::Write { transaction, .. } = self else { return true };
+        // `latest` has each written page with its last frame, sorted by page number.
         let Some(&(1, frame)) = transaction.latest.first() else { return true };
         let mut page = Vec::new();
-        let pages = PageReader { store, source: self, page_size: transaction.page_size };
-        pages.read(1, Some(frame), &mut page).is_ok() && test(&page)
+        let reader = PageReader { store, source: self, page_size: transaction.page_size };
+        reader.read(1, Some(frame), &mut page).is_ok() && test(&page)
     }
 }
 
@@ -124,6 +134,7 @@ impl LtxBuilder<'_> {
                 Errno(libc::ENOSPC)
             }
             BuildError::NotADatabase(_) => {
+                // This logs the refusal. The pid 0 stands for an unknown process.
                 self.storage.log().refuse("not a database", 0, &failed.to_string());
                 Errno(libc::EIO)
             }
@@ -133,16 +144,17 @@ impl LtxBuilder<'_> {
 
     fn try_build(&self) -> Result<Option<BuiltTransaction>, BuildError> {
         let Self { storage, base, keeps_time, .. } = *self;
-        let Plan { page_size, pages, numbers } = self.plan()?;
-        let source = PageReader { store: storage.store(), source: self.source, page_size };
+        let WrittenPages { page_size, pages, numbers } = self.written_pages()?;
+        let reader = PageReader { store: storage.store(), source: self.source, page_size };
         let lock_page = ltx::lock_page(page_size);
-        let resized = storage.store().page_size() != page_size;
+        let has_new_page_size = storage.store().page_size() != page_size;
+
         // The first pass finds the pages that really change, and the resulting checksum.
-        let mut changes = storage.store().changes(page_size, pages);
-        let mut changed = Vec::with_capacity(numbers.len());
+        let mut new_checksums = storage.store().changes(page_size, pages);
+        let mut changed_pages = Vec::with_capacity(numbers.len());
         let mut page = Vec::new();
-        let mut committed = match self.source {
-            // Without the committed pages, the transaction merely stays larger than it need be.
+        let mut committed_pages = match self.source {
+            // If the committed pages cannot be opened, the transaction merely stays larger than it need be.
             PageSource::Write { .. } if numbers.len() >= COMPARED_PAGES_MIN => {
                 storage.store().committed_pages().ok()
             }
@@ -152,28 +164,32 @@ impl LtxBuilder<'_> {
             if number == 0 || number > pages || number == lock_page {
                 continue;
             }
-            source.read(number, frame, &mut page)?;
+            reader.read(number, frame, &mut page)?;
             if number == 1 {
                 check_first_page(&page)?;
             }
             let is_unchanged = match frame {
                 // With a rollback journal, pages that a ROLLBACK has restored are not part of the transaction.
-                None => !resized && source.is_committed(number, &page)?,
-                // The first page of the list stays, because each commit frame has to become a transaction of the log.
-                Some(_) if changed.is_empty() => false,
-                Some(_) => committed.as_mut().is_some_and(|pages| pages.has(number, &page)),
+                None => !has_new_page_size && reader.equals_committed(number, &page)?,
+                // Each commit in the WAL has to become a transaction of the log, so one page is kept in any case.
+                Some(_) if changed_pages.is_empty() => false,
+                Some(_) => {
+                    committed_pages.as_mut().is_some_and(|committed| committed.has(number, &page))
+                }
             };
             if !is_unchanged {
-                changes.page(number, &page)?;
-                changed.push((number, frame));
+                new_checksums.page(number, &page)?;
+                changed_pages.push((number, frame));
             }
         }
-        if changed.is_empty() && pages == storage.store().pages() {
+        if changed_pages.is_empty() && pages == storage.store().pages() {
             return Ok(None);
         }
-        let preview = storage.store().history().preview(&changes);
+
+        // The header needs the new position, which `preview` computes without changing the store.
+        let preview = storage.store().history().preview(&new_checksums);
         let new = preview.position;
-        let target = self.target(page_size, pages, changed.len() as u32)?;
+        let output = self.reserve_and_open_output(page_size, pages, changed_pages.len() as u32)?;
         let unchanged_time =
             if keeps_time { storage.last_commit().get(storage.store()) } else { None };
         let header = Header {
@@ -186,19 +202,20 @@ impl LtxBuilder<'_> {
             node_id: storage.shared().group.own_id().0,
             wal: ltx::WalSpan::default(),
         };
+
         // The second pass encodes the changed pages, which are read again so that only one is in memory.
-        let mut encoder = Encoder::new(target, header)?;
-        for (number, frame) in changed {
-            source.read(number, frame, &mut page)?;
+        let mut encoder = Encoder::new(output, header)?;
+        for (number, frame) in changed_pages {
+            reader.read(number, frame, &mut page)?;
             encoder.page(number, &page)?;
         }
-        let (target, _trailer) = encoder.finish(new.checksum)?;
-        let payload = target.finish(storage.shared())?;
+        let (output, _trailer) = encoder.finish(new.checksum)?;
+        let payload = output.finish(storage.shared())?;
         Ok(Some(BuiltTransaction { base, new, page_size, pages, payload, change: preview }))
     }
 
-    /// Reserves the space that the transaction needs, and returns where its file goes.
-    fn target(
+    /// Reserves the disk space that committing will need, and opens the destination of the LTX file.
+    fn reserve_and_open_output(
         &self,
         page_size: u32,
         pages: u32,
@@ -209,25 +226,27 @@ impl LtxBuilder<'_> {
             PageSource::Write { transaction, .. } => {
                 transaction.last_frame - transaction.first_frame + 1
             }
-            // These frames are in the WAL already, and such commits are admitted only while they fit into a log entry.
+            // These frames are in the WAL already, so nothing is reserved. They always fit into a log entry, because a
+            // larger commit is never written ahead of the log.
             PageSource::Frames(_) => return Ok(LtxOutput::Memory(Vec::new())),
             PageSource::Journal(_) => changed_pages,
         };
         let store = self.storage.store();
         store.reserve(page_size, pages, frames)?;
         let bytes = u64::from(changed_pages) * u64::from(page_size);
-        // The name is unique, because the write lock allows one transaction per database.
+        // A staged file has this name until it is complete. The slot identifies the database, whose write lock allows
+        // only one transaction at a time.
         Ok(LtxOutput::new(self.storage.shared(), bytes, &format!("making-{}", store.slot()))?)
     }
 
     /// Lists the pages that the transaction has written.
-    fn plan(&self) -> Result<Plan, BuildError> {
+    fn written_pages(&self) -> Result<WrittenPages, BuildError> {
         match self.source {
             PageSource::Write { transaction, .. } => {
-                Ok(Plan::for_wal(transaction.tip, transaction.latest.iter().copied()))
+                Ok(WrittenPages::in_wal(transaction.tip, transaction.latest.iter().copied()))
             }
             PageSource::Frames(Frames { latest, tip }) => {
-                Ok(Plan::for_wal(*tip, latest.iter().map(|(page, frame)| (*page, *frame))))
+                Ok(WrittenPages::in_wal(*tip, latest.iter().map(|(page, frame)| (*page, *frame))))
             }
             PageSource::Journal(commit) => {
                 let mut head = vec![0; litefs_py_logic::sqlite::header::SIZE];
@@ -235,14 +254,14 @@ impl LtxBuilder<'_> {
                 let header = DatabaseHeader::parse(&head)?;
                 let pages = header.size_in_pages(self.storage.store().overlay().size()?);
                 let numbers = commit.changed(pages).map(|number| (number, None)).collect();
-                Ok(Plan { page_size: header.page_size, pages, numbers })
+                Ok(WrittenPages { page_size: header.page_size, pages, numbers })
             }
         }
     }
 }
 
 /// The pages that a transaction may have changed.
-struct Plan {
+struct WrittenPages {
     page_size: u32,
     /// The size of the database afterwards.
     pages: u32,
@@ -250,9 +269,9 @@ struct Plan {
     numbers: Vec<(u32, Option<u32>)>,
 }
 
-impl Plan {
+impl WrittenPages {
     /// `latest` has each page's number with its last frame, and `tip` is the end of the transaction.
-    fn for_wal(tip: WalTip, latest: impl Iterator<Item = (u32, u32)>) -> Self {
+    fn in_wal(tip: WalTip, latest: impl Iterator<Item = (u32, u32)>) -> Self {
         let numbers = latest.map(|(number, frame)| (number, Some(frame))).collect();
         Self { page_size: tip.page_size, pages: tip.pages, numbers }
     }
@@ -274,21 +293,23 @@ impl PageReader<'_> {
             self.store.overlay().read(self.offset(number), page)?;
             return Ok(());
         };
-        let (offset, data) = match self.source {
+        let (withheld_offset, withheld) = match self.source {
             PageSource::Write { offset, data, .. } => (offset, data),
+            // No write is withheld.
             PageSource::Frames(_) | PageSource::Journal(_) => (0, &[][..]),
         };
-        let at = frame_offset(self.page_size, frame) + FRAME_HEADER_SIZE as u64;
-        // The WAL is read unless the withheld write contains the whole page.
-        if at < offset || at + page.len() as u64 > offset + data.len() as u64 {
-            Wal(self.store.files()?.wal()).read_at(at, page)?;
+        let page_offset = frame_offset(self.page_size, frame) + FRAME_HEADER_SIZE as u64;
+        let is_all_withheld = page_offset >= withheld_offset
+            && page_offset + page.len() as u64 <= withheld_offset + withheld.len() as u64;
+        if !is_all_withheld {
+            Wal(self.store.files()?.wal()).read_at(page_offset, page)?;
         }
-        apply_withheld_bytes(page, at, data, offset);
+        apply_withheld_bytes(page, page_offset, withheld, withheld_offset);
         Ok(())
     }
 
     /// Whether the database file, which holds only committed pages, has the same page.
-    fn is_committed(&self, number: u32, page: &[u8]) -> Result<bool, BuildError> {
+    fn equals_committed(&self, number: u32, page: &[u8]) -> Result<bool, BuildError> {
         let mut committed = vec![0; page.len()];
         let read = self.store.handles().read_database(self.offset(number), &mut committed)?;
         Ok(read == page.len() && committed == page)
@@ -314,14 +335,15 @@ enum BuildError {
     NotADatabase(#[from] litefs_py_logic::sqlite::HeaderError),
 }
 
-/// Copies the withheld bytes over those that were read from the file. `page` begins at `at` in the WAL, and `data` at
-/// `offset`.
-fn apply_withheld_bytes(page: &mut [u8], at: u64, data: &[u8], offset: u64) {
-    let start = at.max(offset);
-    let end = (at + page.len() as u64).min(offset + data.len() as u64);
+/// Copies the part of the withheld write that overlaps `page` over the bytes that were read from the file. Both offsets
+/// are positions in the WAL.
+fn apply_withheld_bytes(page: &mut [u8], page_offset: u64, withheld: &[u8], withheld_offset: u64) {
+    let start = page_offset.max(withheld_offset);
+    let end = (page_offset + page.len() as u64).min(withheld_offset + withheld.len() as u64);
     if start < end {
-        page[(start - at) as usize..(end - at) as usize]
-            .copy_from_slice(&data[(start - offset) as usize..(end - offset) as usize]);
+        let in_page = (start - page_offset) as usize..(end - page_offset) as usize;
+        let in_withheld = (start - withheld_offset) as usize..(end - withheld_offset) as usize;
+        page[in_page].copy_from_slice(&withheld[in_withheld]);
     }
 }
 

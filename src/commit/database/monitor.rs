@@ -1,12 +1,12 @@
 //! The mutex of one database, the ways to wait for its changes, and the work that is put off until it is released.
 //!
-//! The mutex guards the *gate*, the state machine that has the database's locks and the queue of committed log entries
-//! that are not in the files yet. [`StateMonitor`] offers the questions and waits that need only that state, for
-//! callers such as barriers, snapshots and the status. [`Deferred`] collects the answers and tasks of a caller that
-//! holds the mutex.
+//! The mutex guards the *gate*, the state machine with the database's SQLite locks. The gate also has the *queue*: the
+//! transactions that the Raft log has committed, and that are not in this node's files yet. Its `hold` describes the
+//! holder of the write lock. A *step* is the handling of one event by the gate.
 //!
-//! A database *shows* an entry when a new reader sees it. It is *lost* while its damaged files are fetched from another
-//! node. Its *incarnation* identifies one life of its name, from the first commit to the deletion.
+//! [`StateMonitor`] has the questions and waits that need only this state, for callers such as snapshots, the status,
+//! and readers that want to see the newest data. [`Deferred`] collects the replies and tasks of a caller that holds the
+//! mutex.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -29,8 +29,10 @@ const REPLAY_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// How often a snapshot checks whether the entry that is being applied has finished.
 const APPLY_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Guards a database's [`State`]. Each method takes the mutex for itself, unless it is given the guard or only signals.
+/// Guards a database's [`State`]. Each method takes the mutex by itself, except for the notifications and
+/// [`Self::wait_for_step`].
 pub struct StateMonitor {
+    /// A mutex that may be held during disk I/O.
     state: DiskMutex<State>,
     /// Notified when a transaction was applied or became visible.
     applied: Notify,
@@ -80,7 +82,8 @@ impl StateMonitor {
         !self.stepped.wait_until(state, deadline).timed_out()
     }
 
-    /// The database's incarnation. It is `None` until the first commit, while the database is only a file on this node.
+    /// The database's incarnation, which tells it from earlier databases of the same name. It is `None` until the first
+    /// commit, while the database is only a file on this node.
     pub fn incarnation(&self) -> Option<Incarnation> {
         self.state.lock().gate.incarnation
     }
@@ -89,7 +92,7 @@ impl StateMonitor {
         self.state.lock().gate.life == LifeStage::Deleted
     }
 
-    /// Whether the files were damaged and are not replaced yet.
+    /// Whether the database is *lost*: its files were damaged, and no copy from another node has replaced them yet.
     pub fn is_lost(&self) -> bool {
         self.lost_bytes().is_some()
     }
@@ -140,8 +143,9 @@ impl StateMonitor {
     pub(crate) fn wait_until_replayed(&self) {
         let mut state = self.state.lock();
         // The wait has a timeout, because nothing notifies it if the database is deleted or lost meanwhile.
-        let waits = |state: &mut State| !state.gate.is_replayed();
-        let _over = self.replayed.wait_while_for(&mut state, waits, REPLAY_POLL_INTERVAL);
+        let is_replaying = |state: &mut State| !state.gate.is_replayed();
+        let _timed_out =
+            self.replayed.wait_while_for(&mut state, is_replaying, REPLAY_POLL_INTERVAL);
     }
 
     /// Whether the writer's transaction is proposed, and the log has neither accepted nor refused it yet.
@@ -149,8 +153,12 @@ impl StateMonitor {
         self.state.lock().gate.hold.as_ref().is_some_and(Hold::is_undecided)
     }
 
-    /// Drops the queued entries up to a snapshot that has no database of this name. Returns whether the files hold a
-    /// committed database. If they do not, an application here has just created it, and it stays.
+    /// Prepares for a Raft snapshot that does not contain this database. Waits until no entry is being applied, and
+    /// drops the queued entries that the snapshot replaces.
+    ///
+    /// Returns true if the files hold a committed database, which the caller then has to move away. False means that a
+    /// local program has created the database and not committed yet, so that it can stay.
+    // RENAME ends_before -> drop_queue_for_snapshot
     pub(crate) fn ends_before(&self, snapshot: EntryId) -> bool {
         loop {
             let mut state = self.state.lock();
@@ -175,8 +183,7 @@ impl StateMonitor {
         state.gate.incarnation
     }
 
-    /// Whether a new reader sees everything up to the entry of this index. A barrier that returned earlier would be
-    /// followed by a stale read.
+    /// Whether a new reader on this node sees all transactions up to the log entry of this index.
     pub fn shows(&self, index: u64) -> bool {
         self.state.lock().gate.is_visible_up_to(index)
     }
@@ -186,15 +193,18 @@ impl StateMonitor {
         self.until(|gate| gate.is_visible_up_to(index)).await;
     }
 
-    /// Waits until the log has decided all commits that were written to the WAL ahead of it, which are the *tail*.
+    /// Waits until the log has accepted or refused the WAL's *tail*: the write-behind or group commits, which are
+    /// written to the WAL before the log has them.
     pub(super) async fn until_tail_is_decided(&self) {
         self.until(|gate| !matches!(gate.tail, Tail::Pending { .. })).await;
     }
 
+    /// Waits until `condition` holds, and checks it again after each [`Self::notify_applied`].
     async fn until(&self, condition: impl Fn(&Gate) -> bool) {
         loop {
             let changed = self.applied.notified();
             tokio::pin!(changed);
+            // The wait is registered before the check, so that a notification in between is not missed.
             changed.as_mut().enable();
             if condition(&self.state.lock().gate) {
                 return;
@@ -221,7 +231,7 @@ impl Deferred {
         self.answers.push(Box::new(move || reply(result)));
     }
 
-    /// Queues the answer to an operation on the rollback journal.
+    /// Queues the answer to an operation on the rollback journal, which may be a write or a call without a result.
     pub fn reply(&mut self, answer: JournalAnswer, result: Result<(), Errno>) {
         match answer {
             JournalAnswer::Done(reply) => self.answer(reply, result),
@@ -229,7 +239,8 @@ impl Deferred {
         }
     }
 
-    /// Queues an error for the withheld operation that would complete a transaction, which makes SQLite roll back.
+    /// Queues an error for a COMMIT, which makes SQLite roll back. `withheld` is the COMMIT's last file operation,
+    /// which the daemon has not performed.
     pub fn fail(&mut self, withheld: Withheld, errno: Errno) {
         match withheld {
             Withheld::WalWrite { reply, .. } => self.answer(reply, Err(errno)),

@@ -5,8 +5,12 @@
 //! [`OpenTransaction`] keeps the capture, with all else that is needed to replicate the transaction. It is created when
 //! the write lock is granted, and lives under the database's mutex.
 //!
-//! Who holds the lock, and in which phase, is kept separately as the [`Hold`]. With a rollback journal, the changed
-//! pages wait in the *overlay*, so that the database file has only committed ones.
+//! Who holds the lock, and how far the transaction has come, is kept separately as the [`Hold`]. With a rollback
+//! journal, the changed pages wait in the *overlay*, a layer in the daemon, so that the database file has only
+//! committed pages.
+//!
+//! The journal mode is a choice of each node. If a program here leaves WAL mode, the replicated header goes on saying
+//! WAL, and only this node uses a rollback journal.
 
 use super::storage::{Storage, Wal};
 use super::withheld::CommitStage;
@@ -19,18 +23,23 @@ use litefs_py_store::{self as store, StoreError};
 
 /// What the daemon knows about the transaction that is being written.
 pub struct OpenTransaction {
-    /// The lock owner that the kernel reports for writes, if it differs from the lock's owner (open-file locks).
+    /// With open file description locks, the kernel reports another owner for the writes than for the lock. This is the
+    /// owner of the writes, once it is known to be in the same process.
     pub writes_as: Option<Owner>,
-    /// The position (transaction number and checksum) that the transaction is based on.
+    /// The database's position (transaction number and checksum) before this transaction.
     pub base: Position,
     pub tracker: WriteTracker,
+    /// How far the COMMIT has come on its way through the Raft log.
     pub stage: CommitStage,
-    /// The application has the database to itself (`locking_mode=EXCLUSIVE`), and a wal-index in its own memory.
+    /// The application uses `locking_mode=EXCLUSIVE` with a wal-index in its own memory. The daemon then has to update
+    /// the shared wal-index for it.
     pub has_own_index: bool,
-    /// An earlier transaction was made without releasing the write lock in between.
+    /// The application has made an earlier transaction without releasing the write lock, as in exclusive locking mode.
+    // RENAME is_next -> reuses_lock
     pub is_next: bool,
-    /// If the transaction sets this node's journal mode while the file's header says WAL: whether the node does without
-    /// the WAL afterwards. It is `None` for all other transactions.
+    /// The journal mode of this node after the transaction: `Some(true)` for a rollback journal, and `Some(false)` for
+    /// WAL mode. It is set only for a transaction that writes page 1 with a journal while the replicated header says
+    /// WAL.
     pub leaves_wal: Option<bool>,
     /// The handle through which the WAL was last written.
     pub wal_handle: Option<Handle>,
@@ -54,7 +63,7 @@ impl WriteTracker {
     pub fn begin(storage: &Storage, file: LockFile) -> Result<Self, Errno> {
         Ok(match file {
             LockFile::Shm => {
-                // The WAL's end comes from the wal-index, never from memory, which would miss a restart of the WAL.
+                // The WAL's end is read from the wal-index each time, because a program may have restarted the WAL.
                 let tip = storage.store().wal_tip().map_err(|error| storage.log().errno(&error))?;
                 Self::Wal(WalCapture::begin(tip))
             }
@@ -70,6 +79,7 @@ impl WriteTracker {
         Self::Journal(JournalTracker { capture: Self::journal_capture(storage), dirty: true })
     }
 
+    /// Begins a capture from the database's size and the header of the journal, if there is a journal already.
     fn journal_capture(storage: &Storage) -> JournalCapture {
         let size = litefs_py_logic::sqlite::journal::HEADER_SIZE as u32;
         let head = storage.read_bytes(FileKind::Journal, 0, size);
@@ -86,19 +96,23 @@ impl WriteTracker {
         }
         let files = storage.store().files()?;
         let wal = Wal(files.wal());
-        // `live` is the header of the wal-index. `committed` is the end and the first frame of the last commit.
-        let (live, committed) = storage.store().restart_state().wal_ends()?;
+        // `committed` has the end and the first frame of the last commit, if that commit is in the WAL.
+        let (index_header, committed) = storage.store().restart_state().wal_ends()?;
         let is_past_commit = hold.has_committed() || hold.has_pending_commit();
-        let capture = if is_past_commit && let Some((tip, first)) = committed {
-            WalCapture::resume_committed(&wal, tip, first)?
+        let capture = if is_past_commit && let Some((tip, first_frame)) = committed {
+            // The last commit is this writer's own, and the writer has not unlocked yet.
+            WalCapture::resume_committed(&wal, tip, first_frame)?
         } else {
-            let committed = committed.map(|(tip, _)| tip);
+            // The writer has not committed yet, so the capture has to find where its frames begin.
+            let committed_tip = committed.map(|(tip, _)| tip);
             // Different salts mean that the WAL has been restarted since the last commit.
-            let old_salts = committed.map(|tip| tip.salts).filter(|old| *old != live.salts);
-            // An application that has the database to itself may not have updated the wal-index yet.
-            let unindexed_tip =
-                committed.filter(|tip| tip.salts == live.salts && tip.frame > live.max_frame);
-            WalCapture::resume(&wal, unindexed_tip.or(live.tip()), old_salts)?
+            let old_salts =
+                committed_tip.map(|tip| tip.salts).filter(|salts| *salts != index_header.salts);
+            // In exclusive locking mode, the wal-index may lag behind the last commit, whose end then counts instead.
+            let unindexed_tip = committed_tip.filter(|tip| {
+                tip.salts == index_header.salts && tip.frame > index_header.max_frame
+            });
+            WalCapture::resume(&wal, unindexed_tip.or(index_header.tip()), old_salts)?
         };
         Ok(WriteTracker::Wal(capture))
     }
@@ -120,12 +134,14 @@ impl OpenTransaction {
 
     /// Begins the transaction of an application that has just got the write lock on `file`.
     pub fn begin(storage: &Storage, file: LockFile, has_own_index: bool) -> Result<Self, Errno> {
-        // SQLite also takes this lock when it finds the header damaged, and then reads the header again
-        // (`walIndexReadHdr`, wal.c).
+        // SQLite also takes the write lock when it finds the header of the wal-index damaged, and then reads that
+        // header again (`walIndexReadHdr`, wal.c). So the daemon repairs the header now.
         if file == LockFile::Shm {
             storage.store().wal().repair_header().map_err(|error| storage.log().errno(&error))?;
         }
         if has_own_index {
+            // The application ignores the shared wal-index and reads the WAL to its end, so the WAL must have no frames
+            // beyond those in that index.
             storage
                 .store()
                 .exclusive_use()
@@ -136,28 +152,32 @@ impl OpenTransaction {
         Ok(Self { has_own_index, ..Self::new(storage.store().head(), tracker) })
     }
 
-    /// Adjusts the first page before a commit with a rollback journal. Its journal mode and its change counter also
-    /// concern the other nodes, so they cannot stay as the writer left them.
+    /// Adjusts page 1 in the overlay before a commit with a rollback journal. The page is replicated, so its journal
+    /// mode and its change counter have to be right for the other nodes too.
     pub fn prepare_first_page(
         &mut self,
         store: &store::Database,
         commit: &mut JournalCommit,
     ) -> Result<(), StoreError> {
-        let is_written = commit.dirty.first() == Some(&1);
+        // `dirty` has the numbers of the written pages, in ascending order.
+        let writes_first_page = commit.dirty.first() == Some(&1);
         if store.journal_choice().is_wal_unused() {
             // This node uses a journal, but the replicated header has to go on saying WAL for the other nodes.
-            if is_written {
-                let leaves = store.overlay().preserve_mode_in_header()?;
-                if leaves && !store.journal_choice().is_wal_left() {
-                    // The journal mode may be the only change.
+            if writes_first_page {
+                // This writes "WAL" back into the header, and returns whether the writer had put another mode there.
+                let leaves_wal = store.overlay().preserve_mode_in_header()?;
+                if leaves_wal && !store.journal_choice().is_wal_left() {
+                    // The mode may have been the only change, and a transaction without a change would not be
+                    // committed.
                     store.overlay().increment_change_counter()?;
                 }
-                self.leaves_wal = Some(leaves);
+                self.leaves_wal = Some(leaves_wal);
             }
         } else if self.is_next && changes_anything(store, commit)? {
-            // SQLite increments the counter only once while it keeps its lock, so other nodes would keep stale pages.
+            // While SQLite keeps its lock, it increments the change counter only for the first transaction. Connections
+            // on other nodes drop their cached pages only when the counter changes, so the daemon increments it.
             store.overlay().increment_change_counter()?;
-            if !is_written {
+            if !writes_first_page {
                 commit.dirty.insert(0, 1);
             }
         }

@@ -5,8 +5,10 @@
 //! only in the situations in which SQLite makes it. Anything else, such as `cp` onto a database, could not be
 //! replicated and is refused. The handlers of the FUSE mount's operations call [`PlainWrites`].
 //!
-//! The *gate* is the state machine with the database's locks, and its `hold` describes the holder of the write lock. An
-//! application *writes alone*, or has *exclusive use*, if it has the database to itself (`locking_mode=EXCLUSIVE`).
+//! `state.gate` is the state machine with the database's locks. Its `hold` describes the holder of the write lock, with
+//! the phase of that program's transaction. A program *writes alone*, or has *exclusive use*, if it has the database to
+//! itself (`locking_mode=EXCLUSIVE`). It then keeps its lock between transactions, so the daemon has to infer from its
+//! file operations where the next one begins ([`exclusive_use`]).
 
 use super::monitor::StateMonitor;
 use super::open_transaction::WriteTracker;
@@ -23,15 +25,16 @@ use litefs_py_store::JournalMode;
 #[derive(Debug, PartialEq, Eq)]
 pub enum DatabaseWrite {
     Done,
-    /// Nothing was written, because this is the first write of an application's checkpoint. The Raft log's commit mark
-    /// (its commit index on disk) has to be synced first, so that the file does not get ahead of the log.
+    /// Nothing was written, because this is the first write of an application's checkpoint. The caller has to sync the
+    /// Raft log's commit index on disk (its *mark*), and repeat the write. Otherwise a power loss could leave the
+    /// database file with transactions that the log does not replay.
     NeedsMark,
 }
 
 /// Performs the changes for one database.
 ///
-/// Each call holds the database's mutex from its check to its change, and has released it when it returns. But
-/// `shm_truncate` takes no mutex, and `end_wal` takes it only after its change, because the kernel may call back.
+/// Each call holds the database's mutex from its check to its change. There are two exceptions: `shm_truncate` needs no
+/// mutex, and `end_wal` takes it only afterwards, because the kernel may send requests while its cache is invalidated.
 #[derive(Clone, Copy)]
 pub struct PlainWrites<'a> {
     storage: &'a Storage,
@@ -49,35 +52,39 @@ impl<'a> PlainWrites<'a> {
     /// commit frame, to the size that `journal_size_limit` sets (`walLimitSize`, wal.c).
     pub fn wal_truncate(self, len: u64) -> Result<(), Errno> {
         let mut state = self.state.lock();
-        let alone = state.gate.hold.is_some_and(|hold| state.gate.writes_alone(&hold));
-        if alone && len == 0 {
+        let writes_alone = state.gate.hold.is_some_and(|hold| state.gate.writes_alone(&hold));
+        if writes_alone && len == 0 {
             return exclusive_use::empty_wal(self.storage, &mut state);
         }
         let phase = state.gate.hold.as_ref().map(|hold| hold.phase);
-        let allowed =
-            match (phase, state.transaction.as_ref().map(|transaction| &transaction.tracker)) {
-                // The tail is the commits that the log has not accepted yet, whose frames exist nowhere else.
-                (Some(Phase::Writing), _) => state.gate.tail == Tail::Empty,
-                (
-                    Some(Phase::Committed { .. } | Phase::Pending),
-                    Some(WriteTracker::Wal(capture)),
-                ) => capture.tip().is_some_and(|tip| {
+        let tracker = state.transaction.as_ref().map(|transaction| &transaction.tracker);
+        let is_allowed = match (phase, tracker) {
+            // Before a commit, as in a checkpoint, the WAL may be cut unless it has a tail. The tail is the commits
+            // that were written before the log has accepted them, and their frames exist nowhere else.
+            (Some(Phase::Writing), _) => state.gate.tail == Tail::Empty,
+            // After a commit, only what follows the commit's last frame may be cut off.
+            (Some(Phase::Committed { .. } | Phase::Pending), Some(WriteTracker::Wal(capture))) => {
+                capture.tip().is_some_and(|tip| {
                     len >= frame_offset(tip.page_size, tip.frame.saturating_add(1))
-                }),
-                _ => false,
-            };
-        if allowed { self.storage.set_len(FileKind::Wal, len) } else { Err(Errno(libc::EPERM)) }
+                })
+            }
+            _ => false,
+        };
+        if is_allowed { self.storage.set_len(FileKind::Wal, len) } else { Err(Errno(libc::EPERM)) }
     }
 
-    /// Removes the WAL for the application that has exclusive use. It blocks the thread.
+    /// Handles the unlink of the WAL by `owner`, which has exclusive use. SQLite does that when the last connection
+    /// closes, and to leave WAL mode. Frames that the program has not copied into the database file are copied first.
+    /// It blocks the thread.
     pub fn end_wal(self, owner: Owner) -> Result<(), Errno> {
-        let has_ended = self
+        let has_copied_frames = self
             .storage
             .store()
             .exclusive_use()
             .end_wal()
             .map_err(|error| self.storage.log().errno(&error))?;
-        if has_ended {
+        if has_copied_frames {
+            // Offset 0 with length 0 stands for the whole file.
             self.storage.kernel_cache().invalidate(0, 0);
         }
         exclusive_use::continue_after_wal(self.storage, &mut self.state.lock(), owner)
@@ -103,12 +110,12 @@ impl<'a> PlainWrites<'a> {
     ) -> Result<DatabaseWrite, Errno> {
         let mut state = self.state.lock();
         if self.storage.mode() == JournalMode::Wal {
-            if state.gate.locks().is_app_checkpointing() && !state.is_marked(self.storage) {
+            if state.gate.locks().is_app_checkpointing() && !state.is_mark_synced(self.storage) {
                 return Ok(DatabaseWrite::NeedsMark);
             }
             write_checks::checkpoint_write(self.storage, &state, offset, data)?;
         } else {
-            write_checks::journal_writer(self.storage, &state, Some(handle))?;
+            write_checks::check_database_access(self.storage, &state, Some(handle))?;
             write_checks::track_database_change(self.storage, &mut state, |capture| {
                 capture.db_write(offset, data)
             })?;
@@ -122,15 +129,16 @@ impl<'a> PlainWrites<'a> {
     /// rollback journal. `handle` is `None` for a truncation by name.
     pub fn database_truncate(self, handle: Option<Handle>, len: u64) -> Result<(), Errno> {
         let mut state = self.state.lock();
-        let wal = self.storage.mode() == JournalMode::Wal;
-        let size = self.storage.len_of(FileKind::Database).unwrap_or(u64::MAX);
-        if len == size && len == 0 {
+        let is_wal = self.storage.mode() == JournalMode::Wal;
+        let is_empty = self.storage.len_of(FileKind::Database) == Ok(0);
+        if is_empty && len == 0 {
             // O_TRUNC on a file that nobody has written yet.
             Ok(())
-        } else if wal {
+        } else if is_wal {
             if state.gate.locks().is_app_checkpointing() {
                 write_checks::checkpoint_truncate(self.storage, &state, len)
             } else {
+                // This logs the refusal. The pid 0 stands for an unknown process.
                 self.storage.log().refuse(
                     "truncate",
                     0,
@@ -141,8 +149,8 @@ impl<'a> PlainWrites<'a> {
                 Err(Errno(libc::EPERM))
             }
         } else {
-            let phase = write_checks::journal_writer(self.storage, &state, handle)?;
-            // VACUUM truncates the file after its commit point, when the file has its new size already.
+            let phase = write_checks::check_database_access(self.storage, &state, handle)?;
+            // VACUUM truncates the file after it has committed, and the commit has given the file its new size already.
             if matches!(phase, Phase::Committed { .. }) {
                 return Ok(());
             }
@@ -161,19 +169,20 @@ impl<'a> PlainWrites<'a> {
             FileKind::Database | FileKind::Shm => Ok(()),
             FileKind::Wal => {
                 let mut state = self.state.lock();
+                // While a program changes the journal mode, the daemon hides the WAL. Creating the WAL ends that.
                 state.resume_wal(self.storage);
-                let alone = state.gate.hold.filter(|hold| state.gate.writes_alone(hold));
-                if self.storage.is_wal() && alone.is_some_and(|hold| hold.has_journal()) {
-                    // The application has switched to WAL mode, and keeps its lock.
+                let lone_writer = state.gate.hold.filter(|hold| state.gate.writes_alone(hold));
+                if self.storage.is_wal() && lone_writer.is_some_and(|hold| hold.has_journal()) {
+                    // The program has switched to WAL mode and keeps its lock, so its next transaction uses the WAL.
                     exclusive_use::begin_next(self.storage, &mut state, LockFile::Shm)?;
                 }
                 Ok(())
             }
             FileKind::Journal => {
                 let state = self.state.lock();
-                let has_begun = state.gate.hold.is_some_and(|hold| hold.has_journal());
+                let has_journal_writer = state.gate.hold.is_some_and(|hold| hold.has_journal());
                 if self.storage.mode() == JournalMode::Wal
-                    && !has_begun
+                    && !has_journal_writer
                     && !self.storage.journal_exists()
                 {
                     self.storage.log().refuse(
@@ -184,8 +193,10 @@ impl<'a> PlainWrites<'a> {
                     );
                     return Err(Errno(libc::EACCES));
                 }
+                // Only the holder of the write lock may create a journal. The exception is a program with exclusive use
+                // that has just removed the WAL, and gets the write lock with its first write to the journal.
                 if exclusive_use::implicit_write_lock(&state).is_none() {
-                    write_checks::journal_hold(&state)?;
+                    write_checks::check_journal_access(&state)?;
                 }
                 let created = self.storage.store().rollback_journal().create();
                 created.map(drop).map_err(|error| self.storage.log().errno(&error))
@@ -193,21 +204,21 @@ impl<'a> PlainWrites<'a> {
         }
     }
 
-    /// Handles the unlink of a journal that no transaction uses. Returns `None` if one does, so that the unlink may be
-    /// the operation that commits it.
+    /// Handles the unlink of the journal, unless a running transaction uses it. In that case it does nothing and
+    /// returns `None`, because the unlink may be the operation that commits the transaction. Otherwise it returns the
+    /// answer.
     pub fn unlink_unused_journal(self, pid: u32) -> Option<Result<(), Errno>> {
         let state = self.state.lock();
-        let is_unused = state.gate.hold.is_none();
-        // The journal modes TRUNCATE and PERSIST leave one behind, and `rm -r` removes it first.
-        let is_left_over = is_unused && !self.storage.journal_is_hot();
-        // The daemon is about to remove the journal of a writer that has gone in any case, and does not read it.
-        let removed = (is_left_over || state.gate.has_hidden_changes())
-            .then(|| JournalEnd::Unlink.perform(self.storage));
-        drop(state);
-        if removed.is_some() {
-            return removed;
+        let has_no_writer = state.gate.hold.is_none();
+        // The journal modes TRUNCATE and PERSIST leave an empty or zeroed journal behind, which `rm -r` has to remove.
+        let is_left_over = has_no_writer && !self.storage.journal_is_hot();
+        // `has_hidden_changes` means that the writer has gone. The daemon would remove its journal anyway, unread.
+        if is_left_over || state.gate.has_hidden_changes() {
+            return Some(JournalEnd::Unlink.perform(self.storage));
         }
-        if is_unused {
+        drop(state);
+        if has_no_writer {
+            // The journal is hot, which means that SQLite would play it back.
             self.storage.log().refuse(
                 "unlink of the journal",
                 pid,

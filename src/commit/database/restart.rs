@@ -1,18 +1,23 @@
 //! Resumes a database after a restart of the daemon, while applications have it open and may be in a transaction.
 //!
 //! The FUSE mount outlives the daemon. Before it answers a request, a daemon records the applications' open files and
-//! locks, and the writer's phase ([`super::restart_state`]). So however it ends, even by SIGKILL, the next daemon knows
-//! everything that the applications were told, and [`resume`] rebuilds its state from that. The kernel sends the
-//! unanswered requests again.
+//! locks ([`super::restart_state`]). So however it ends, even by SIGKILL, the next daemon knows everything that the
+//! applications were told, and [`resume`] rebuilds its state from that. The kernel sends the unanswered requests again.
 //!
-//! Only a COMMIT that was proposed to the Raft log needs more. It must not be proposed twice, and its writer must get
-//! the *verdict*, the log's decision to accept or refuse it. So the log is asked first
-//! ([`Proposer::settle`](crate::consensus::propose::Proposer::settle)). A transaction with a rollback journal cannot
-//! continue unless it is committed, because its changes were in the memory of the previous daemon. It is *doomed*: all
-//! its further writes fail.
+//! The hard part is the holder of the write lock. A [`Hold`] describes it, with the [`Phase`] of its transaction:
 //!
-//! A [`Hold`] describes the holder of the write lock. The *tail* of the WAL is the commits that were written before
-//! their verdict, which are called *pending*. The *gate* is the state machine that has the database's locks.
+//! | Phase | Meaning | After the restart |
+//! |---|---|---|
+//! | `Writing` | There is no COMMIT yet. | It goes on in WAL mode, and is `Doomed` with a rollback journal. |
+//! | `Committing` | COMMIT waits for the *verdict*, the Raft log's decision. | The log is asked for the verdict. |
+//! | `OutcomeOpen` | COMMIT has failed without a verdict. | The log is asked, and the lock is kept until then. |
+//! | `Committed` | The log has accepted the transaction. | It stays so. |
+//! | `Pending`, `Syncing` | The commit is in the WAL ahead of its verdict. | It stays so. |
+//! | `Doomed` | All further writes fail. | It stays so. |
+//!
+//! A transaction with a rollback journal is doomed because its changed pages were in the previous daemon's memory.
+//! Write-behind and group commits are `Pending`, and `Syncing` while their writer waits in `fsync`. Their frames are
+//! the *tail* of the WAL. `state.gate` is the state machine that has the database's locks.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -31,62 +36,73 @@ use litefs_py_logic::cluster::{Refusal, Verdict};
 use litefs_py_logic::gate::{Event, Hold, Phase};
 use litefs_py_store::{InheritedRestartState, StoreError, TailStage, WalTail};
 
-/// Resumes serving the applications that opened the database under the previous daemon. `left` is what that daemon has
-/// recorded.
+/// Resumes serving the applications that opened the database under the previous daemon. `inherited` is what that daemon
+/// has recorded.
 ///
 /// # Errors
 /// The previous daemon's record cannot be read.
-pub fn resume(database: &Arc<Database>, left: &InheritedRestartState) -> Result<(), StoreError> {
+pub fn resume(
+    database: &Arc<Database>,
+    inherited: &InheritedRestartState,
+) -> Result<(), StoreError> {
     let unreadable = |reason: String| StoreError::Invalid { name: database.name.clone(), reason };
-    let users = read_users(left).map_err(|error| unreadable(error.to_string()))?;
-    let proposal = left.proposal.as_deref().and_then(|left| postcard::from_bytes(left).ok());
-    // The header alone does not tell whether the previous daemon showed a WAL.
+    let users = read_users(inherited).map_err(|error| unreadable(error.to_string()))?;
+    let proposal = inherited.proposal.as_deref().and_then(|bytes| postcard::from_bytes(bytes).ok());
+
+    // Restore the journal mode. The header does not tell whether the mount had a `-wal` file, because the header can
+    // say WAL while this node uses a rollback journal.
     let is_wal_open = users.open.values().any(|opened| opened.kind == FileKind::Wal);
-    database
-        .store
-        .journal_choice()
-        .show_wal(is_wal_open || database.store.handles().wal_len()? > 0);
+    let has_wal = is_wal_open || database.store.handles().wal_len()? > 0;
+    database.store.journal_choice().show_wal(has_wal);
     let mut state = database.state.lock();
     state.journal_choice.set_reader_without_wal(&database.storage, users.reads_without_wal)?;
-    let writes = users.hold.filter(|hold| hold.application().is_some());
-    if writes.is_none() {
-        // There was no writer, or it has gone. The outcome of its transaction is in the log.
+
+    // The daemon itself has the hold if the writer has gone. Such a hold is dropped, because the log has the outcome of
+    // its transaction. The writer's journal is removed, and its last commit is entered into the wal-index.
+    let recorded_hold = users.hold.filter(|hold| hold.application().is_some());
+    if recorded_hold.is_none() {
         if database.storage.journal_is_hot() {
             database.store.rollback_journal().remove()?;
         }
         database.store.history().publish_if_needed()?;
     }
-    let tail = database.store.history().tail();
-    let writer = writes.as_ref().and_then(Hold::application);
-    let is_alone = writer.is_some_and(|owner| users.locks.has_database_alone(owner));
+
     // Work out the writer's phase, and whether it waits for the verdict on a proposal.
-    let (hold, undecided_id) = match writes {
+    let tail = database.store.history().tail();
+    let writer = recorded_hold.as_ref().and_then(Hold::application);
+    let has_exclusive_lock = writer.is_some_and(|owner| users.locks.has_database_alone(owner));
+    let (hold, undecided_id) = match recorded_hold {
         Some(hold) => {
             let head = database.store.head();
             let applied = database.store.applied().index;
-            // A writer that has the database to itself keeps the lock between transactions, and loses nothing then.
-            let is_idle =
-                hold.phase == Phase::Writing && is_alone && !database.storage.journal_is_hot();
+            // With `locking_mode=EXCLUSIVE`, a program keeps the lock between transactions. Without a hot journal, it
+            // has no changes that the restart could have lost, so it need not be doomed.
+            let has_lost_nothing = hold.phase == Phase::Writing
+                && has_exclusive_lock
+                && !database.storage.journal_is_hot();
             let hold = Hold { phase: phase_matching_tail(tail, hold.phase, applied), ..hold };
             let (hold, id) = inherited_hold(hold, users.base, proposal, head, applied);
-            let hold = if is_idle { Hold { phase: Phase::Writing, ..hold } } else { hold };
+            let hold = if has_lost_nothing { Hold { phase: Phase::Writing, ..hold } } else { hold };
             (Some(hold), id)
         }
         None => (None, None),
     };
+
     // Rebuild the writer's transaction from what it has written to the files.
     if let Some(hold) = &hold {
         let has_own_index =
             hold.application().is_some_and(|owner| users.locks.has_own_index(owner));
         if has_own_index {
-            // The previous daemon may have ended before it wrote the last commit to the wal-index.
+            // The application has a private wal-index, so the daemon keeps the shared one up to date for it. The
+            // previous daemon may have ended before it entered the last commit there.
             database.store.history().publish_if_needed()?;
         }
         let tracker = WriteTracker::resume(&database.storage, hold)
             .map_err(|error| unreadable(error.to_string()))?;
         let mut transaction = OpenTransaction::new(database.store.head(), tracker);
         transaction.has_own_index = has_own_index;
-        transaction.is_next = is_alone;
+        // A program with the exclusive lock may have made earlier transactions under it.
+        transaction.is_next = has_exclusive_lock;
         transaction.leaves_wal = users.leaves_wal;
         if undecided_id.is_some() {
             transaction.stage = CommitStage::Inherited;
@@ -94,7 +110,7 @@ pub fn resume(database: &Arc<Database>, left: &InheritedRestartState) -> Result<
         state.transaction = Some(transaction);
     }
 
-    // Restore the handles and locks. A fenced handle belongs to a replaced instance, and must not write.
+    // Restore the handles and locks. A fenced handle belongs to an earlier run of its application, and must not write.
     let is_fenced = hold.is_some_and(|hold| users.fenced.contains(&hold.handle));
     database.is_writer_fenced.store(is_fenced, Ordering::SeqCst);
     state.handles =
@@ -102,15 +118,20 @@ pub fn resume(database: &Arc<Database>, left: &InheritedRestartState) -> Result<
     state.lock_caches = LockCaches::inherit(&database.store)?;
     let (tail_frame, mode) = (tail.map(|tail| tail.tip.frame), database.storage.gate_mode());
     state.gate.resume(users.locks.into_owned(), hold, tail_frame, users.cluster, mode);
+
+    // Repeat the steps that the previous daemon may not have finished.
     if tail.is_some_and(|tail| tail.is_group()) {
-        // The previous daemon may have ended before it told the writer that the tail is a group commit.
-        database.store.wal().announce_group(true);
+        // A flag in the wal-index tells the writer that the tail is a group commit.
+        let has_group = true;
+        database.store.wal().announce_group(has_group);
     }
     if state.lock_caches.of_writer(&state.gate).is_some() {
+        // The writer may be keeping the write lock between transactions, and the timer that takes it back is gone.
         database.recall_write_lock_soon(&mut state);
     }
     if hold.is_some_and(|hold| hold.has_journal() && matches!(hold.phase, Phase::Committed { .. }))
     {
+        // The commit may have switched the header to WAL, while its writer still reads the file without a WAL.
         state.read_on_without_wal(&database.storage)?;
     }
     state.record_for_restart(&database.storage);
@@ -119,13 +140,16 @@ pub fn resume(database: &Arc<Database>, left: &InheritedRestartState) -> Result<
     // A program such as `cp` may be in the middle of reading the database file, and must get all transactions.
     database.file_upkeep().complete_main_file()?;
     if let (Some(id), Some(hold)) = (undecided_id, hold) {
-        settle_inherited(database, id, hold.pid);
+        ask_for_verdict(database, id, hold.pid);
     }
     Ok(())
 }
 
 /// Asks the log for the verdict on a proposal of the previous daemon. The process `pid` waits for it.
-fn settle_inherited(database: &Arc<Database>, id: TransactionId, pid: u32) {
+///
+/// The transaction must not be proposed twice. So `Proposer::settle` proposes to abandon it instead, and gets the
+/// verdict of whichever of the two entries is first in the log.
+fn ask_for_verdict(database: &Arc<Database>, id: TransactionId, pid: u32) {
     let this = Arc::clone(database);
     let name = database.name.clone();
     let limit = database.wait_limit(pid, database.shared.settings.current().commit_timeout);
@@ -136,20 +160,20 @@ fn settle_inherited(database: &Arc<Database>, id: TransactionId, pid: u32) {
                 "a COMMIT from before the restart has its verdict"
             );
             if in_snapshot {
-                // Its pages arrive only with a snapshot, not in the files that its writer has open. So the COMMIT
-                // fails even if it was accepted, and is indeterminate for its writer.
+                // This node has got a snapshot in place of the entry, so the COMMIT cannot be finished in the files
+                // that its writer has open. It fails like one with an outdated base, even if the log has accepted it.
                 verdict = Verdict::Refused(Refusal::Base);
             }
-            inherited_verdict(&this, verdict);
+            deliver_verdict(&this, verdict);
         }
-        propose::Event::TimedOut | propose::Event::NotProposed => inherited_timed_out(&this),
+        propose::Event::TimedOut | propose::Event::NotProposed => fail_without_verdict(&this),
     });
     database.shared.proposer.settle(id, Some(name), limit, on_event);
 }
 
-/// Delivers the verdict on another thread. For an accepted transaction, it first waits until this node has applied the
-/// log entry, which is then in the gate's queue.
-fn inherited_verdict(database: &Arc<Database>, verdict: Verdict) {
+/// Passes the verdict to the waiting COMMIT, on another thread. For an accepted transaction, it first waits until the
+/// log entry has been handed to the gate, because finishing the COMMIT needs that entry.
+fn deliver_verdict(database: &Arc<Database>, verdict: Verdict) {
     let this = Arc::clone(database);
     let mut applied = database.shared.applied.subscribe();
     database.shared.runtime.spawn(async move {
@@ -165,9 +189,10 @@ fn inherited_verdict(database: &Arc<Database>, verdict: Verdict) {
 
 /// Fails the inherited COMMIT without a verdict, because its writer is being killed or the operator's timeout has
 /// passed.
-fn inherited_timed_out(database: &Arc<Database>) {
+fn fail_without_verdict(database: &Arc<Database>) {
     database.with_state(|state, deferred| {
         let Some(stage) = state.stage().filter(|stage| stage.is_inherited()) else { return };
+        // In the stage `Resent`, the kernel has sent the COMMIT's last file operation again, and waits for the answer.
         if let CommitStage::Resent(withheld) = std::mem::replace(stage, CommitStage::Inherited) {
             tracing::warn!(
                 database = %database.name,
@@ -175,7 +200,7 @@ fn inherited_timed_out(database: &Arc<Database>) {
             );
             deferred.fail(withheld, Errno(libc::EIO));
         }
-        // A request that the kernel has yet to send again fails at once.
+        // If the kernel has not sent that operation yet, it will fail as soon as it arrives.
         database.step_locked(state, Event::OutcomeOpen, deferred);
     });
 }
@@ -184,8 +209,11 @@ fn inherited_timed_out(database: &Arc<Database>) {
 /// daemon may have ended between the two. `applied` is the index of the database's last log entry.
 fn phase_matching_tail(tail: Option<WalTail>, phase: Phase, applied: u64) -> Phase {
     match (tail, phase) {
+        // The log has refused the tail, on which the writer builds.
         (Some(tail), Phase::Writing) if tail.stage == TailStage::Refused => Phase::Doomed,
+        // The newest commit of the tail is not in the wal-index yet, so it is this writer's own.
         (Some(tail), Phase::Writing) if !tail.is_published => Phase::Pending,
+        // The tail has been committed meanwhile.
         (None, Phase::Pending | Phase::Syncing) => Phase::Committed { index: applied },
         _ => phase,
     }
@@ -204,13 +232,16 @@ fn inherited_hold(
 ) -> (Hold, Option<TransactionId>) {
     // The recorded time is on the previous daemon's clock.
     hold.since = Duration::ZERO;
-    // The last proposal may belong to the previous transaction, which is the base of this one.
+    // The last proposal is committed if it leads to `head`. But if `base` is `head` too, that proposal belongs to the
+    // previous transaction, and the current one was never proposed.
     let is_committed = base != Some(head) && proposal.is_some_and(|proposal| proposal.new == head);
+    // A proposal that leads to the transaction number after `head` is not in the files yet.
     let undecided = match proposal {
         Some(Proposal { id, new }) if new.txid.0 == head.txid.0 + 1 => Some(id),
         _ => None,
     };
     let unfinished = if hold.has_journal() { Phase::Doomed } else { Phase::Writing };
+    // The order of the arms matters: `Committing` is committed, or else undecided, or else was never proposed.
     hold.phase = match hold.phase {
         Phase::Committing if is_committed => Phase::Committed { index: applied },
         Phase::Committing | Phase::OutcomeOpen if undecided.is_some() => return (hold, undecided),

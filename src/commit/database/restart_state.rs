@@ -55,10 +55,13 @@ pub struct ChangedKeys {
     pub handles: BTreeSet<Handle>,
 }
 
-/// What is appended to the record. It replaces the locks and the handles that have changed, and all other fields.
+/// What is appended to the record after a change.
 #[derive(Serialize, Deserialize)]
 struct UsersDelta {
+    /// The owners and handles whose earlier entries are replaced. If `users` has no entry for one of them, it is
+    /// removed.
     changed: ChangedKeys,
+    /// Its `locks`, `open` and `fenced` have only the entries of `changed`. All other fields are complete.
     users: DatabaseUsers<'static>,
 }
 
@@ -66,11 +69,12 @@ impl UsersDelta {
     /// Extracts from `users` the entries of the owners and handles that have changed.
     fn new(users: &DatabaseUsers<'_>, changed: ChangedKeys) -> Self {
         let handles = changed.handles.iter().copied();
-        let open = handles.clone().filter_map(|it| Some((it, users.open.get(&it)?.clone())));
+        let open =
+            handles.clone().filter_map(|handle| Some((handle, users.open.get(&handle)?.clone())));
         let users = DatabaseUsers {
             locks: Cow::Owned(users.locks.restricted_to(&changed.owners)),
             open: Cow::Owned(open.collect()),
-            fenced: Cow::Owned(handles.filter(|it| users.fenced.contains(it)).collect()),
+            fenced: Cow::Owned(handles.filter(|handle| users.fenced.contains(handle)).collect()),
             ..*users
         };
         Self { changed, users }
@@ -83,14 +87,15 @@ impl UsersDelta {
     ) -> Result<DatabaseUsers<'static>, RestartRecordError> {
         let Self { changed, users: later } = self;
         let DatabaseUsers { mut locks, mut open, mut fenced, .. } = earlier;
-        if !locks.to_mut().replace(&changed.owners, &later.locks) {
+        let are_compatible = locks.to_mut().replace(&changed.owners, &later.locks);
+        if !are_compatible {
             return Err(RestartRecordError::Conflict);
         }
         for handle in &changed.handles {
             open.to_mut().remove(handle);
             fenced.to_mut().remove(handle);
         }
-        open.to_mut().extend(later.open.iter().map(|(handle, it)| (*handle, it.clone())));
+        open.to_mut().extend(later.open.iter().map(|(handle, opened)| (*handle, opened.clone())));
         fenced.to_mut().extend(later.fenced.iter());
         Ok(DatabaseUsers { locks, open, fenced, ..later })
     }
@@ -121,7 +126,7 @@ pub struct RestartRecorder {
 }
 
 impl RestartRecorder {
-    /// Prepares the files for the first record. That is written in any case.
+    /// Prepares the database's files when the first program opens one, and makes sure that the next record is written.
     pub fn begin(&mut self, storage: &Storage) {
         self.written = LastWritten::Nothing;
         if let Err(error) = storage.store().history().begin_use() {
@@ -139,6 +144,7 @@ impl RestartRecorder {
         }
     }
 
+    /// Appends the change if the store has room for it, and otherwise replaces the whole record.
     fn try_record(
         &mut self,
         storage: &Storage,
@@ -178,12 +184,14 @@ fn read_whole(bytes: &[u8]) -> Result<DatabaseUsers<'static>, DecodeError> {
 
 /// Decodes the previous daemon's record with all its appended changes, and leaves out that daemon's own locks.
 pub fn read_users(
-    left: &InheritedRestartState,
+    inherited: &InheritedRestartState,
 ) -> Result<DatabaseUsers<'static>, RestartRecordError> {
-    let mut whole = read_whole(&left.users)?;
-    whole.locks = Cow::Owned(whole.locks.into_owned().without_daemon_locks());
-    let apply = |users, bytes: &Vec<u8>| postcard::from_bytes::<UsersDelta>(bytes)?.apply_to(users);
-    left.changes_of_users.iter().try_fold(whole, apply)
+    let mut users = read_whole(&inherited.users)?;
+    users.locks = Cow::Owned(users.locks.into_owned().without_daemon_locks());
+    for bytes in &inherited.changes_of_users {
+        users = postcard::from_bytes::<UsersDelta>(bytes)?.apply_to(users)?;
+    }
+    Ok(users)
 }
 
 /// A transaction that was proposed to the log. The order of the fields is part of the format.

@@ -1,14 +1,16 @@
 //! [`Shared`], the context that all databases of a node have in common: its access to the Raft cluster, its settings
 //! and counters, and what it knows from the applied log. The node creates one at its start.
 //!
-//! Its methods answer whether this node may write, whether a quorum is reachable, and wait for earlier changes that a
-//! new one must not overtake. They use these terms:
+//! Its methods answer three questions:
 //!
-//! - A *grant* is the right of one node to run an application, and to write in that application's directory.
-//! - A *verdict* is the log's decision to accept or refuse a proposal.
-//! - A *pending* commit has returned to its application before its verdict, as it does with write-behind.
-//! - A *record* is one change of ordinary files in an application's directory. The log carries records in *batches*,
-//!   and readers see them on top of the *tree*, the internal database of directories and files.
+//! - **May this node write?** A read-only node may not. And the directory of an application may be written only by the
+//!   node that has the right to run that application, its *grant*.
+//! - **Is a quorum reachable?** Calls that would otherwise hang during an outage ask this first.
+//! - **Which earlier changes have to reach the log first?** Two kinds of changes return to a program before the log has
+//!   accepted or refused them (their *verdict*), and a later change must not overtake them. *Pending commits* are
+//!   SQLite transactions under write-behind. A *record* describes one change of ordinary files, such as a rename.
+//!
+//! The file also has two small parts of the context, [`LogMark`] and [`SharedBatches`].
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -43,7 +45,7 @@ use litefs_py_logic::cluster::applications::Applications;
 use litefs_py_logic::cluster::{Command, ReceivedBatches, State};
 use litefs_py_logic::pending::UncommittedRecords;
 
-/// How long a call waits for records while a quorum answers. They may first have to wait for the records before them.
+/// How long [`Shared::commit_records`] waits while a quorum answers. The records may have to wait for earlier ones.
 const RECORDS_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Looks up the name of a node.
@@ -79,10 +81,11 @@ pub struct Shared {
     pub corrupt: CorruptPages,
     /// The origin of [`Self::now`].
     pub(crate) started: Instant,
-    /// The number of the next ticket for a cluster write lock. All databases share the counter, so that a database that
-    /// was deleted and created again asks with a higher number than before.
+    /// The number of the next *ticket*, which identifies a request for a cluster-wide write lock. All databases share
+    /// the counter, so that a database that was deleted and created again asks with a higher number than before.
     pub(crate) tickets: AtomicU64,
-    /// How many other members there were when this node last asked for a write lock.
+    /// How many other members there were when this node last asked for a write lock. The more there are, the shorter
+    /// this node may keep the lock while they wait.
     pub(crate) other_nodes: AtomicUsize,
     /// Whether new write transactions may begin.
     pub(crate) admission: Admission,
@@ -90,14 +93,15 @@ pub struct Shared {
     pub stopped: AtomicBool,
     /// The last entry of the log that this node has applied. The databases' files may lag behind it.
     pub applied: watch::Sender<EntryId>,
-    /// The applications with their grants. They are updated before readers of any database see a later entry of the
-    /// log, so that an old instance cannot write on top of that entry.
+    /// The applications with their grants. This is updated before readers of any database see a later entry of the log.
+    /// So a process whose application has moved to another node cannot write on top of that node's commits.
     pub applications: watch::Sender<Arc<Applications>>,
-    /// The changes of ordinary files that the log has as records.
+    /// The records that the log has committed.
     pub(crate) batches: SharedBatches,
     /// The commits and records that have returned to their applications, and that no quorum has yet.
     pub pending: AllPending,
-    /// Until then, the kernel may have cached names that other nodes can change ([`crate::sole_writer`]).
+    /// While an application runs on this node, the kernel may cache the names in its directory. When that ends, this is
+    /// the time at which those cached names have expired ([`crate::sole_writer`]).
     pub(crate) cached_until: Mutex<Option<std::time::Instant>>,
 }
 
@@ -153,8 +157,8 @@ impl Shared {
         })
     }
 
-    /// Whether the grants of applications let this node change the database. An instance that has lost its grant must
-    /// not commit.
+    /// Whether this node may change the database as far as applications are concerned. It may not if the database is in
+    /// the directory of an application for which this node has no grant.
     pub fn is_granted(&self, name: &DatabaseName) -> bool {
         self.applications.borrow().may_write(self.group.own_id(), name.as_str().as_bytes())
     }
@@ -170,7 +174,7 @@ impl Shared {
         self.lost_locks.get().is_some_and(|has_lost_lock| has_lost_lock(pid))
     }
 
-    /// Ends when a signal is about to end the caller, which waits for this node.
+    /// Ends when `caller`, a process or thread that waits for an answer of the mount, gets a fatal signal.
     pub(crate) fn until_killed(&self, caller: Caller) -> BoxFuture<'static, ()> {
         let callers = self.callers.clone();
         async move { _ = callers.until_interrupted(caller, Interruption::Death).await }.boxed()
@@ -194,12 +198,13 @@ impl Shared {
         self.admission.resume();
     }
 
-    /// Makes the mount read-only if this node is one of the learners, and writable otherwise. A connection that is
-    /// opened on a read-only mount gets `SQLITE_READONLY` at once. One that was open before finds the database locked.
+    /// Makes the mount read-only if this node is one of Raft's learners, and writable otherwise. A connection that is
+    /// opened on a read-only mount gets `SQLITE_READONLY` for a write. One that was open before finds the database
+    /// locked.
     pub(crate) fn set_learners(&self, learners: &BTreeSet<NodeId>) {
         let read_only = learners.contains(&self.group.own_id());
-        let before = self.admission.set_read_only(read_only);
-        if before != read_only {
+        let was_read_only = self.admission.set_read_only(read_only);
+        if was_read_only != read_only {
             tracing::info!(read_only, "the mount's read-only mode has changed");
         }
     }
@@ -208,20 +213,26 @@ impl Shared {
         *self.group.leadership().borrow()
     }
 
-    /// Whether a quorum has answered so recently that a change of the files may be tried.
+    /// Whether a quorum has answered within [`SILENCE_MAX`], so that a change of the files is worth trying.
     pub fn has_recent_quorum(&self) -> bool {
         self.contact().has_recent_quorum()
     }
 
+    /// Tracks when a quorum last answered, and can ask one.
     pub(crate) fn contact(&self) -> &QuorumContact {
         &self.proposer.contact
     }
 
-    /// Returns a future that finds out whether a quorum answers now, or `None` if one has just answered. A call that
-    /// keeps a directory locked asks this before it proposes, so that it can still fail at once during an outage.
+    /// Returns a future that asks whether a quorum answers now, or `None` if one has just answered.
+    ///
+    /// The kernel keeps a directory locked while it waits for a call such as `unlink`. Such a call asks this before it
+    /// proposes anything, because it can still fail at once then, and does not block the directory during an outage.
     pub(crate) fn confirmation(self: &Arc<Self>) -> Option<BoxFuture<'static, bool>> {
+        if self.contact().is_fresh() {
+            return None;
+        }
         let this = Arc::clone(self);
-        (!self.contact().is_fresh()).then(|| async move { this.contact().confirm().await }.boxed())
+        Some(async move { this.contact().confirm().await }.boxed())
     }
 
     /// Fails unless a quorum answers now. It can be awaited on any executor.
@@ -256,8 +267,9 @@ impl Shared {
         self.while_quorum_answers(committed, timeout).await
     }
 
-    /// Sends these records, and returns whether all of them are decided: committed, or set aside because their grant
-    /// has ended. It can be awaited on any executor.
+    /// Sends these records to the log. Returns true if each is committed, or has gone to `lost+found` because its
+    /// application's grant has ended. False means that the attempt has failed, and is repeated later. It can be awaited
+    /// on any executor.
     ///
     /// # Errors
     /// No quorum answers, or it has not decided in time.
@@ -283,7 +295,8 @@ impl Shared {
                 tokio::time::sleep(SILENCE_POLL_INTERVAL).await;
             }
         };
-        // Only the timers need tokio, so the verdict wakes the caller directly.
+        // The caller may run on another executor, and only the timers need tokio. So they get a task of their own,
+        // which ends at the timeout or the silence, and the verdict wakes the caller directly.
         let given_up =
             self.runtime.spawn(async move { tokio::time::timeout(timeout, silence).await });
         match select(decided, given_up).await {
@@ -295,9 +308,11 @@ impl Shared {
         }
     }
 
-    /// Extends the `preparation` of a proposal, the work that must succeed before it is sent, by a wait for the pending
-    /// commits that a change of this database must not overtake. If those are refused, the log refuses the proposal
-    /// too.
+    /// Makes a proposal for `database` wait for the pending commits that it must not overtake.
+    ///
+    /// A `preparation` is the work that must return true before a proposal is sent, and `None` means that there is
+    /// none. The result is a preparation that first runs the given one, and then waits up to `timeout` for those
+    /// commits.
     pub(crate) fn after_pending(
         &self,
         database: &DatabaseName,
@@ -308,8 +323,11 @@ impl Shared {
             return preparation;
         };
         Some(Box::pin(async move {
-            OptionFuture::from(preparation).await != Some(false)
-                && tokio::time::timeout(timeout.unwrap_or(Duration::MAX), decided).await.is_ok()
+            if OptionFuture::from(preparation).await == Some(false) {
+                return false;
+            }
+            // The verdict itself is ignored. If the log has refused the pending commits, it refuses this proposal too.
+            tokio::time::timeout(timeout.unwrap_or(Duration::MAX), decided).await.is_ok()
         }))
     }
 
@@ -377,9 +395,11 @@ impl CommittedMark for LogMark {
     }
 }
 
-/// The batches of records that this node has received, shared between the thread that applies the log and the readers
-/// of the tree. A batch is added before any database gets that entry or a later one, so that no row appears before its
-/// file.
+/// The committed records, which the log carries in *batches*.
+///
+/// The mount's directories and ordinary files are stored in an internal database, the *tree*. Until a later transaction
+/// writes a record into the tree, readers see the record on top of it, and get it from here. The thread that applies
+/// the log adds a batch before any database gets that entry or a later one, so that no row appears before its file.
 #[derive(Default)]
 pub struct SharedBatches {
     received: Mutex<ReceivedBatches>,
@@ -399,7 +419,7 @@ impl SharedBatches {
         }
     }
 
-    /// Takes the batches from a state of the cluster that replaces the log so far, as a snapshot does.
+    /// Replaces the batches with those in `state`, when a snapshot takes the place of the log so far.
     pub(crate) fn take_state(&self, state: &State) {
         self.lock().take_state(state);
         self.note_change();

@@ -33,6 +33,7 @@ impl LtxOutput {
         if bytes > shared.settings.current().staged_above {
             Ok(LtxOutput::Staged(StagedWriter::new(shared, name)?))
         } else {
+            // This is only an estimate, for compressed pages and the file's header.
             Ok(LtxOutput::Memory(Vec::with_capacity(bytes as usize / 2 + 256)))
         }
     }
@@ -71,7 +72,7 @@ pub(crate) struct StagedWriter {
     file: BufWriter<File>,
     hash: Sha256,
     len: u64,
-    making: UnfinishedFile,
+    unfinished: UnfinishedFile,
 }
 
 /// The temporary path of an unfinished file, which is removed on drop unless `kept` is set.
@@ -93,21 +94,22 @@ impl StagedWriter {
     fn new(shared: &Shared, name: &str) -> io::Result<Self> {
         let path = shared.staged.join(name);
         let file = BufWriter::with_capacity(BUFFER_SIZE, File::create(&path)?);
-        let making = UnfinishedFile { path, kept: false };
-        Ok(Self { file, hash: Sha256::new(), len: 0, making })
+        let unfinished = UnfinishedFile { path, kept: false };
+        Ok(Self { file, hash: Sha256::new(), len: 0, unfinished })
     }
 
     /// Syncs the file and renames it to its hash. That precedes the log entry, so that no entry is left without its
     /// pages.
     fn finish(self, shared: &Shared) -> io::Result<Payload> {
-        let Self { file, hash, len, mut making } = self;
+        let Self { file, hash, len, mut unfinished } = self;
         let sha256: [u8; 32] = hash.finalize().into();
         let file = file.into_inner().map_err(io::IntoInnerError::into_error)?;
         file.sync_all()?;
-        // Staged files that no entry refers to are removed after a while, and this one has no entry yet.
+        // The node deletes staged files that no log entry refers to. This call protects the file until its entry
+        // exists.
         shared.group.keep_staged(sha256, len);
-        std::fs::rename(&making.path, shared.staged_path(&sha256))?;
-        making.kept = true;
+        std::fs::rename(&unfinished.path, shared.staged_path(&sha256))?;
+        unfinished.kept = true;
         File::open(&shared.staged)?.sync_all()?;
         Ok(Payload::Staged { sha256, len })
     }

@@ -1,11 +1,12 @@
 //! [`State`], everything that the mutex of one database guards, with the operations that concern several of its parts.
 //!
 //! The main part is the *gate*, the state machine that has SQLite's lock tables and decides who may use the files next.
-//! Its `hold` describes the holder of the write lock. The methods here fall into three subjects:
+//! Its `hold` describes the holder of the write lock. Besides accessors, the methods here fall into three subjects:
 //!
-//! - They write the record of open files and locks from which a restarted daemon continues.
-//! - They *suspend* the WAL while a program changes the journal mode, and so uses the file without the WAL although the
-//!   header says WAL ([`super::journal_mode`]).
+//! - They store the open files and locks, so that a restarted daemon can continue with them.
+//! - They *suspend* the WAL. A program that changes the journal mode uses the database file without a WAL for a while,
+//!   although the header says WAL. The mount hides the `-wal` file during that time, and other processes are locked out
+//!   ([`super::journal_mode`]).
 //! - They refuse access to files that are damaged, not caught up yet, or at odds with the Raft log.
 
 use std::borrow::Cow;
@@ -37,23 +38,29 @@ pub(crate) struct State {
     pub are_writers_paused: bool,
     /// The lock requests that wait for the gate's answer.
     pub requests: Requests,
+    /// The open FUSE file handles.
     pub handles: Handles,
     /// The locks that programs keep between their transactions.
     pub lock_caches: LockCaches,
+    /// The program for which the WAL is suspended, if there is one.
     pub journal_choice: JournalChoice,
     /// Which program holds the write lock, for the status and for warnings.
     pub holders: HolderTracker,
+    /// The Raft leader that has not answered the last request for the cluster-wide write lock.
     pub unresponsive_leader: UnresponsiveLeader,
+    /// Decides when the files of an unused database are closed.
     pub idle: IdleTimer,
-    /// The position at which the files were found to be of another history than the log, as after a fork.
+    /// Set when the files were found to have transactions that the Raft log does not have, which is called being *of
+    /// another history*. It is the files' position (transaction number and checksum) at that time.
     pub diverged_head: Option<Position>,
     restart: RestartRecorder,
-    /// The database is deleted, and its files are removed or set aside.
+    /// The database is deleted, and its files are removed or moved away.
     are_files_removed: bool,
-    /// The database is listed in [`crate::visibility::LaggingDatabases`].
+    /// The database is listed in [`crate::visibility::LaggingDatabases`], because its readers are behind the log.
     is_lagging: bool,
-    /// The log's commit mark (its commit index on disk) was synced when the database was at this entry. An
-    /// application's checkpoint needs that, or it could put the file ahead of what the log replays after a power loss.
+    /// The database's last entry at the time when the log's *mark*, its commit index on disk, was last synced for an
+    /// application's checkpoint. Without that sync, a power loss could leave the database file with transactions that
+    /// the log does not replay.
     marked_at: Option<EntryId>,
 }
 
@@ -89,7 +96,7 @@ impl State {
         self.handles.is_empty() && self.gate.is_idle()
     }
 
-    /// Notes that the files were deleted or set aside.
+    /// Notes that the files were deleted or moved away.
     pub fn note_files_removed(&mut self) {
         self.are_files_removed = true;
     }
@@ -101,23 +108,28 @@ impl State {
         }
     }
 
-    /// Returns whether new readers lack an entry that the log has applied, or `None` if that has not changed since the
-    /// last call.
+    /// Updates `is_lagging`, which says whether new readers lack an entry that the log has applied. Returns the new
+    /// value, or `None` if it has not changed since the last call.
     pub fn take_lagging_change(&mut self) -> Option<bool> {
         let is_lagging = !self.gate.is_visible_up_to(u64::MAX);
-        (std::mem::replace(&mut self.is_lagging, is_lagging) != is_lagging).then_some(is_lagging)
+        let was_lagging = std::mem::replace(&mut self.is_lagging, is_lagging);
+        (was_lagging != is_lagging).then_some(is_lagging)
     }
 
-    /// Records the entry at which the log's mark was synced. `None` makes the next checkpoint sync it again.
+    /// Records the entry at which the log's mark was synced. It is reset to `None` when an application gets the
+    /// checkpoint lock, so that each checkpoint syncs the mark once.
     pub fn set_marked_at(&mut self, entry: Option<EntryId>) {
         self.marked_at = entry;
     }
 
-    /// Whether the synced commit mark covers what an application's checkpoint copies. If an application has the
-    /// database to itself, no lock announces its checkpoints, so the mark must be that of the current entry.
-    pub fn is_marked(&self, storage: &Storage) -> bool {
-        let is_alone = self.gate.locks().exclusive_user().is_some();
-        self.marked_at.is_some_and(|entry| !is_alone || entry == storage.store().applied())
+    /// Whether the log's mark has been synced for the checkpoint that an application is making.
+    ///
+    /// With `locking_mode=EXCLUSIVE`, a program takes no checkpoint lock, so nothing resets `marked_at`. The sync then
+    /// counts only if the database has had no commit since.
+    pub fn is_mark_synced(&self, storage: &Storage) -> bool {
+        let has_exclusive_user = self.gate.locks().exclusive_user().is_some();
+        self.marked_at
+            .is_some_and(|entry| !has_exclusive_user || entry == storage.store().applied())
     }
 
     /// Records the applications' open files and locks for the next daemon.
@@ -155,23 +167,30 @@ impl State {
         reader: Option<Owner>,
     ) -> Result<(), StoreError> {
         self.journal_choice.set_reader_without_wal(storage, reader)?;
-        // The daemon keeps its own locks while there is a WAL: SQLite truncates a wal-index that nobody else has open.
+        // In WAL mode, the daemon keeps a lock on the wal-index, because SQLite truncates a wal-index that nobody else
+        // has open. This takes that lock if the database is in WAL mode now.
         self.gate.keep_wal(storage.gate_mode());
         self.record_for_restart(storage);
         Ok(())
     }
 
-    /// Updates the suspension after a commit with a rollback journal. If the header says WAL afterwards, the writer
-    /// still reads the file without the WAL, which is therefore suspended for it.
+    /// Suspends the WAL or ends the suspension, after a commit with a rollback journal.
+    ///
+    /// If the commit has switched this node to WAL mode, its writer still reads the file without a WAL until it
+    /// unlocks. So the WAL is suspended for that writer. After any other commit, there is no WAL to suspend.
+    // RENAME read_on_without_wal -> update_wal_suspension
     pub fn read_on_without_wal(&mut self, storage: &Storage) -> Result<(), StoreError> {
-        let has_wal = !storage.store().journal_choice().is_wal_left()
+        // `is_wal_left` means that this node has chosen a rollback journal, whatever the replicated header says.
+        let is_wal_mode = !storage.store().journal_choice().is_wal_left()
             && storage.store().handles().mode_in_file()? == JournalMode::Wal;
         let writer = self.gate.hold.as_ref().and_then(Hold::application);
-        self.suspend_wal(storage, if has_wal { writer } else { None })
+        self.suspend_wal(storage, if is_wal_mode { writer } else { None })
     }
 
-    /// Ends the suspension of the WAL. That is also needed when another connection of the same process opens the WAL,
-    /// because no lock tells the two connections apart.
+    /// Ends the suspension of the WAL, if there is one, and stops the daemon if that fails.
+    ///
+    /// This is called when the program unlocks, and also when another connection of the same process opens the WAL.
+    /// That connection cannot be locked out, because POSIX locks do not tell the connections of one process apart.
     pub fn resume_wal(&mut self, storage: &Storage) {
         if self.journal_choice.reader_without_wal().is_some()
             && let Err(error) = self.suspend_wal(storage, None)
@@ -180,11 +199,15 @@ impl State {
         }
     }
 
-    /// Suspends the WAL again for a connection that asks for the exclusive lock to write with a journal. Another
-    /// connection of its process had opened the WAL after it asked to write, and has closed it without writing.
+    /// Suspends the WAL again, if `request` continues a transaction with a rollback journal whose suspension was ended:
     ///
-    /// A WAL with frames stays in use, because the file alone is stale. The same locks come from a connection that is
-    /// about to checkpoint it: `sqlite3PagerSetJournalMode` (pager.c) keeps RESERVED if it finds a WAL.
+    /// 1. Connection A takes RESERVED to write with a journal, while the WAL is suspended.
+    /// 2. Connection B of the same process opens the WAL, which ends the suspension, and closes it without writing.
+    /// 3. A asks for the EXCLUSIVE lock to write its pages, which is `request`.
+    ///
+    /// If the WAL has frames, it stays in use, because the database file alone is outdated. The same sequence of locks
+    /// then comes from a connection that is about to checkpoint: `sqlite3PagerSetJournalMode` (pager.c) keeps RESERVED
+    /// if it finds a WAL.
     pub fn suspend_wal_for_writer(&mut self, storage: &Storage, request: LockRequest) {
         let writer =
             self.gate.hold.as_ref().filter(|hold| hold.has_journal()).and_then(Hold::application);
@@ -198,8 +221,9 @@ impl State {
         }
     }
 
-    /// Whether the writer with a rollback journal has changed pages, or left a journal that SQLite would play back.
-    pub fn has_leftovers(&self, storage: &Storage) -> bool {
+    /// Whether the holder of the write lock uses a rollback journal and has uncommitted changes: written pages, or a
+    /// journal that SQLite would play back.
+    pub fn has_uncommitted_journal_changes(&self, storage: &Storage) -> bool {
         let Some(hold) = self.gate.hold.as_ref().filter(|hold| hold.has_journal()) else {
             return false;
         };
@@ -210,8 +234,7 @@ impl State {
         !matches!(hold.phase, Phase::Committed { .. }) && (dirty || storage.journal_is_hot())
     }
 
-    /// Whether the files are still at the position at which they contradicted the log. A snapshot that replaces them
-    /// ends this.
+    /// Whether the files contradict the log. That ends when a snapshot replaces them, and so changes their position.
     pub fn is_of_other_history(&self, storage: &Storage) -> bool {
         self.diverged_head.is_some_and(|head| head == storage.store().head())
     }

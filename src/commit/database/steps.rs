@@ -5,12 +5,15 @@
 //! decides happens here: answering lock requests, beginning and ending a write transaction, asking the Raft leader for
 //! the cluster-wide write lock, and starting background work. The result of such work is the next event.
 //!
-//! A step runs under the database's mutex. Answers and blocking work go into a [`Deferred`], and run when the mutex is
-//! released.
+//! A *step* is the handling of one event, and runs under the database's mutex. Answers and blocking work go into a
+//! [`Deferred`], and run when the mutex is released. For example, a write transaction begins like this:
 //!
-//! The WAL's *tail* is the *pending* commits, which were written before the log had accepted them. A *lock cache* is
-//! shared memory in which a program keeps idle locks between transactions, and to *recall* such a lock is to take it
-//! back ([`super::lock_caches`]).
+//! 1. The program's lock request is an event, and its effect is `CallLeader`.
+//! 2. [`Database::call_leader`] gets the cluster-wide lock, and passes the event `Granted`.
+//! 3. The effect of that is `BeginWrite`, and [`Database::begin_write`] answers the program.
+//!
+//! With write-behind or group commit, commits are written to the WAL before the log has accepted them. They are then
+//! *pending*, and their frames are the WAL's *tail*.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -54,7 +57,7 @@ impl Database {
         event: Event,
         deferred: &mut Deferred,
     ) {
-        // The WAL is suspended while a program changes the journal mode, which ends when it releases SHARED.
+        // While a program changes the journal mode, the WAL is hidden. That ends when the program releases SHARED.
         if let Event::Unlock(request) = &event
             && state.journal_choice.is_ended_by(*request)
         {
@@ -64,7 +67,8 @@ impl Database {
         for effect in state.gate.step(&conditions, event) {
             self.carry_out(state, effect, deferred);
         }
-        // The rest brings everything up to date that follows from the gate's new state.
+        // The rest updates what depends on the gate's new state. First comes the node's list of the databases whose
+        // readers are behind the log.
         if let Some(is_lagging) = state.take_lagging_change() {
             if is_lagging {
                 self.lagging.add(self.slot, self);
@@ -72,12 +76,15 @@ impl Database {
                 self.lagging.remove(self.slot);
             }
         }
+        // Programs with this project's native library read the current transaction number from shared memory.
         state.lock_caches.share_txids(&self.store, state.gate.life);
         state.record_for_restart(&self.storage);
-        // Reads of a group commit's frames may have become answerable. While it is pending, only the log can end that.
+        // Reads of a group commit's frames wait for the log's decision, which is known once the tail is not pending.
         if !matches!(state.gate.tail, Tail::Pending { .. }) {
             self.answer_group_requests(state, deferred);
         }
+        // A COMMIT from before a restart of the daemon is ended here, if the log has decided it and nobody waits for
+        // it.
         self.settle_unless_awaited(state, deferred);
         self.state.notify_stepped();
     }
@@ -88,7 +95,7 @@ impl Database {
             Effect::BeginWrite { id } => self.begin_write(state, id, deferred),
             Effect::EndWrite { pid, committed } => {
                 deferred.checkpoint |=
-                    publish_commit(&self.storage, &self.checkpointer, state, pid, committed);
+                    end_transaction(&self.storage, &self.checkpointer, state, pid, committed);
             }
             Effect::HideChanges => deferred.task(self, Self::hide_changes),
             Effect::RemoveChanges => deferred.task(self, Self::remove_changes),
@@ -100,8 +107,9 @@ impl Database {
                      transaction will fail and can be repeated"
                 );
             }
-            // A checkpoint would gain nothing, and would have to wait for the pending commits, so that they could not
-            // overlap.
+            // An application asks for the checkpoint lock, and the daemon normally runs its own checkpoint first. That
+            // has to wait until the log has the pending commits, and would stall write-behind. So the request is
+            // refused if the checkpoint would gain nothing.
             Effect::Checkpoint { id }
                 if state.gate.tail != Tail::Empty && self.checkpointer.is_futile(&self.storage) =>
             {
@@ -116,8 +124,11 @@ impl Database {
             }
             Effect::UndoTail => deferred.task(self, Self::undo_tail),
             Effect::Apply => deferred.apply = true,
+            // The gate "converts" a new database to WAL mode.
             Effect::Convert => deferred.task(self, Self::switch_to_wal),
             Effect::CallLeader { ticket } => {
+                // A ticket identifies one request for the cluster-wide lock. `conditions` reads both values for later
+                // steps.
                 self.shared.tickets.fetch_max(ticket.number + 1, Ordering::Relaxed);
                 self.shared.other_nodes.store(self.shared.group.others().len(), Ordering::Relaxed);
                 self.shared.runtime.spawn(Arc::clone(self).call_leader(ticket));
@@ -127,6 +138,7 @@ impl Database {
             }
             Effect::After { time, event } => self.after(time, |database| database.step(event)),
             Effect::WhenApplied { index } => self.step_when_applied(index),
+            // A lock has become free, or an entry has been applied.
             Effect::Changed => {
                 self.note_use(state);
                 self.state.notify_applied();
@@ -152,10 +164,12 @@ impl Database {
                 return deferred.answer(reply, Ok(()));
             }
             Answer::Busy => libc::EAGAIN,
+            // Another local program holds the write lock, or is next in line for it.
             Answer::Taken => {
                 state.holders.warn_if_held_long(&self.storage, &state.gate, request.pid);
                 libc::EAGAIN
             }
+            // The write lock did not become available within `lock_wait`.
             Answer::NotInTime => {
                 state.holders.warn_if_held_long(&self.storage, &state.gate, request.pid);
                 count(&self.shared.counters.locks_busy);
@@ -186,28 +200,33 @@ impl Database {
     /// Begins to track the transaction of the program that the gate has given the write lock, and answers its request.
     fn begin_write(self: &Arc<Self>, state: &mut State, id: RequestId, deferred: &mut Deferred) {
         let Some((request, reply)) = state.requests.take(id) else { return };
-        // A restart of the daemon may have begun while the request waited for the cluster's lock. The next one answers
-        // it.
+        // The daemon may have begun to restart while the request waited for the cluster's lock. A transaction with a
+        // rollback journal must not begin then. Its request stays unanswered, and the kernel sends it to the next
+        // daemon.
         if self.shared.admission.leaves(request) {
             self.step_locked(state, Event::WriteFailed(request), deferred);
             return self.shared.admission.leave(reply);
         }
+        // A fenced handle belongs to an earlier run of its application, and must not commit.
         self.is_writer_fenced.store(state.handles.is_fenced(request), Ordering::SeqCst);
         let file = state.gate.hold.as_ref().map_or(request.file, |hold| hold.file);
+        // With `locking_mode=EXCLUSIVE`, a program may keep the wal-index in its own memory.
         let has_own_index = state.gate.locks().has_own_index(request.owner);
         let has_group = self.group_tail().is_some();
-        let begun = OpenTransaction::begin(&self.storage, file, has_own_index).and_then(|begun| {
+        let begin = || {
+            let transaction = OpenTransaction::begin(&self.storage, file, has_own_index)?;
             if file == LockFile::Shm {
-                let announced = self.store.wal().begin_writer(has_group);
-                announced.map_err(|error| self.storage.log().errno(&error))?;
+                // This sets the flags in the wal-index that tell the writer whether a group commit is pending.
+                let flagged = self.store.wal().begin_writer(has_group);
+                flagged.map_err(|error| self.storage.log().errno(&error))?;
             }
-            Ok(begun)
-        });
-        match begun {
+            Ok(transaction)
+        };
+        match begin() {
             Ok(transaction) => {
                 state.transaction = Some(transaction);
                 count(&self.shared.counters.locks_granted);
-                self.offer_write_lock(state);
+                self.allow_caching_write_lock(state);
                 deferred.answer(reply, Ok(()));
             }
             Err(errno) => {
@@ -220,11 +239,13 @@ impl Database {
 
     /// Answers a granted SHARED lock on the database file.
     ///
-    /// In WAL mode, a process must not read until it has proven that it sees the database's directory, or it might use
-    /// a WAL of its own. The mount normally refuses it the file's attributes. But it cannot tell which of those
-    /// requests come from a process in another PID namespace, whose id is 0. For such a process, the kernel drops the
-    /// first page before this answer, and the read of that page is refused instead. The drop must not happen on a FUSE
-    /// worker, or the kernel and the worker wait for each other.
+    /// A process may see the database file without its directory, as when only the file is bound into a container. In
+    /// WAL mode, it would then use a WAL outside the mount. So a process is *unproven*, and must not read, until it has
+    /// looked into the directory on the mount.
+    ///
+    /// The mount normally stops an unproven process by refusing it the file's attributes. That does not work for a
+    /// process in another PID namespace, whose requests all have the pid 0. For such a process, the first page is
+    /// dropped from the kernel's cache before this answer, so that its next read reaches the daemon and can be refused.
     fn answer_reader(
         self: &Arc<Self>,
         state: &mut State,
@@ -233,19 +254,24 @@ impl Database {
         deferred: &mut Deferred,
     ) {
         if !self.is_wal() {
+            // With a rollback journal, no proof is needed.
             state.handles.note_evidence(request.handle, Evidence::ReadsWithJournal);
         }
-        if state.handles.unproven_reader(state.gate.locks(), request.handle) != Some(0) {
+        let unproven_pid = state.handles.unproven_reader(state.gate.locks(), request.handle);
+        if unproven_pid != Some(0) {
             return deferred.answer(reply, Ok(()));
         }
+        // This must not run on a FUSE worker, or the kernel and the worker would wait for each other.
         deferred.task(self, move |database| {
+            // Invalidating the first byte drops the first page.
             database.storage.kernel_cache().invalidate(0, 1);
             reply(Ok(()));
         });
     }
 
-    /// Hides the changes of a writer with a rollback journal that has unlocked or died while the outcome of its COMMIT
-    /// is open, so that nobody reads them. If the transaction is committed after all, it is applied from the log.
+    /// Drops the changed pages of a writer with a rollback journal that has unlocked or died before the log decided its
+    /// COMMIT, so that readers can go on. Unlike after [`Self::remove_changes`], writers still wait for that decision.
+    /// If the transaction is committed after all, it is applied from the log.
     fn hide_changes(self: &Arc<Self>) {
         if self.state.lock().gate.has_hidden_changes() {
             self.storage.drop_uncommitted();
@@ -253,7 +279,8 @@ impl Database {
         }
     }
 
-    /// Removes the changes of a writer that was killed, was refused, or did not finish its rollback.
+    /// Drops the changed pages and ends the transaction of a writer with a rollback journal that was killed, was
+    /// refused, or did not finish its rollback.
     fn remove_changes(self: &Arc<Self>) {
         self.storage.drop_uncommitted();
         self.with_state(|state, deferred| {
@@ -267,13 +294,14 @@ impl Database {
         let request =
             LockRequest::unlock(handle, owner, file, ByteRange { start: 0, end: u64::MAX });
         self.with_state(|state, deferred| {
+            // The owner's cached locks (see `recall`) are released first.
             self.update_hold_for(state, request, deferred);
             self.recall(state, lock_caches::affected_by(request), deferred);
             self.step_locked(state, Event::Unlock(request), deferred);
         });
     }
 
-    /// Removes the lock caches for which `ends` is true, and recalls their locks.
+    /// Removes the lock caches for which `ends` is true, and recalls their locks (see [`Self::recall`]).
     pub(super) fn end_lock_caches(self: &Arc<Self>, ends: impl Fn(&LockCache) -> bool) {
         self.with_state(|state, deferred| {
             if state.lock_caches.of_writer(&state.gate).is_some_and(&ends) {
@@ -292,14 +320,16 @@ impl Database {
         });
     }
 
-    /// Recalls the cached locks that `bytes` names for each owner.
+    /// Takes back ("recalls") cached read locks. A *lock cache* is shared memory in which a program keeps its locks
+    /// between transactions, without unlocking ([`super::lock_caches`]). `bytes_of` maps each lock owner to the bytes
+    /// of the wal-index that are to be recalled from it.
     pub(super) fn recall(
         self: &Arc<Self>,
         state: &mut State,
-        bytes: impl Fn(Owner) -> Option<ByteRange>,
+        bytes_of: impl Fn(Owner) -> Option<ByteRange>,
         deferred: &mut Deferred,
     ) {
-        for (bytes, cache) in state.lock_caches.select(bytes) {
+        for (bytes, cache) in state.lock_caches.select(bytes_of) {
             self.recall_from(state, &cache, bytes, deferred);
         }
     }
@@ -313,9 +343,12 @@ impl Database {
         deferred: &mut Deferred,
     ) {
         for byte in bytes.start..=bytes.end {
-            let Some(lock) = lock_caches::lock_of(cache, byte).filter(|lock| lock.recall()) else {
+            let Some(lock) = lock_caches::read_lock_at(cache, byte) else { continue };
+            // If the program is using the lock, the recall makes it send its next unlock to the daemon.
+            let was_idle = lock.recall();
+            if !was_idle {
                 continue;
-            };
+            }
             let range = ByteRange { start: byte, end: byte };
             let unlock =
                 LockRequest::unlock(Handle(cache.handle), Owner(cache.owner), LockFile::Shm, range);
@@ -327,37 +360,41 @@ impl Database {
     /// Asks the current leader once for the cluster's write lock, and tells the gate the result.
     async fn call_leader(self: Arc<Self>, ticket: Ticket) {
         let mut leadership = self.shared.group.leadership();
-        let now = *leadership.borrow_and_update();
+        let current = *leadership.borrow_and_update();
         let calls = LeaderCalls::new(&self.shared, &self.name);
-        let answer = match now.leader {
+        let answer = match current.leader {
             Some(leader) => {
-                // If the previous leader never answered, the new one is told first, so that it reserves the lock for a
-                // program on that node, which may still hold it.
-                let silent = self.state.lock().unresponsive_leader.other_than(leader);
-                if let Some(silent) = silent
-                    && !calls.report_unresponsive_leader(now.term, leader, silent).await
+                // If the previous leader never answered, its daemon may be restarting while a program on its node holds
+                // the lock. The new leader is told first, so that it reserves the lock for that node.
+                let silent_leader = self.state.lock().unresponsive_leader.other_than(leader);
+                if let Some(silent_leader) = silent_leader
+                    && !calls.report_unresponsive_leader(current.term, leader, silent_leader).await
                 {
+                    // The new leader is not ready yet.
                     LockAnswer::NotLeader
                 } else {
-                    calls.request_lock(&mut leadership, now.term, leader, ticket).await
+                    calls.request_lock(&mut leadership, current.term, leader, ticket).await
                 }
             }
             None => LockAnswer::NotLeader,
         };
-        self.state.lock().unresponsive_leader.note_answer(now.leader, answer);
+        self.state.lock().unresponsive_leader.note_answer(current.leader, answer);
         match answer {
             LockAnswer::Granted { index } => {
-                return self.step(Event::Granted { ticket, term: now.term, index });
+                return self.step(Event::Granted { ticket, term: current.term, index });
             }
-            LockAnswer::Waiting => self.refresh_lock_holder(now),
+            LockAnswer::Waiting => self.refresh_lock_holder(current),
             LockAnswer::NotLeader => {
+                // Pause until the leader changes, but only briefly.
                 let _either = tokio::time::timeout(LEADER_RETRY_DELAY, leadership.changed()).await;
             }
         }
+        // The gate calls again if it still wants the lock.
         self.step(Event::NotGranted { ticket });
     }
 
-    /// Tells the gate when this node's log has applied the entry of this index.
+    /// Tells the gate when this node has applied the log up to `index`. It gives up silently after `lock_wait`, because
+    /// the lock request that waits for this has timed out by then.
     fn step_when_applied(self: &Arc<Self>, index: u64) {
         let database = Arc::clone(self);
         let mut applied = self.shared.applied.subscribe();
@@ -365,8 +402,8 @@ impl Database {
             let reached = applied.wait_for(|entry| entry.index >= index);
             let reached =
                 tokio::time::timeout(database.shared.settings.current().lock_wait, reached);
-            // The result has a read lock of `applied`. The step takes that lock again, and would deadlock with a writer
-            // on another thread, so the result is consumed first.
+            // The result of `wait_for` holds a read lock of the channel. `step` reads the channel again, and would
+            // deadlock with a waiting sender on another thread. So the result is consumed before the step.
             if reached.await.is_ok_and(|reached| reached.is_ok()) {
                 database.step(Event::LogApplied);
             }
@@ -374,13 +411,13 @@ impl Database {
     }
 
     /// Finds out in the background which program on which other node holds the lock.
-    fn refresh_lock_holder(self: &Arc<Self>, now: Leadership) {
-        let Some(leader) = now.leader else { return };
+    fn refresh_lock_holder(self: &Arc<Self>, leadership: Leadership) {
+        let Some(leader) = leadership.leader else { return };
         let database = Arc::clone(self);
         self.shared.runtime.spawn(async move {
-            let found =
+            let answer =
                 LeaderCalls::new(&database.shared, &database.name).ask_lock_holder(leader).await;
-            let holder = found.map(|(node, program)| LockHolder::from_program(node, program));
+            let holder = answer.map(|(node, program)| LockHolder::from_program(node, program));
             database.state.lock().holders.set_remote(holder);
         });
     }
@@ -400,18 +437,19 @@ fn conditions(storage: &Storage, state: &State) -> Conditions {
             || shared.admission.is_closed()
             || !shared.is_granted(storage.name()),
         applied: shared.applied.borrow().index,
-        has_uncommitted_changes: state.has_leftovers(storage),
+        has_uncommitted_changes: state.has_uncommitted_journal_changes(storage),
         ticket,
         lock_wait: shared.settings.current().lock_wait,
+        // How long this node may keep the cluster-wide lock while other nodes wait for it.
         turn: turn(shared.other_nodes.load(Ordering::Relaxed)),
     }
 }
 
-/// Ends a transaction in WAL mode when its write lock is released, and returns whether a checkpoint is due.
+/// Ends the open transaction when its write lock is released, and returns whether a checkpoint is due.
 ///
-/// If the writer was killed before it updated the wal-index, the daemon does that here. Otherwise the committed
-/// transaction would stay invisible, and the next writer would overwrite it.
-pub fn publish_commit(
+/// In WAL mode, it also *publishes* the commit, that is, enters it into the wal-index, unless the writer has done that.
+/// A writer may have been killed first. Its commit would then stay invisible, and the next writer would overwrite it.
+pub fn end_transaction(
     storage: &Storage,
     checkpointer: &Checkpointer,
     state: &mut State,
@@ -438,6 +476,7 @@ pub fn publish_commit(
         return false;
     }
     let is_checkpoint_due = checkpointer.is_due(storage);
+    // This sets a read mark for the new end of the WAL, which saves the next reader two lock requests.
     state.lock_caches.offer_read_mark(storage, state.gate.locks(), None);
     is_checkpoint_due
 }

@@ -5,8 +5,14 @@
 //! mode, and checks the pages that are read against their checksums. Nothing here knows about locks: the caller has
 //! checked that an operation is allowed.
 //!
-//! The database file on disk has only committed pages. A transaction with a rollback journal writes to the *overlay*, a
-//! layer in the daemon through which the file is read.
+//! A read of the database file can differ from the file on disk in three ways ([`Storage::read_database`]):
+//!
+//! - The file on disk has only committed pages. A transaction with a rollback journal writes to the *overlay*, a layer
+//!   in the daemon through which the file is read.
+//! - While no program holds a lock, the WAL's frames may be laid over the file, so that `cp` of that file alone gets
+//!   all transactions. Those are the *shown frames*.
+//! - The journal mode is a choice of each node. If this node uses a rollback journal although the replicated header
+//!   says WAL, programs get an adjusted header.
 
 use std::fs::File;
 use std::io;
@@ -37,11 +43,14 @@ pub struct Storage {
     name: DatabaseName,
     store: Arc<store::Database>,
     shared: Arc<Shared>,
+    /// Logs errors, and turns them into errnos.
     log: ErrorLog,
+    /// The time of the last commit.
     last_commit: LastCommit,
     /// Invalidates the kernel's page cache of the database file.
     cache: RwLock<Arc<dyn KernelCache>>,
-    /// The daemon must not switch the database to WAL mode, as far as its last commit on this node has shown.
+    /// The daemon switches new databases to WAL mode, but must not do so with this one. See
+    /// [`Self::note_journal_commit`] and [`Self::check_reserved_bytes`] for the two reasons.
     keeps_journal: AtomicBool,
 }
 
@@ -78,7 +87,7 @@ impl Storage {
         &self.last_commit
     }
 
-    /// The journal mode that programs on this node find.
+    /// The journal mode that programs on this node find. It is WAL exactly if the mount has a `-wal` file.
     pub(super) fn mode(&self) -> JournalMode {
         if self.store.journal_choice().is_wal_shown() {
             JournalMode::Wal
@@ -91,21 +100,24 @@ impl Storage {
         self.mode() == JournalMode::Wal
     }
 
-    /// Shows or hides the WAL to match the journal mode. Call it after the first page was changed in place.
+    /// Makes the mount's `-wal` file appear or disappear to match the journal mode. Call it when the header or this
+    /// node's choice of the mode may have changed.
+    // RENAME mode_may_have_changed -> refresh_journal_mode
     pub(super) fn mode_may_have_changed(&self) -> Result<(), store::StoreError> {
         self.store.journal_choice().show_wal(self.store.journal_mode()? == JournalMode::Wal);
         Ok(())
     }
 
-    /// The journal mode for the *gate*, the state machine that has the database's locks. `New` is a database with a
-    /// rollback journal that the daemon will switch to WAL mode when nobody uses it.
+    /// The journal mode for the *gate*, the state machine that has the database's locks. The gate has two more modes:
+    /// `Empty` before the first commit, and `New` for a database with a rollback journal that the daemon will switch to
+    /// WAL mode when nobody uses it. The arms before `New` are the exceptions to that switch.
     pub(super) fn gate_mode(&self) -> Mode {
         match self.mode() {
             JournalMode::Wal => Mode::Wal,
             JournalMode::Rollback if self.store.pages() == 0 => Mode::Empty,
-            // Programs have chosen the rollback journal.
+            // The header says WAL, and programs on this node have chosen the rollback journal.
             JournalMode::Rollback if self.store.journal_choice().is_wal_unused() => Mode::Rollback,
-            // The database was copied in as a file, and reading a file must not change its bytes.
+            // The database was copied in as a file and only read since. Reading a file must not change its bytes.
             JournalMode::Rollback
                 if self.last_commit.get(&self.store).is_some_and(|time| time.is_copy) =>
             {
@@ -117,28 +129,29 @@ impl Storage {
         }
     }
 
-    /// Records whether the last commit has left its journal in place, as the modes TRUNCATE and PERSIST do. The daemon
-    /// does not switch such a database to WAL mode. Each connection of its program would have to leave WAL mode again,
-    /// which fails while another one is open.
+    /// Records whether the last commit has left its journal file in place, as the modes TRUNCATE and PERSIST do. The
+    /// daemon does not switch such a database to WAL mode. Its program sets that mode in each connection, and would
+    /// have to leave WAL mode for it, which fails while another connection is open.
     pub(super) fn note_journal_commit(&self, keeps_journal: bool) {
         self.keeps_journal.store(keeps_journal, Ordering::Relaxed);
     }
 
     /// Returns whether an extension keeps bytes at the end of each page, such as a checksum (SQLite file format,
-    /// 1.3.4), and records the result. A change by the daemon would invalidate those bytes, so only its programs switch
-    /// such a database to WAL mode.
+    /// 1.3.4), and sets `keeps_journal` to the result. The daemon must not switch such a database to WAL mode, because
+    /// its change of page 1 would invalidate those bytes.
     pub(super) fn check_reserved_bytes(&self) -> bool {
         let header = self.store.handles().header().ok().flatten();
-        let is_sealed = header.is_some_and(|header| header.reserved > 0);
-        self.keeps_journal.store(is_sealed, Ordering::Relaxed);
-        is_sealed
+        let has_reserved_bytes = header.is_some_and(|header| header.reserved > 0);
+        self.keeps_journal.store(has_reserved_bytes, Ordering::Relaxed);
+        has_reserved_bytes
     }
 
     /// Whether the WAL has transactions that the database file lacks.
     pub(super) fn has_frames(&self) -> bool {
-        let is_copied =
+        let is_checkpointed =
             || self.store.wal().backfill().is_ok_and(|(frames, backfilled)| frames <= backfilled);
-        self.is_wal() && !self.store.handles().has_closed_files() && !is_copied()
+        // The store closes the files of an unused database only when the WAL is empty.
+        self.is_wal() && !self.store.handles().has_closed_files() && !is_checkpointed()
     }
 
     /// The page size and the number of pages of the committed database.
@@ -177,21 +190,22 @@ impl Storage {
         Ok(bytes)
     }
 
+    /// Reads the database file as programs see it into the buffer `bytes`, and returns the part that was filled.
     fn read_database(&self, offset: u64, mut bytes: Vec<u8>) -> Result<Vec<u8>, Errno> {
         let len = bytes.len() as u32;
         let files = self.files()?;
-        // While no program holds a lock, the WAL's frames may be laid over the file, so that a plain copy of it is
-        // complete. A checkpoint must not take a frame away between the two reads.
-        let shown = files.shown_frames();
+        // This is a lock guard. It keeps a checkpoint from ending between the read of the file and that of the frames.
+        let shown_frames = files.shown_frames();
         let read = self.store.overlay().read(offset, &mut bytes);
         bytes.truncate(read.map_err(|error| self.log.errno(&error))?);
-        self.log.io(shown.cover(files.wal(), offset, len, &mut bytes))?;
-        drop(shown);
+        // Pages that have a shown frame are replaced with that frame from the WAL.
+        self.log.io(shown_frames.cover(files.wal(), offset, len, &mut bytes))?;
+        drop(shown_frames);
         self.check_for_corruption(offset, &bytes)?;
         if self.mode() == JournalMode::Rollback {
-            // This node may use a journal although the stored header says WAL, so its programs get an adjusted header.
-            let shown = self.store.journal_choice().patch_header(offset, &mut bytes);
-            shown.map_err(|error| self.log.errno(&error))?;
+            // This changes the header only if it says WAL, and this node has left that mode.
+            let patched = self.store.journal_choice().patch_header(offset, &mut bytes);
+            patched.map_err(|error| self.log.errno(&error))?;
         }
         Ok(bytes)
     }
@@ -238,9 +252,10 @@ impl Storage {
         let file_len = |file: &File| self.log.io(file.metadata().map(|metadata| metadata.len()));
         match kind {
             FileKind::Database => {
-                let shown_bytes = self.store.handles().shown_len();
+                // The shown frames may add pages to the file.
+                let len_with_frames = self.store.handles().shown_len();
                 let stored = self.store.overlay().size().map_err(|error| self.log.errno(&error));
-                Ok(stored?.max(shown_bytes))
+                Ok(stored?.max(len_with_frames))
             }
             FileKind::Wal => self.store.handles().wal_len().map_err(|error| self.log.errno(&error)),
             FileKind::Shm => self.store.handles().shm_len().map_err(|error| self.log.errno(&error)),
@@ -263,7 +278,8 @@ impl Storage {
         self.journal_file().is_some()
     }
 
-    /// Whether there is a journal with a header that SQLite would play back.
+    /// Whether the journal is *hot*, so that SQLite would play it back. Like SQLite, this takes any first byte but 0
+    /// for that.
     pub(super) fn journal_is_hot(&self) -> bool {
         self.read_bytes(FileKind::Journal, 0, 8)
             .is_ok_and(|head| head.first().is_some_and(|byte| *byte != 0))
@@ -273,6 +289,7 @@ impl Storage {
     /// commits. Never call it on a FUSE worker, or the kernel and the worker wait for each other.
     pub(super) fn drop_uncommitted(&self) {
         self.store.overlay().discard();
+        // Offset 0 with length 0 stands for the whole file.
         self.kernel_cache().invalidate(0, 0);
         if let Err(error) = self.store.rollback_journal().remove() {
             self.log.failed("removing a dead writer's journal", &error);
@@ -282,6 +299,8 @@ impl Storage {
     /// Checks bytes that were read from the database file. `EUCLEAN` means that the read should be retried, because a
     /// page is being repaired or has just changed. `EIO` means that a page cannot be repaired at present.
     fn check_for_corruption(&self, offset: u64, bytes: &[u8]) -> Result<(), Errno> {
+        // A wrong checksum is only a suspicion, because a transaction may be changing the page. `is_corrupt` reads it
+        // again.
         let Some(pgno) = self.store.scrubber().find_suspect_page(offset, bytes) else {
             return Ok(());
         };
@@ -292,10 +311,12 @@ impl Storage {
             // A writer prevents the check, so that writer has changed the page.
             Err(_) => return Ok(()),
         }
-        Err(Errno(if self.report_corrupt_page(pgno) { libc::EUCLEAN } else { libc::EIO }))
+        let is_repairing = self.report_corrupt_page(pgno);
+        Err(Errno(if is_repairing { libc::EUCLEAN } else { libc::EIO }))
     }
 
-    /// Queues a corrupt page for repair. Returns false if a repair has failed recently.
+    /// Queues a corrupt page to be fetched from another node. Returns whether a repair is under way, which it is not if
+    /// one has failed recently.
     pub(crate) fn report_corrupt_page(&self, pgno: u32) -> bool {
         let incarnation = self.store.incarnation().unwrap_or_default();
         let reported = self.shared.corrupt.add((self.name.clone(), incarnation, pgno));

@@ -4,8 +4,10 @@
 //! result of a sync as that of its COMMIT, so a sync is a place where a COMMIT can wait or fail.
 //!
 //! That matters with write-behind, where a commit is *pending*: it is written to the WAL before the log has accepted or
-//! refused it, which is the *verdict*. The frames of the pending commits are the *tail* of the WAL. The `hold` of the
-//! *gate*, the state machine with the database's locks, describes the holder of the write lock.
+//! refused it, which is the *verdict*. The frames of the pending commits are the *tail* of the WAL. A group commit also
+//! makes a tail, but its writers wait for the verdict by other means, after they have unlocked.
+//!
+//! `state.gate` is the state machine with the database's locks, and its `hold` describes the holder of the write lock.
 //!
 //! # Rules
 //! - **A sync of the WAL waits for the verdict** on the writer's commit, and fails if that is refused. Without this, a
@@ -24,6 +26,10 @@ use crate::file_api::{Errno, Handle, Reply};
 use litefs_py_logic::capture::JournalEvent;
 use litefs_py_logic::gate::{Event, Phase, Tail};
 
+/// Stands for a caller that is not known, or that is outside the daemon's PID namespace. The daemon cannot notice that
+/// such a process is killed, so it must not wait without a timeout.
+const UNKNOWN_PID: u32 = 0;
+
 /// Handles a sync of the WAL. With `synchronous=FULL`, SQLite syncs before it makes the transaction visible
 /// (`walFrames`, wal.c). So a pending COMMIT that waits here is as safe as any other.
 pub fn wal_sync(database: &Arc<Database>, handle: Handle, reply: Reply<()>) {
@@ -31,24 +37,29 @@ pub fn wal_sync(database: &Arc<Database>, handle: Handle, reply: Reply<()>) {
         if let Err(errno) = check_recognised(&database.storage, state, handle) {
             return deferred.answer(reply, Err(errno));
         }
-        // No COMMIT of a group commit has returned yet, so a sync has nothing to wait for.
+        // In a group commit, each COMMIT waits for its verdict later, so the sync need not.
         if database.group_tail().is_some() {
             return deferred.answer(reply, Ok(()));
         }
-        // The sync may also come from another connection, which is about to checkpoint.
-        let is_writer = |it: &OpenTransaction| it.wal_handle.is_none_or(|own| own == handle);
-        let writer = state.gate.hold.filter(|hold| {
-            hold.has_pending_commit() && state.transaction.as_ref().is_some_and(is_writer)
+        // The sync comes either from the writer of a pending commit, or from another connection that is about to
+        // checkpoint. The writer is recognised by the handle through which it has written the WAL.
+        let uses_this_handle = |transaction: &OpenTransaction| {
+            transaction.wal_handle.is_none_or(|wal_handle| wal_handle == handle)
+        };
+        let syncing_writer = state.gate.hold.filter(|hold| {
+            hold.has_pending_commit() && state.transaction.as_ref().is_some_and(uses_this_handle)
         });
-        if writer.is_some() && !state.gate.tail.is_refused() {
+        if syncing_writer.is_some() && !state.gate.tail.is_refused() {
+            // The gate then keeps the write lock until the verdict, even if the writer dies.
             database.step_locked(state, Event::WriterSyncs, deferred);
         }
-        wait_for_tail(database, state, writer.map_or(0, |hold| hold.pid), reply, deferred);
+        let pid = syncing_writer.map_or(UNKNOWN_PID, |hold| hold.pid);
+        wait_for_tail(database, state, pid, reply, deferred);
     });
 }
 
-/// Answers when the pending commits of write-behind are committed, or with `EIO` if they are refused or the wait is cut
-/// short. `pid` is the caller, or 0 if the daemon cannot see whether the caller is killed.
+/// Answers when the pending commits of write-behind are committed. It answers `EIO` if they are refused, if a timeout
+/// passes, or if the calling process `pid` is killed.
 fn wait_for_tail(
     database: &Arc<Database>,
     state: &State,
@@ -60,6 +71,7 @@ fn wait_for_tail(
         return deferred.answer(reply, Ok(()));
     }
     let shared = &database.shared;
+    // This sends the pending commits at once. It returns `None` if none waits any more, although the WAL has a tail.
     let committed = shared.pending.commit_before(database.name.as_str().as_bytes());
     let committed = match committed {
         Some(committed) if !state.gate.tail.is_refused() => committed,
@@ -67,7 +79,7 @@ fn wait_for_tail(
     };
     let settings = shared.settings.current();
     let limit = match pid {
-        0 => WaitLimit::after(settings.stall_timeout()),
+        UNKNOWN_PID => WaitLimit::after(settings.stall_timeout()),
         pid => database.wait_limit(pid, settings.commit_timeout),
     };
     let database = Arc::clone(database);
@@ -92,7 +104,8 @@ fn wait_for_tail(
 /// Fails if the writer has put a commit into the WAL that the daemon did not recognise as one, and so never replicated.
 /// SQLite syncs before it updates the wal-index (`walFrames`, wal.c), so its COMMIT then fails and nobody sees it.
 fn check_recognised(storage: &Storage, state: &mut State, handle: Handle) -> Result<(), Errno> {
-    // Another connection syncs for its checkpoint at any moment, also in the middle of the writer's frame.
+    // Only the writer's own sync is checked. Another connection may sync for its checkpoint at any moment, even while
+    // the writer's frame is half written.
     let Some(OpenTransaction { tracker: WriteTracker::Wal(capture), .. }) =
         state.transaction.as_ref().filter(|transaction| transaction.wal_handle == Some(handle))
     else {
@@ -102,7 +115,8 @@ fn check_recognised(storage: &Storage, state: &mut State, handle: Handle) -> Res
         return Ok(());
     };
     let files = storage.files()?;
-    if capture.has_unrecognised_commit(&Wal(files.wal())).is_ok_and(|has_one| !has_one) {
+    // A WAL that cannot be read is treated like an unrecognised commit.
+    if matches!(capture.has_unrecognised_commit(&Wal(files.wal())), Ok(false)) {
         return Ok(());
     }
     storage.log().refuse(
@@ -111,43 +125,49 @@ fn check_recognised(storage: &Storage, state: &mut State, handle: Handle) -> Res
         "the program has written a commit that the daemon does not recognise, so its COMMIT fails; \
          please report this with the program's version of SQLite",
     );
+    // All further writes of this transaction fail.
     state.gate.doom_writer();
     Err(Errno(libc::EIO))
 }
 
 /// Handles a sync of the database file. In WAL mode, it waits for the pending commits.
 ///
-/// A COMMIT with a rollback journal waits here until a quorum answers. Otherwise it would wait in the unlink of its
-/// journal, which keeps the directory locked. The sync always succeeds then, because that unlink decides the outcome.
+/// With a rollback journal, SQLite syncs the database file and then commits by unlinking the journal. That unlink waits
+/// for the verdict, and the kernel keeps the directory locked meanwhile. So during an outage, the COMMIT waits here
+/// until a quorum answers again, where it blocks nobody else. The sync then always succeeds, because the unlink decides
+/// the outcome.
 pub fn database_sync(database: &Arc<Database>, handle: Handle, reply: Reply<()>) {
     if database.is_wal() {
         return database.with_state(|state, deferred| {
-            wait_for_tail(database, state, 0, reply, deferred);
+            wait_for_tail(database, state, UNKNOWN_PID, reply, deferred);
         });
     }
     let shared = &database.shared;
+    // There is no wait if the operator has limited the time of a COMMIT, or if a quorum has just answered.
     let may_wait =
         shared.settings.current().commit_timeout.is_none() && !shared.contact().is_fresh();
     let writer = if may_wait { committing_process(database, handle) } else { None };
     let Some(pid) = writer else { return reply(Ok(())) };
-    let limit = database.wait_limit(pid, None);
-    let waiting = Arc::clone(shared);
+    let no_timeout = None;
+    let limit = database.wait_limit(pid, no_timeout);
+    let shared_for_task = Arc::clone(shared);
     shared.runtime.spawn(async move {
         tokio::select! {
             biased;
-            () = waiting.contact().until_confirmed() => {}
+            () = shared_for_task.contact().until_confirmed() => {}
             () = limit.until_killed() => {}
         }
         reply(Ok(()));
     });
 }
 
-/// The process whose COMMIT syncs this handle. A ROLLBACK syncs too, but needs no quorum. A process that the daemon
-/// cannot see is left out, because it could not be killed during the wait.
+/// The process that syncs this handle as a part of its COMMIT with a rollback journal. It is `None` for a ROLLBACK,
+/// which syncs too but needs no quorum, and for an [unknown process](UNKNOWN_PID).
 fn committing_process(database: &Database, handle: Handle) -> Option<u32> {
     let state = database.state.lock();
-    let hold = state.gate.hold.filter(|hold| hold.handle == handle && hold.pid != 0)?;
+    let hold = state.gate.hold.filter(|hold| hold.handle == handle && hold.pid != UNKNOWN_PID)?;
     let WriteTracker::Journal(tracker) = &state.transaction.as_ref()?.tracker else { return None };
+    // This asks what the end of the journal would mean if it came now.
     let JournalEvent::CommitPoint(commit) = tracker.capture.event_at_end() else { return None };
     let commits =
         hold.phase == Phase::Writing && changes_anything(&database.store, &commit).ok()?;

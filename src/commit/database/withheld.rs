@@ -10,8 +10,10 @@
 //! Writing -> (BehindTail) -> (Building) -> Proposed -> Answered
 //!
 //! After a restart of the daemon:
-//! Inherited -> Resent or Decided -> Answered, or Proposed if the previous daemon's proposal was abandoned
+//! Inherited -> Resent or Decided -> Answered, or Proposed if the previous daemon's proposal never reached the log
 //! ```
+//!
+//! The stages in parentheses are skipped unless they are needed.
 
 use super::storage::Storage;
 use crate::file_api::{Errno, FileKind, Reply};
@@ -28,11 +30,15 @@ pub enum Withheld {
 }
 
 impl Withheld {
-    /// Takes the reply out so that it can be answered with `EINTR`, if SQLite then repeats the operation. It does so
-    /// for a write and a truncation (`seekAndWriteFd` and `robust_ftruncate`, `os_unix.c`), but not for an unlink.
+    /// Takes the reply out, so that the caller can answer `EINTR` and a killed writer can die. A reply that does
+    /// nothing is left in its place, until a live writer repeats the operation and brings a new one.
+    ///
+    /// SQLite repeats a write and a truncation (`seekAndWriteFd` and `robust_ftruncate`, `os_unix.c`). It does not
+    /// repeat an unlink, so the result is `None` for that.
     pub fn take_repeatable_answer(&mut self) -> Option<JournalAnswer> {
         match self {
             Self::WalWrite { reply, .. } => {
+                // `JournalAnswer` serves for this write too. Its length is never used, because the answer is an error.
                 Some(JournalAnswer::Written(std::mem::replace(reply, Box::new(drop)), 0))
             }
             Self::Journal { end: JournalEnd::Unlink | JournalEnd::None, .. } => None,
@@ -48,6 +54,7 @@ impl Withheld {
 pub enum JournalEnd {
     Unlink,
     Truncate(u64),
+    /// A write that zeroes the journal's header.
     Zero {
         offset: u64,
         data: Vec<u8>,
@@ -95,11 +102,12 @@ pub enum CommitStage {
     /// The commit point has not come yet.
     #[default]
     Writing,
-    /// The COMMIT waits for the verdict on earlier commits that have returned early, which are the *tail* of the WAL.
+    /// With write-behind or group commit, earlier commits are in the WAL without a verdict, as its *tail*. This COMMIT
+    /// waits for that verdict first.
     BehindTail(Withheld),
     /// A task encodes a large transaction into a file, and owns the withheld operation meanwhile.
     Building,
-    /// The transaction waits for its verdict. `change` is what it does to the database.
+    /// The transaction waits for its verdict. `change` has the position and the page checksums that it leads to.
     Proposed { withheld: Withheld, change: Preview },
     /// The previous daemon has proposed the transaction. Neither its verdict nor the kernel's repeated request has
     /// come.
@@ -140,7 +148,8 @@ impl CommitStage {
         }
     }
 
-    /// Ends the stage `Proposed`, because the application is about to get its answer.
+    /// Ends the stage `Proposed`, because the application is about to get its answer. In any other stage, it changes
+    /// nothing and returns `None`.
     pub fn take_proposed(&mut self) -> Option<(Withheld, Preview)> {
         match std::mem::replace(self, Self::Answered) {
             Self::Proposed { withheld, change } => Some((withheld, change)),

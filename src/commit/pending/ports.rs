@@ -28,7 +28,7 @@ use litefs_py_store::Preview;
 /// The transaction that one database has in a bundle.
 pub struct BundlePart {
     pub database: DatabaseName,
-    /// Which life of the database's name this is.
+    /// Tells this database from earlier and later ones of the same name.
     pub incarnation: Incarnation,
     /// The changed pages, as an LTX file.
     pub payload: Payload,
@@ -61,7 +61,8 @@ pub trait PendingDatabase: Send + Sync {
     /// Encodes the frames as one transaction. Returns `None` if the database is gone. It blocks the thread.
     fn build_part(&self, frames: &Frames) -> Option<BundlePart>;
 
-    /// Records the bundle's id before it can be committed, so that the next daemon can ask the log what became of it.
+    /// Stores the bundle's id before the log can accept it, so that a restarted daemon can ask what became of the
+    /// bundle. `tip` is the end of this database's frames in it.
     fn note_sent(&self, id: TransactionId, tip: WalTip);
 
     /// Reports that the log has accepted the part as `entry`.
@@ -74,11 +75,12 @@ pub trait PendingDatabase: Send + Sync {
     fn sync_to_disk(&self);
 }
 
-/// Records of more bytes than this are not sent as a batch, but folded at once ([`RecordStore::fold`]), so that their
-/// content passes through the log only once.
+/// Records normally pass through the log twice: in a batch, and later when they are written into the database of
+/// directories and files ([`RecordStore::fold`]). Above this size, the batch is skipped.
 pub(super) const BATCH_BYTES_MAX: usize = 256 << 10;
 
-/// A batch of records, of which the other nodes are being told so that their readers wait for it.
+/// A batch of records that is being *announced*: the other nodes are told which files it changes, so that their readers
+/// wait for the batch and see no old content.
 pub struct AnnouncedBatch {
     pub batch: Batch,
     /// This future ends when the other nodes know. They are told even if it is dropped.
@@ -94,8 +96,9 @@ pub trait RecordStore: Send + Sync {
     /// Makes a batch of all uncommitted records of this epoch, and announces it. Returns `None` if there are none.
     fn announce_batch(&self, epoch: u64) -> Option<AnnouncedBatch>;
 
-    /// Commits all records in a transaction of the internal database of directories and files, which sets those of
-    /// ended epochs aside. The future says whether that has succeeded.
+    /// Writes all records into the internal database of directories and files, in one transaction. The content of
+    /// records whose epoch has ended goes to `lost+found` instead. The future says whether the transaction has
+    /// succeeded.
     fn fold(self: Arc<Self>) -> BoxFuture<'static, bool>;
 
     /// Syncs the records to this node's disk, so that they survive a power loss. It blocks the thread.
@@ -115,7 +118,8 @@ pub struct NodeContext {
     pub applications: watch::Receiver<Arc<Applications>>,
     /// The records that this node has made, which a COMMIT must not overtake.
     pub record_store: OnceLock<Weak<dyn RecordStore>>,
-    /// The open files of this node, whose writes an application's answer to a client must not overtake.
+    /// The *drafts*: what has been written to open files, and only this node has so far. The application's response to
+    /// a client must not overtake those writes.
     pub draft_source: OnceLock<Weak<dyn DraftSource>>,
 }
 
@@ -131,7 +135,8 @@ impl NodeContext {
 
     /// The directory of the application that has the grant of this epoch.
     pub fn directory_of(&self, epoch: u64) -> Option<String> {
-        self.applications.borrow().in_epoch(epoch).map(|it| it.options.directory.clone())
+        let applications = self.applications.borrow();
+        applications.in_epoch(epoch).map(|application| application.options.directory.clone())
     }
 
     /// Whether the applied log has a grant of this epoch.
@@ -139,8 +144,9 @@ impl NodeContext {
         self.applications.borrow().in_epoch(epoch).is_some()
     }
 
-    /// Whether the epoch is over. An epoch is the log index of its grant, so that is the case if the applied log has
-    /// reached that index, and has no such grant.
+    /// Whether the epoch is over. An epoch's number is the index of the log entry that granted it. So a missing grant
+    /// means that the epoch has ended only if this node has applied that entry, and otherwise that the grant is still
+    /// to come.
     pub fn has_ended(&self, epoch: u64) -> bool {
         let applied = self.applied.borrow().index;
         applied >= epoch && !self.is_granted(epoch)

@@ -52,16 +52,16 @@ impl<'a> DivergedData<'a> {
         id: &str,
         database: Option<&DatabaseName>,
     ) -> Result<Export, TransferError> {
-        let kept = self.find_group(id)?;
-        let is_wanted = |one: &&AsideDatabase| database.is_none() || name_of(one) == database;
-        let mut wanted = kept.databases.iter().filter(is_wanted);
-        let found = wanted.next();
-        let more = wanted.next();
-        match (found, more) {
-            (Some(one), None) => {
-                let opened = one.open();
+        let group = self.find_group(id)?;
+        let is_wanted =
+            |candidate: &&AsideDatabase| database.is_none() || name_of(candidate) == database;
+        let mut wanted = group.databases.iter().filter(is_wanted);
+        let first = wanted.next();
+        let second = wanted.next();
+        match (first, second) {
+            (Some(only), None) => {
                 let (bytes, file) =
-                    opened.map_err(|e| TransferError::Unavailable(e.to_string()))?;
+                    only.open().map_err(|error| TransferError::Unavailable(error.to_string()))?;
                 Ok(Export { position: None, bytes, file })
             }
             (None, _) => Err(TransferError::Missing(format!("{id} holds no such database"))),
@@ -77,18 +77,17 @@ impl<'a> DivergedData<'a> {
     /// # Errors
     /// There is none of that name, or it cannot be removed.
     pub fn remove(self, id: &str) -> Result<Diverged, TransferError> {
-        let kept = self.find_group(id)?;
-        self.store.drop_aside_group(&kept).map_err(|error| store_error(&error))?;
+        let group = self.find_group(id)?;
+        self.store.drop_aside_group(&group).map_err(|error| store_error(&error))?;
         tracing::warn!(id, "what was set aside has been deleted on request");
-        Ok(describe(&kept))
+        Ok(describe(&group))
     }
 
     /// Finds a group by its complete id. A prefix does not match.
     fn find_group(self, id: &str) -> Result<AsideGroup, TransferError> {
-        let mut all = self.store.aside_groups().map_err(|error| store_error(&error))?;
-        let at = all.iter().position(|kept| kept.id == id);
+        let groups = self.store.aside_groups().map_err(|error| store_error(&error))?;
         let missing = || TransferError::Missing(format!("nothing called {id} was set aside here"));
-        Ok(all.swap_remove(at.ok_or_else(missing)?))
+        groups.into_iter().find(|group| group.id == id).ok_or_else(missing)
     }
 }
 
@@ -98,28 +97,29 @@ fn store_error(error: &StoreError) -> TransferError {
 
 /// The name of a database that was set aside, or `None` if its metadata is missing.
 fn name_of(database: &AsideDatabase) -> Option<&DatabaseName> {
-    database.metadata.as_ref().map(|record| &record.name)
+    database.metadata.as_ref().map(|metadata| &metadata.name)
 }
 
 /// Converts a group into the API's type.
-fn describe(kept: &AsideGroup) -> Diverged {
-    let database = |one: &AsideDatabase| DivergedDatabase {
-        name: name_of(one).cloned(),
-        position: one.metadata.as_ref().map(|record| record.position.to_string()),
-        bytes: one.bytes,
+fn describe(group: &AsideGroup) -> Diverged {
+    let describe_database = |database: &AsideDatabase| DivergedDatabase {
+        name: name_of(database).cloned(),
+        position: database.metadata.as_ref().map(|metadata| metadata.position.to_string()),
+        bytes: database.bytes,
     };
     Diverged {
-        id: kept.id.clone(),
-        set_aside: kept.since,
-        why: kept.why.clone(),
-        bytes: kept.bytes,
-        block_bytes: kept.block_bytes,
-        databases: kept.databases.iter().map(database).collect(),
+        id: group.id.clone(),
+        set_aside: group.since,
+        why: group.why.clone(),
+        bytes: group.bytes,
+        block_bytes: group.block_bytes,
+        databases: group.databases.iter().map(describe_database).collect(),
     }
 }
 
 /// Sets a database aside to make room for a snapshot, in such a way that it can be taken back if the snapshot is
 /// interrupted. A *lost* database, which only waits to be fetched from another node, has no data and is just removed.
+// RENAME give_way -> make_room_for_snapshot
 pub fn give_way(catalog: &Catalog, database: &Arc<Database>) -> Result<(), StoreError> {
     if database.state().is_lost() {
         catalog.remove(&database.name);
@@ -133,13 +133,16 @@ pub fn give_way(catalog: &Catalog, database: &Arc<Database>) -> Result<(), Store
     Ok(())
 }
 
-/// Stops serving a database, which frees its name, and sets its files aside.
+/// Withdraws a database from the catalog, so that it is no longer served and its name is free, and sets its files
+/// aside.
+// RENAME put_aside -> withdraw_and_set_aside
 pub fn put_aside(catalog: &Catalog, database: &Arc<Database>, why: &str) -> Result<(), StoreError> {
     catalog.withdraw(&database.name);
     keep_aside(catalog, database, why)
 }
 
-/// Sets aside the files of a database that is no longer served.
+/// Sets aside the files of a database that is no longer served. `why` is shown to the operator.
+// RENAME keep_aside -> set_files_aside
 pub fn keep_aside(catalog: &Catalog, database: &Database, why: &str) -> Result<(), StoreError> {
     let aside = catalog.store().set_aside(database.store(), SystemTime::now(), why)?;
     report(catalog, database, &aside, why);
@@ -147,6 +150,7 @@ pub fn keep_aside(catalog: &Catalog, database: &Database, why: &str) -> Result<(
     Ok(())
 }
 
+/// Counts and logs that a database was set aside.
 fn report(catalog: &Catalog, database: &Database, aside: &Aside, why: &str) {
     count(&catalog.shared().counters.set_aside);
     tracing::warn!(
