@@ -5,8 +5,10 @@
 //! new reader sees it. A *barrier* waits until all databases show everything that was committed before it began, which
 //! makes the following reads linearizable. [`Visibility`] has the barrier and several narrower waits.
 //!
-//! The *tree* is the internal database of directories and ordinary files. A *pending* commit is one that write-behind
-//! has answered before the log has it.
+//! Some callers do not run on Tokio. Their waits are spawned on the node's runtime, which has the timers.
+//!
+//! Two features of the node matter here. With *write-behind*, an application's COMMIT returns before the log has it,
+//! and is *pending* until then. And directories and ordinary files are rows of an internal database, the *tree*.
 //!
 //! # Rules
 //! - **Applied means visible.** A transaction counts as applied only when a new reader sees it. Without this, a barrier
@@ -52,7 +54,7 @@ pub enum BarrierError {
     NotShown { name: String, index: u64 },
 }
 
-/// Compares what the databases show with the log. It changes nothing.
+/// The waits for what the databases of this node show.
 #[derive(Clone, Copy)]
 pub struct Visibility<'a> {
     catalog: &'a Arc<Catalog>,
@@ -74,6 +76,7 @@ impl<'a> Visibility<'a> {
         if tokio::time::timeout_at(deadline, self.until_all_show(index)).await.is_ok() {
             return Ok(index);
         }
+        // Name a database that is late, for the error.
         let late =
             self.catalog.lagging().into_iter().find(|database| !database.state().shows(index));
         let name = late.map_or_else(|| "a database".to_owned(), |late| late.name.to_string());
@@ -101,8 +104,10 @@ impl<'a> Visibility<'a> {
     pub async fn until_applied(self, timeout: Duration) -> Result<u64, BarrierError> {
         let shared = self.catalog.shared();
         let deadline = Instant::now() + timeout;
-        // A pending commit has returned on this node, so it counts as committed before the call.
-        let pending = OptionFuture::from(shared.pending.commit_before(b""));
+        // A pending commit has returned on this node, so it counts as committed before the call, and has to reach the
+        // log first. A path outside of any application's directory selects all pending commits.
+        let root_path = b"";
+        let pending = OptionFuture::from(shared.pending.commit_before(root_path));
         if tokio::time::timeout_at(deadline, pending).await.is_err() {
             return Err(BarrierError::Pending);
         }
@@ -149,6 +154,7 @@ impl<'a> Visibility<'a> {
                     tokio::time::sleep(POLL_INTERVAL).await;
                     continue;
                 };
+                // Register for the wake-up before looking at the position, so that none is missed.
                 let mut applied = pin!(database.state().next_applied());
                 applied.as_mut().enable();
                 if database.store().position().txid.0 >= txid {
@@ -179,15 +185,18 @@ impl<'a> Visibility<'a> {
         // It fails only when the node stops.
         let _ =
             self.catalog.shared().applied.subscribe().wait_for(|entry| entry.index >= index).await;
-        // The pending commits of an earlier instance are about to be refused, and have to be gone first.
+        // An earlier run of the application on this node may have left pending commits, which the log will refuse. Send
+        // them and wait for that, so that the new run does not read them.
         OptionFuture::from(self.catalog.shared().pending.commit_before(directory.as_bytes())).await;
         for database in self.catalog.databases_in(directory) {
             database.state().until_shown(index).await;
         }
     }
 
-    /// If a database at this path was deleted recently, waits until the tree shows all entries before that deletion.
-    /// Until then, a lookup would find an empty file in its place.
+    /// If a database at this path was deleted recently, waits until the tree shows the log entry of that deletion.
+    ///
+    /// Each database has an empty file of the same path in the tree, for its owner and mode. If the tree lags, a lookup
+    /// would find that file in place of the deleted database.
     ///
     /// # Errors
     /// The tree has not caught up in time.
@@ -212,14 +221,16 @@ impl<'a> Visibility<'a> {
     /// Blocks until the tree's pages contain all committed changes of files, and returns whether they do. For any other
     /// database, it returns true at once.
     ///
-    /// Some changes of files are logged as separate records, which a later transaction *folds* into the tree. A copy of
-    /// the tree has only its pages, so it has to wait for that. Without a quorum, nobody can fold.
+    /// For speed, some changes of files are logged as small records instead of transactions of the tree. A later
+    /// transaction *folds* them into the tree's pages. Whoever copies the tree gets only its pages, and so has to wait
+    /// for that. The wait ends early if there is no quorum, because the folding transaction could not be committed.
     pub(crate) fn wait_for_fold_of(self, name: &DatabaseName, timeout: Duration) -> bool {
         let shared = self.catalog.shared();
         let index = shared.applied.borrow().index;
         let deadline = std::time::Instant::now() + timeout;
         let is_folded = || {
             let shown = self.catalog.position_of(name);
+            // `batches` has the records that the log has committed.
             shared.batches.lock().is_folded(index, shown.txid.0)
         };
         while name.is_tree() && !is_folded() {
@@ -235,11 +246,13 @@ impl<'a> Visibility<'a> {
 /// Lists the databases whose readers do not yet see all that the log has applied, so that a barrier need not look at
 /// thousands of others.
 ///
-/// `D` is the database, which lists itself here while it holds its own mutex. So nothing here calls a database.
+/// `D` is the type of a database. Each one adds and removes itself while it holds its own mutex, so no method here may
+/// call a database.
 pub struct LaggingDatabases<D> {
     /// The lagging databases, by their slot, which is their number in the store.
     databases: Mutex<HashMap<u64, Arc<D>>>,
-    /// The tree, for which the other databases wait so that no row appears before its file.
+    /// The tree, lagging or not. The other databases wait for it before they show an entry, because a row may refer to
+    /// an ordinary file that was written first, and its readers must find that file.
     tree: Mutex<Weak<D>>,
 }
 

@@ -23,8 +23,8 @@ const STAGED_ABOVE_MAX: u64 = 8 << 20;
 /// The smallest `raft.log_purge_bytes`. With less, the log would be purged all the time.
 const LOG_PURGE_MIN: u64 = 1 << 20;
 
-/// The limit of `write.lock_wait`. A request for the write lock blocks the process's other threads, so it must not wait
-/// longer.
+/// The limit of `write.lock_wait`. While one thread of an application waits for a database's write lock, the other
+/// threads of its process cannot use that database.
 const LOCK_WAIT_MAX: Duration = Duration::from_secs(1);
 
 /// The longest timeout of a commit. To wait longer, the user sets `never`.
@@ -34,7 +34,8 @@ const BACKUP_INTERVAL_MIN: Duration = Duration::from_millis(100);
 
 const BACKUP_KEEP_MIN: Duration = Duration::from_hours(1);
 
-/// The most daily, weekly or monthly restore points, because each revision of the backup's index lists all of them.
+/// The limit of `backup.keep_daily`, `keep_weekly` and `keep_monthly`. The backup's index lists each state that they
+/// keep, and all of them are written again with each change of that index.
 const KEPT_STATES_MAX: u16 = 1000;
 
 /// The shortest lease of LiteFS's primary. A shorter one would be lost in every pause of the machine, and LiteFS itself
@@ -54,7 +55,7 @@ impl Config {
         check_names(self, &mut problems);
         check_members(self, &mut problems);
         check_paths(self, &mut problems);
-        check_times(self, &mut problems);
+        check_raft_and_write(self, &mut problems);
         check_engine(self, &mut problems);
         check_litefs(self, &mut problems);
         check_backup(self, &mut problems);
@@ -184,11 +185,11 @@ fn check_paths(config: &Config, problems: &mut Problems) {
 /// Checks the backup's targets (the buckets or directories that it is written to), its interval and its retention.
 fn check_backup(config: &Config, problems: &mut Problems) {
     let backup = &config.backup;
-    for (at, BackupTarget { url, .. }) in backup.targets.iter().enumerate() {
+    for (index, BackupTarget { url, .. }) in backup.targets.iter().enumerate() {
         let is_same =
             |other: &BackupTarget| other.url.trim_end_matches('/') == url.trim_end_matches('/');
         problems.require(
-            !backup.targets.iter().take(at).any(is_same),
+            !backup.targets.iter().take(index).any(is_same),
             format!("backup.targets: {url} is named twice"),
         );
         problems.require(
@@ -258,11 +259,13 @@ fn check_notify(config: &Config, problems: &mut Problems) {
             receiver
                 .command
                 .as_ref()
-                .is_none_or(|words| words.first().is_some_and(|it| it.starts_with('/'))),
+                .is_none_or(|words| words.first().is_some_and(|program| program.starts_with('/'))),
             "notify: a command begins with the absolute path of its program",
         );
     }
-    // An ambiguous URL is refused only when it is set or used, because here it would keep the node from starting.
+    // The other error, `UrlError::Ambiguous`, is for a URL that a parser may misread, such as one with a `/` in its
+    // password. A problem here would keep the node from starting, so such a URL is refused only by `config set`, and
+    // when a request is sent to it.
     for (key, why) in config.url_errors().filter(|(_, why)| *why == UrlError::NotHttp) {
         problems.add(format!("{key}: {why}; the absolute path of a file with the URL works too"));
     }
@@ -270,6 +273,7 @@ fn check_notify(config: &Config, problems: &mut Problems) {
 
 /// Checks that the settings which only the other engine uses have their defaults.
 fn check_engine(config: &Config, problems: &mut Problems) {
+    // `flat` lists all settings by their dotted keys, such as `write.lock_wait`.
     let values = |config: &Config| flat(&serde_json::to_value(config).unwrap_or_default());
     let defaults = values(&Config::new("", 0, Vec::new()));
     for (key, value) in values(config) {
@@ -330,7 +334,7 @@ fn check_litefs(config: &Config, problems: &mut Problems) {
 }
 
 /// Checks the timers and sizes of Raft, and the timeouts of writes.
-fn check_times(config: &Config, problems: &mut Problems) {
+fn check_raft_and_write(config: &Config, problems: &mut Problems) {
     let raft = &config.raft;
     let write = &config.write;
     problems

@@ -54,6 +54,7 @@ pub fn example() -> Config {
 #[must_use]
 pub fn manual() -> String {
     let schema = schema();
+    // These are the keys that can be changed while the node runs. They replace the word LIVE in the text below.
     let live = live_keys().map(|key| format!("`{key}`")).collect::<Vec<_>>().join(", ");
     let mut page = "# Configuration\n\n\
          <!-- Made by `litefs-py config docs` from the doc comments in src/config/types.rs. \

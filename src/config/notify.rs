@@ -153,8 +153,8 @@ impl Receiver {
         [ntfy, slack, mattermost, discord, telegram, gotify, json].into_iter().flatten()
     }
 
-    /// Returns whether the receiver uses a key that nodes of cluster version 5 would refuse. The cluster version is the
-    /// level of the protocol that all members understand.
+    /// Returns whether the receiver uses a key that was introduced with cluster version 6, and that older nodes would
+    /// refuse. The cluster version is the level of the protocol that all members understand.
     pub fn needs_version_6(&self) -> bool {
         [&self.mattermost, &self.discord, &self.telegram, &self.gotify]
             .iter()

@@ -105,9 +105,10 @@ impl Overlay {
                 Err(why) => problems.push(why.to_string()),
             }
         }
-        // The node runs such a command, usually as root, and a change needs only the socket or a token.
+        // A change may only keep a command that the file has. The node runs it, usually as root, while a change needs
+        // no more than the API's socket or a token.
         let is_in_file =
-            |command| file.notify.iter().any(|own| own.command.as_ref() == Some(command));
+            |command| file.notify.iter().any(|receiver| receiver.command.as_ref() == Some(command));
         if !config.notify.iter().filter_map(|receiver| receiver.command.as_ref()).all(is_in_file) {
             cov_mark::hit!(changed_command_is_refused);
             problems.push("notify: only the configuration file can name a command".to_owned());
@@ -124,15 +125,15 @@ impl Overlay {
     /// A key is unknown, a value is invalid, or a setting cannot be changed while the node runs.
     pub fn patched(&self, file: &Config, patch: &Value) -> Result<(Self, Config), ChangeError> {
         let running = self.over(file)?;
-        let known = tree(&running).map_err(|why| ChangeError::Invalid(vec![why.to_string()]))?;
+        let known = to_json(&running).map_err(|why| ChangeError::Invalid(vec![why.to_string()]))?;
         let Value::Object(patch) = patch else {
             let why = "the body must be an object, such as {\"log\": {\"level\": \"debug\"}}";
             return Err(ChangeError::Invalid(vec![why.to_owned()]));
         };
-        // An ambiguous URL is refused only if this patch sets it, so that a stored one does not block other changes.
-        let is_given = |key: &str| patch.get(key).is_some_and(|value| !value.is_null());
+        // Split the patch into single settings. The running configuration tells which keys exist.
         let mut given = PatchValues::default();
         given.collect("", patch, &known);
+        // Try each setting by itself, and sort it into the new overlay, the problems, or those that need a restart.
         let mut overlay = self.clone();
         let mut needs_restart = Vec::new();
         for (key, value) in given.values {
@@ -151,8 +152,12 @@ impl Overlay {
         if !given.problems.is_empty() {
             return Err(ChangeError::Invalid(given.problems));
         }
+        // Check the settings together.
         let config = overlay.over(file)?;
-        if let Some((key, why)) = config.url_errors().find(|(key, _)| is_given(key)) {
+        // `over` lets a URL pass that a parser may misread, such as one with a `/` in its password, because a stored
+        // one must not block other changes. So such a URL is refused here, and only if this patch sets it.
+        let is_in_patch = |key: &str| patch.get(key).is_some_and(|value| !value.is_null());
+        if let Some((key, why)) = config.url_errors().find(|(key, _)| is_in_patch(key)) {
             return Err(ChangeError::Invalid(vec![format!("{key}: {why}")]));
         }
         if needs_restart.is_empty() {
@@ -168,9 +173,9 @@ impl Overlay {
     /// A path of the configuration is not UTF-8.
     pub fn view(&self, file: &Config, running: &Config) -> Result<ConfigView, SettingError> {
         Ok(ConfigView {
-            file: Value::Object(tree(file)?),
+            file: Value::Object(to_json(file)?),
             changed: self.clone(),
-            running: Value::Object(tree(running)?),
+            running: Value::Object(to_json(running)?),
             live: live_keys().map(str::to_owned).collect(),
         })
     }
@@ -206,7 +211,7 @@ pub(super) fn join(name: &str, key: &str) -> String {
 }
 
 /// Converts a configuration to a JSON object.
-fn tree(config: &Config) -> Result<Map<String, Value>, SettingError> {
+fn to_json(config: &Config) -> Result<Map<String, Value>, SettingError> {
     match serde_json::to_value(config) {
         Ok(Value::Object(tree)) => Ok(tree),
         Ok(_) => Err(SettingError::NotAnObject),
@@ -259,7 +264,8 @@ impl PatchValues {
 /// Returns a copy of the configuration with one value set. It goes through YAML and the parser of files, so that a
 /// value has the same syntax and the same errors as in a file.
 fn set(config: &Config, key: &str, value: Value) -> Result<Config, SettingError> {
-    let mut tree = tree(config)?;
+    // Follow the dotted key to its section, and put the value there.
+    let mut tree = to_json(config)?;
     let mut here = &mut tree;
     let mut parts = key.split('.').peekable();
     while let Some(part) = parts.next() {

@@ -74,11 +74,14 @@ pub fn parse_yaml<T: DeserializeOwned>(text: &str) -> Result<T, ConfigError> {
     }
     let options = serde_saphyr::options! { with_snippet: false };
     serde_saphyr::from_str_with_options(text, options).map_err(|error| {
-        let at = error.location().filter(|at| at.line() > 0);
-        let line = at.and_then(|at| text.lines().nth(usize::try_from(at.line()).ok()? - 1));
+        // Line 0 means that the parser does not know the place.
+        let location = error.location().filter(|location| location.line() > 0);
+        let line = location
+            .and_then(|location| text.lines().nth(usize::try_from(location.line()).ok()? - 1));
+        // A character that came with pasted text explains the error better than the parser can.
         let pasted = line.and_then(explain_pasted).map(str::to_owned);
         single_problem(
-            at.map(|at| (at.line(), at.column())),
+            location.map(|location| (location.line(), location.column())),
             pasted.unwrap_or_else(|| explain(&error)),
         )
     })
@@ -96,6 +99,7 @@ pub fn parse_documents(text: &str) -> Result<Vec<Value>, ConfigError> {
 /// Returns an explanation if the line has characters that were copied from an editor, a web page or a chat, and that
 /// users do not notice.
 fn explain_pasted(line: &str) -> Option<&'static str> {
+    // Leave out a comment at the end of the line.
     let code = line.split(" #").next().unwrap_or(line);
     let indent = code.len() - code.trim_start().len();
     if line.trim_start().starts_with("```") {
@@ -141,16 +145,17 @@ pub enum ShowError {
     Yaml(#[from] serde_saphyr::ser::Error),
 }
 
-/// Removes from `value` the keys that have the same value in `same`, and the sections that this leaves empty.
-fn remove_equal(value: &mut Value, same: &Value) {
+/// Removes from `value` the keys that have the same value in `defaults`, and the sections that this leaves empty.
+fn remove_equal(value: &mut Value, defaults: &Value) {
     let Some(keys) = value.as_object_mut() else { return };
-    let Some(others) = same.as_object() else { return };
+    let Some(defaults) = defaults.as_object() else { return };
     keys.retain(|key, value| {
-        let other = others.get(key);
-        if let Some(other) = other {
-            remove_equal(value, other);
+        let default = defaults.get(key);
+        if let Some(default) = default {
+            remove_equal(value, default);
         }
-        Some(&*value) != other && value.as_object().is_none_or(|left| !left.is_empty())
+        let is_empty_section = value.as_object().is_some_and(serde_json::Map::is_empty);
+        Some(&*value) != default && !is_empty_section
     });
 }
 

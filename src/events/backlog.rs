@@ -30,6 +30,7 @@ const RECORDS_MAX: usize = 100_000;
 pub struct EventRange {
     pub after: u64,
     pub until: u64,
+    /// The events in the order of the log. An entry may have none, or several.
     pub records: Vec<EventRecord>,
 }
 
@@ -46,6 +47,7 @@ impl EventRange {
 pub struct Backlog {
     /// The backlog has all events of the entries after this index, up to `until`.
     after: u64,
+    /// The last entry that was applied.
     until: EntryId,
     records: VecDeque<EventRecord>,
     /// The interned names of databases, so that all events of one database share one allocation.
@@ -68,16 +70,20 @@ impl Backlog {
         backlog
     }
 
-    /// Adds the events of the next log entry. An entry with a new term and no other event becomes the event of a new
-    /// leader: a leader's first entry has no command (Raft paper §8).
+    /// Adds the events of the next log entry. `facts` are the events that its command has caused, and may be empty.
+    ///
+    /// A leader's first entry has no command (Raft paper §8). So an entry with a new term and no facts becomes the
+    /// event of a new leader.
     pub fn apply(&mut self, entry: EntryId, facts: impl IntoIterator<Item = EventPayload>) {
         let leader =
             (entry.term > self.until.term).then_some(EventPayload::Leader { term: entry.term });
         self.until = entry;
+        // The backlog covers only the entries after `self.after`.
         if entry.index <= self.after {
             return;
         }
         let mut facts = facts.into_iter();
+        // `leader` stands in for the first fact, and so is used only if there is none.
         for fact in facts.next().or(leader).into_iter().chain(facts) {
             self.push(EventRecord { index: entry.index, fact });
         }
@@ -115,6 +121,8 @@ impl Backlog {
             return None;
         }
         let first = self.records.partition_point(|record| record.index <= after);
+        // The range ends with the entry of the `count`th event. If there are fewer, it ends with the last applied
+        // entry, but not before `after`, because the client may come from a node that is ahead of this one.
         let last = self.records.range(first..).nth(count.saturating_sub(1));
         let until = last.map_or(self.until.index.max(after), |last| last.index);
         let wanted = self.records.range(first..).take_while(|record| record.index <= until);
@@ -129,14 +137,14 @@ impl Backlog {
     }
 
     /// Finds the index of the last entry that brought a database to this position (transaction id and checksum).
-    pub fn index_of(&self, name: &DatabaseName, at: Position) -> Option<u64> {
-        let is_it = |record: &&EventRecord| match &record.fact {
+    pub fn index_of(&self, name: &DatabaseName, wanted: Position) -> Option<u64> {
+        let is_match = |record: &&EventRecord| match &record.fact {
             EventPayload::Position { database, position, .. } => {
-                *position == at && **database == *name
+                *position == wanted && **database == *name
             }
             _ => false,
         };
-        self.records.iter().rev().find(is_it).map(|record| record.index)
+        self.records.iter().rev().find(is_match).map(|record| record.index)
     }
 }
 
@@ -201,6 +209,7 @@ impl EventPayload {
         }
         let position = |commit: &Commit| Self::Position {
             database: Arc::new(commit.database.clone()),
+            // The commit that creates a database names no incarnation. The state machine has just assigned it.
             incarnation: commit.incarnation.unwrap_or(incarnation),
             position: commit.new,
         };
@@ -241,8 +250,8 @@ pub fn write_backlog(path: &Path, records: &EventRange) -> io::Result<()> {
 pub fn read_backlog(path: &Path) -> Option<EventRange> {
     let bytes = std::fs::read(path).ok()?;
     let (crc, body) = bytes.strip_prefix(MAGIC)?.split_first_chunk()?;
-    let is_whole = u32::from_be_bytes(*crc) == crc_fast::crc32_iscsi(body);
-    is_whole.then(|| postcard::from_bytes(body).ok())?
+    let is_intact = u32::from_be_bytes(*crc) == crc_fast::crc32_iscsi(body);
+    if is_intact { postcard::from_bytes(body).ok() } else { None }
 }
 
 #[cfg(test)]

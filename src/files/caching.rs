@@ -1,13 +1,18 @@
 //! Decides how long the kernel may cache names, attributes and content, given that other nodes change the same files.
 //!
-//! The mount asks [`KernelCache`] for the FUSE timeouts of each answer. The answers come from the *tree*, the
-//! replicated SQLite database of all directories and ordinary files, whose state on this node is identified by a
-//! [`Revision`]. There are two cases:
+//! The mount asks [`KernelCache`] for the FUSE timeouts of each answer. The answers are entries of the *tree*, the
+//! replicated SQLite database of all directories and ordinary files. A [`Revision`] identifies the tree's state on this
+//! node, and a [`FileInstance`] is the kernel's inode for one version of a file.
 //!
-//! - This node is the *sole writer* of the directory, because it runs the application that owns it. No other node can
-//!   change anything there, so the kernel may cache more, including the absence of a name.
-//! - Elsewhere, [`CachedEntries`] lists each answer that the kernel may cache. A node that changes the tree first
-//!   *announces* that to the others, which use their lists to find out how long their kernels may show the old state.
+//! The simple case is a directory of an application that runs on this node. The node is its *sole writer*: no other
+//! node can change anything there, so the kernel may cache more, including the absence of a name. Elsewhere it works
+//! like this:
+//!
+//! 1. [`KernelCache::allow_caching`] allows at most 50 ms, and lists the answer in [`CachedEntries`].
+//! 2. Another node is about to change that entry, for example by a rename, and *announces* that to this node.
+//! 3. [`KernelCache::revoke_cached`] finds the answer in the list, and invalidates the attributes. A name cannot be
+//!    invalidated safely, so it returns the time at which the name expires.
+//! 4. The other node waits until then, before its `rename` returns.
 //!
 //! # Rules
 //!
@@ -50,8 +55,11 @@ const SOLE_WRITER_TIMES: CacheTimes =
 /// The kind of request in which the kernel asks for an entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum EntryRequest {
+    /// GETATTR, or another request whose answer has no name.
     Attributes,
+    /// LOOKUP of one name.
     Lookup,
+    /// A listing of a directory, with the attributes of its entries.
     Listing,
 }
 
@@ -63,8 +71,8 @@ fn is_companion_name(name: &[u8]) -> bool {
 
 /// Chooses the cache times, and tracks what the kernel may still show without asking.
 ///
-/// An answer is listed before it is given. So a change of another node either finds it in the list, or keeps it from
-/// being cached.
+/// An answer is listed before the kernel gets it. So another node's announcement either comes later and finds the
+/// answer in the list, or comes earlier and keeps it from being cached.
 pub struct KernelCache {
     context: Arc<Context>,
     entries: CachedEntries,
@@ -77,8 +85,8 @@ impl KernelCache {
 
     /// Returns for how long the kernel may remember that a directory lacks this name, or `None` if it must not.
     ///
-    /// Only a sole writer allows that. When it loses that role, it shows no change of the next writer until this time
-    /// has passed. `revision` is that of the tree before the name was looked up.
+    /// Only a sole writer allows that. When this node loses that role, it holds back the next writer's changes until
+    /// such cached answers have expired. `revision` is that of the tree before the name was looked up.
     pub fn absence_time(
         &self,
         directory: FileId,
@@ -91,6 +99,7 @@ impl KernelCache {
 
     /// Waits until the kernel cannot have this path cached as missing. Call it after the daemon itself has created it.
     pub async fn until_name_is_seen(&self, path: &[u8]) {
+        // Only a sole writer caches absence, and `own_epoch` is `Some` exactly if this node is that.
         if self.context.tree.own_epoch(path).is_some() {
             self.context.tree.sleep(SOLE_WRITER_CACHE_EXPIRY).await;
         }
@@ -112,7 +121,7 @@ impl KernelCache {
         instance: FileInstance,
         entry: &Entry,
         revision: Revision,
-        asked: EntryRequest,
+        request: EntryRequest,
     ) -> CacheTimes {
         // An empty file may be a database, or become one without any change of the tree.
         let may_change_unannounced =
@@ -121,14 +130,17 @@ impl KernelCache {
             return CacheTimes::default();
         }
         let instances = self.context.open_files.of_file(entry.id);
-        // A file with several names can be changed through a name in another directory. A file of which several
-        // versions (instances) are open can be changed through another inode.
+        // A sole writer's answers are not listed, so the kernel itself has to notice each change. It would not for a
+        // file with a further name, which may be in another directory, nor if another version of the file is open under
+        // another inode.
         if entry.hard_links == 0
             && instances.iter().all(|open| open.instance == instance)
             && self.is_cached_as_sole_writer(entry.parent, revision)
         {
             return SOLE_WRITER_TIMES;
         }
+        // Nothing is cached of a file that programs on this node have open for writing, or whose writes are not
+        // committed yet.
         let is_written = instances.iter().any(|open| {
             let state = &open.draft.lock().state;
             state.has_writer() || state.is_unpublished()
@@ -136,27 +148,30 @@ impl KernelCache {
         if is_written {
             return CacheTimes::default();
         }
-        let has_name = match asked {
+        let caches_name = match request {
             EntryRequest::Attributes => false,
             EntryRequest::Lookup => entry.is_directory(),
             EntryRequest::Listing => {
                 entry.is_directory() || (instances.is_empty() && entry.hard_links == 0)
             }
         };
-        // In this order, an announcement either finds the new item in `entries`, or is found here.
-        self.entries.add(instance, entry.clone(), revision, has_name);
+        // List the answer first, and then check for a change that is announced or has happened. In this order, an
+        // announcement either finds the new item in `entries`, or is found here.
+        self.entries.add(instance, entry.clone(), revision, caches_name);
         if self.context.tree.announced(Subject::Entry(entry.id)).is_some()
             || self.context.tree.revision() != revision
         {
             return CacheTimes::default();
         }
-        let is_settled = !entry.is_directory()
+        // A directory's attributes also change with the names in it.
+        let caches_attributes = !entry.is_directory()
             || self.context.tree.announced(Subject::Listing(entry.id)).is_none();
         let time = |is_allowed| if is_allowed { CACHE_TIME } else { Duration::ZERO };
-        CacheTimes { name: time(has_name), attributes: time(is_settled) }
+        CacheTimes { name: time(caches_name), attributes: time(caches_attributes) }
     }
 
-    /// Like [`Self::allow_caching`], for an entry that a program has just made. The kernel has its directory locked.
+    /// Like [`Self::allow_caching`], for an entry that a program has just made. Only a new directory of a sole writer
+    /// is cached. The kernel has the parent directory locked during this call.
     pub fn allow_caching_new(&self, instance: FileInstance) -> CacheTimes {
         let revision = self.context.tree.revision();
         let is_cached =
@@ -171,14 +186,16 @@ impl KernelCache {
     /// It invalidates their cached attributes. It returns until when the kernel may have one of the old names, which
     /// the other node waits for before it answers its caller. `None` means that there is nothing to wait for.
     pub(crate) fn revoke_cached(&self, keys: &[u64]) -> Option<Instant> {
-        let mut until = self.entries.outdated_until();
+        let mut until = self.entries.replaced_names_until();
         for key in keys {
-            // The key of an entry is its id, and that of a listing is the complement.
+            // A positive key is the id of an entry that changes. If the names in a directory change, the key is the
+            // bitwise complement of the directory's id, and the directory's own name stays valid.
             let is_entry = key.cast_signed() > 0;
-            let id: FileId = key.cast_signed();
-            for (instance, cached) in self.entries.for_file(if is_entry { id } else { !id }) {
+            let id: FileId = if is_entry { key.cast_signed() } else { !key.cast_signed() };
+            for (instance, cached) in self.entries.for_file(id) {
                 self.context.notifier.drop_attributes(instance);
                 if is_entry {
+                    // `None` is less than any time, so this keeps the latest expiry.
                     until = until.max(cached.name_until);
                 }
             }
@@ -190,11 +207,12 @@ impl KernelCache {
     /// is not stale. It compares all cached entries with the tree, because this node may have missed announcements.
     pub async fn until_cache_is_current(&self) -> Result<()> {
         let cached = self.entries.older_than(self.context.tree.revision());
-        let mut until = self.entries.outdated_until();
+        let mut until = self.entries.replaced_names_until();
         if !cached.is_empty() {
             let newest: Vec<Option<Entry>> = self.context.tree.read(|tables| {
                 cached.iter().map(|(instance, _)| tables.entries().get(instance.file)).collect()
             })?;
+            // Invalidate the attributes that have changed, and find out when the last outdated name expires.
             for ((instance, cached), newest) in cached.into_iter().zip(newest) {
                 if newest.as_ref() != Some(&cached.entry) {
                     self.context.notifier.drop_attributes(instance);
@@ -218,8 +236,9 @@ impl KernelCache {
         })
     }
 
-    /// Returns whether the kernel may keep its cached pages of an instance that it has just opened
-    /// (`FOPEN_KEEP_CACHE`). Pages of another version would show old content forever.
+    /// Prepares the kernel's cache for an instance that is being opened. It invalidates an outdated size, and returns
+    /// whether the kernel may keep its cached pages (`FOPEN_KEEP_CACHE`). Pages of another version would show old
+    /// content forever.
     pub fn keeps_cache(&self, instance: FileInstance) -> bool {
         let Ok(open) = self.context.open_files.get(instance) else { return false };
         // A new version may have come since the lookup. The kernel would read it only up to the old size.
@@ -231,8 +250,10 @@ impl KernelCache {
         open.cache.lock().may_be_kept()
     }
 
-    /// Notes that the kernel has read or released a handle of the instance. That proves that it has finished the open,
-    /// in which it dropped any pages that it was not allowed to keep (`fuse_open`).
+    /// Notes that the kernel's cached pages match the instance's content, so that later opens may keep them.
+    ///
+    /// Call it at a read or a release of a handle. Such a request proves that the kernel has finished the open, in
+    /// which it dropped any pages that it was not allowed to keep (`fuse_open`).
     pub fn note_opened(&self, instance: FileInstance) {
         if let Ok(open) = self.context.open_files.get(instance) {
             open.cache.lock().matches_draft = true;
@@ -264,33 +285,37 @@ struct CachedState {
     all: BTreeMap<FileInstance, Cached>,
     /// The length of `all` after expired items were last dropped.
     pruned_len: usize,
-    /// Until this time, the kernel may have a name that `all` does not show, because a newer answer has replaced it.
-    outdated_until: Option<Instant>,
+    /// `all` has only the last answer for each instance. If that has replaced an answer with another name, the kernel
+    /// may still have the old name. This is when the last such name expires.
+    replaced_names_until: Option<Instant>,
 }
 
 /// The list of the names and attributes that the kernel may still use without asking.
 #[derive(Default)]
 pub struct CachedEntries(Mutex<CachedState>);
 
-/// Whether the two entries differ in their directory, name or version.
+/// Whether a name that was cached for `one` is wrong for `other`. A new version counts too, because the name may then
+/// have to lead to another inode.
 pub fn is_other_name(one: &Entry, other: &Entry) -> bool {
     (one.parent, &one.name, one.version) != (other.parent, &other.name, other.version)
 }
 
 impl CachedEntries {
-    /// Notes that the kernel is about to get the attributes of an instance, and also its name if `has_name` is set.
-    pub fn add(&self, instance: FileInstance, entry: Entry, revision: Revision, has_name: bool) {
+    /// Notes that the kernel is about to get the attributes of an instance, and also its name if `caches_name` is set.
+    pub fn add(&self, instance: FileInstance, entry: Entry, revision: Revision, caches_name: bool) {
         let mut state = self.0.lock();
         let now = Instant::now();
+        // Drop expired items whenever the list has doubled.
         if state.all.len() >= PRUNE_MIN.max(2 * state.pruned_len) {
             state.all.retain(|_, cached| cached.attributes_until > now);
             state.pruned_len = state.all.len();
         }
         let attributes_until = now + CACHE_TIME + KERNEL_DELAY;
-        let mut name_until = has_name.then_some(attributes_until);
+        let mut name_until = caches_name.then_some(attributes_until);
+        // The kernel keeps a name from an earlier answer until it expires, so that time must not be forgotten.
         match state.all.remove(&instance) {
             Some(old) if is_other_name(&old.entry, &entry) => {
-                state.outdated_until = state.outdated_until.max(old.name_until);
+                state.replaced_names_until = state.replaced_names_until.max(old.name_until);
             }
             old => name_until = name_until.or(old.and_then(|old| old.name_until)),
         }
@@ -313,18 +338,19 @@ impl CachedEntries {
     fn unexpired(
         &self,
         instances: impl std::ops::RangeBounds<FileInstance>,
-        counts: impl Fn(&Cached) -> bool,
+        is_wanted: impl Fn(&Cached) -> bool,
     ) -> Vec<(FileInstance, Cached)> {
         let state = self.0.lock();
         let now = Instant::now();
         let all = state.all.range(instances);
-        all.filter(|(_, cached)| cached.attributes_until > now && counts(cached))
+        all.filter(|(_, cached)| cached.attributes_until > now && is_wanted(cached))
             .map(|(instance, cached)| (*instance, cached.clone()))
             .collect()
     }
 
-    pub fn outdated_until(&self) -> Option<Instant> {
-        self.0.lock().outdated_until
+    /// Returns until when the kernel may have a name that a newer answer has replaced in this list.
+    pub fn replaced_names_until(&self) -> Option<Instant> {
+        self.0.lock().replaced_names_until
     }
 }
 
@@ -343,8 +369,10 @@ mod tests {
         cached.add(instance, named(b"old"), Revision::empty(0), has_name);
         let until = name_until();
         cached.add(instance, named(b"old"), Revision::empty(0), !has_name);
-        assert!(until.is_some() && name_until() == until && cached.outdated_until().is_none());
+        assert!(
+            until.is_some() && name_until() == until && cached.replaced_names_until().is_none()
+        );
         cached.add(instance, named(b"new"), Revision::empty(0), !has_name);
-        assert_eq!((name_until(), cached.outdated_until()), (None, until));
+        assert_eq!((name_until(), cached.replaced_names_until()), (None, until));
     }
 }

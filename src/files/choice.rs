@@ -2,8 +2,8 @@
 //!
 //! What programs write stays on their node as a *draft*, until it is *published*: committed as the file's next version.
 //! Another node may have published a version meanwhile. The draft is then merged into that version, or *set aside*,
-//! which means stored as a separate file in `lost+found`. The aim is the promise `newest-wins`: nothing acknowledged is
-//! replaced by something older.
+//! which means stored as a separate file in `lost+found`. The aim is that nothing acknowledged is replaced by something
+//! older.
 //!
 //! [`crate::publish`] first calls [`choose`], which needs only metadata. If that asks for a merge, the merge compares
 //! the bytes, and [`choose_in_conflict`] decides which version loses if both have changed the same ones.
@@ -15,21 +15,22 @@
 //!   old log lines replace what the others have acknowledged.
 //! - **A change in place never overwrites unread bytes.** A draft that changes a file in place loses if a later version
 //!   has changed one of the same bytes, even to the same value. After a merge, the other node's bytes cannot be
-//!   overwritten until they were read. Without it, two nodes raise a counter in turns, each `fsync` succeeds, and half
-//!   of the changes are gone.
+//!   overwritten until they were read. Without it, two nodes increment a counter in turns, each `fsync` succeeds, and
+//!   half of the changes are gone.
 
 /// How the programs have written the draft.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum WritePattern {
     /// They have opened it with `O_TRUNC`, and have written nothing.
     Emptied,
-    /// They have appended, and the bytes could not be added to the newest version.
+    /// They have only appended. Appends are normally added to the end of the newest version without asking this module,
+    /// so this means that that was not possible.
     Appended,
     /// They have emptied it and then written, so the content rests on no earlier version.
     Rewritten,
     /// They have changed some bytes, and may have computed those from the others.
     InPlace,
-    /// They use the file as shared memory, as another node's programs did first ([`crate::shared_memory`]).
+    /// They use the file as shared memory, and programs on another node did so first ([`crate::shared_memory`]).
     SharedMemory,
 }
 
@@ -69,7 +70,7 @@ pub enum Trigger {
     Call,
     /// The node publishes it by itself, while the file may still be open.
     Writeback,
-    /// An earlier attempt has failed, or the node was paused or had no daemon.
+    /// The draft should have been published earlier: an attempt has failed, or the node was paused or had no daemon.
     Late,
 }
 
@@ -113,13 +114,15 @@ pub enum Choice {
 /// Decides what to do with a draft, without looking at any content.
 pub fn choose(facts: PublishFacts) -> Choice {
     let PublishFacts { pattern, newest, trigger, .. } = facts;
+    // The first arm that matches decides.
     match pattern {
-        // The other version was written after `O_TRUNC`, so there is nothing to lose.
+        // Another node has written the file after this one emptied it. On one disk, that write would be the result too.
         WritePattern::Emptied if newest.has_overtaken() && trigger != Trigger::Call => {
             Choice::Yield
         }
-        // Appends get here only if they could not be added to the newest version. A log goes on without those lines.
+        // The program, typically one that writes a log, can go on without the lines that were set aside.
         WritePattern::Appended => Choice::SetAsideAndGoOn,
+        // Memory cannot be shared between machines, and the other node had it first.
         WritePattern::SharedMemory => Choice::SetAside,
         _ if facts.is_too_late() => Choice::SetAside,
         _ if newest == Newest::Same => Choice::Publish,
@@ -150,7 +153,10 @@ pub enum Loser {
 pub fn choose_in_conflict(facts: PublishFacts, overlap: Overlap) -> Loser {
     let PublishFacts { pattern, newest, trigger, .. } = facts;
     match (pattern, overlap) {
+        // The draft does not conflict with its own earlier attempt, nor one whole file with another.
         _ if newest == Newest::Own || facts.are_both_whole() => Loser::Neither,
+        // No byte is in dispute. A whole file was not computed from the old content, so equal bytes are no conflict for
+        // it.
         (_, Overlap::None) | (WritePattern::Emptied | WritePattern::Rewritten, Overlap::Equal) => {
             Loser::Neither
         }
@@ -163,7 +169,7 @@ pub fn choose_in_conflict(facts: PublishFacts, overlap: Overlap) -> Loser {
                 Loser::Newest
             }
         }
-        // Equal bytes conflict too: two programs that raise the same old counter write the same number.
+        // Here, equal bytes conflict too: two programs that increment the same old counter write the same number.
         (WritePattern::InPlace | WritePattern::Appended | WritePattern::SharedMemory, _) => {
             Loser::Draft
         }

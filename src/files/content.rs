@@ -1,14 +1,22 @@
 //! Answers the FUSE calls on open ordinary files: open, read, write, truncate, fsync, flush and release.
 //!
 //! Each open version of a file, an *instance*, has a [`Draft`]: the version that was opened, and what programs on this
-//! node have written since. Reads and writes go to the draft. `close` and `fsync` *publish* it, which commits it to a
-//! quorum as the file's next version in the *tree*, the replicated SQLite database of all ordinary files. A draft that
-//! must not be published, for example because its program has lost a lock, is *fenced*: its calls fail with EIO.
+//! node have written since. A typical file goes through these calls:
+//!
+//! 1. [`FileContent::open`] registers the handle. The first one loads the version from the *tree*, the replicated
+//!    SQLite database of all ordinary files.
+//! 2. [`FileContent::read`] and [`FileContent::write`] use only the draft. All changes go through `edit`.
+//! 3. [`FileContent::flush`] (`close`) and [`FileContent::sync`] *publish* the draft: they commit it to a quorum as the
+//!    file's next version.
+//! 4. [`FileContent::release`] publishes what is left, and removes the handle.
+//!
+//! A draft that must not be published, for example because its program has lost a file lock, is *fenced*. Its calls
+//! fail with EIO, which `leases.usable` checks. `check_grant` fails with EROFS in the directory of an application that
+//! runs on another node.
 //!
 //! Content is addressed in *pieces* of 64 KiB. Those of large files lie in *blocks*, immutable files of up to 4 MiB,
 //! which this node may first have to fetch from another one. So reads and writes are retried after such a fetch.
 //!
-//! Writes inside an application's directory need its *grant*, the right of one node to run that application.
 //! A `thread` argument is the id of the program's thread that makes the call.
 
 use std::collections::BTreeSet;
@@ -44,6 +52,9 @@ const PAGE_BYTES_MIN: u64 = 512;
 /// need.
 const DESCRIPTORS_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// Stands for the thread of a call if the kernel does not name one.
+const UNKNOWN_THREAD: u32 = 0;
+
 /// How the offset of a write is determined.
 #[derive(Debug, Clone, Copy)]
 pub enum WriteMode {
@@ -76,7 +87,8 @@ impl FileContent {
         }
     }
 
-    /// Whether a program that looked the name up again would get another instance.
+    /// Whether a program that looked the name up again would get another instance: because the file was removed, the
+    /// draft is fenced, or the tree has a newer version and the draft has no writes.
     pub fn is_superseded(&self, instance: FileInstance) -> Result<bool> {
         let Some(entry) = self.context.tree.named(instance.file)? else { return Ok(true) };
         Ok(self.context.open_files.get(instance).is_ok_and(|open| {
@@ -99,6 +111,7 @@ impl FileContent {
         if writes {
             self.context.tree.check_writable()?;
         }
+        // The closure loads the tree's present version of the file, and checks that it may be opened.
         self.context.open_files.open(instance, handle, writes, opener, || {
             let Some((entry, pieces)) = self.context.tree.version(instance.file)? else {
                 return Ok(None);
@@ -112,6 +125,7 @@ impl FileContent {
                 if writes {
                     self.context.tree.check_grant(path)?;
                 }
+                // Another name of the file may lie in an application's directory.
                 if writes && entry.hard_links > 0 {
                     self.context
                         .tree
@@ -124,12 +138,15 @@ impl FileContent {
 
     /// Whether the kernel may omit the FLUSH at each `close` of a read-only handle of this file.
     ///
-    /// A FLUSH only has to release the process's `fcntl` locks. So it is skipped if the file has no lock now, and no
-    /// other node can write in its directory. A lock that is taken later ends with the RELEASE, and a conflicting
-    /// request waits for that, so that it does not find a closed file locked.
+    /// For such a handle, a FLUSH only has to release the process's `fcntl` locks. So it is skipped if the file has no
+    /// lock now, and no other node can write in its directory. If the program takes a lock after all, that ends only
+    /// with the RELEASE, which the kernel sends after `close` has returned. A conflicting request then waits for that
+    /// RELEASE, so that it does not find a closed file locked.
+    ///
+    /// `may_be_sqlite` says that the file was opened with flags like SQLite's.
     pub fn may_skip_flush(&self, file: FileId, may_be_sqlite: bool) -> bool {
         let Ok(Some((entry, _))) = self.context.tree.version(file) else { return false };
-        // The handle would stay when the file becomes a database, and SQLite relies on what `close` does.
+        // If the file becomes a database, this handle stays open. SQLite relies on `close` releasing its locks at once.
         let may_be_database = may_be_sqlite && entry.size.is_multiple_of(PAGE_BYTES_MIN);
         !may_be_database
             && self.context.tree.is_sole_writer(entry.parent)
@@ -141,14 +158,16 @@ impl FileContent {
         let open = self.context.leases.usable(instance)?;
         let len = u64::from(len);
         let mut fetched = Vec::new();
-        // A piece may be gone because the leader has *packed* it into a block. The draft then switches to that block,
-        // and the read is tried once more.
+        // The leader moves pieces into blocks in the background ("packing"), and the old pieces then expire. If one is
+        // gone, the draft switches to the block, and the read is tried once more.
         let mut may_follow = true;
+        // Bytes that were merged in from another node may be overwritten only after a program has read them, as it does
+        // now.
         open.draft.lock().unread_changes.forget(&(offset..offset.saturating_add(len)));
         loop {
             let reads_blocks = open.draft.lock().reads_blocks(offset, len);
             let read = if reads_blocks {
-                // The disk may take long, and the FUSE workers are needed for commits.
+                // The disk may take long, so read on another thread. The FUSE workers are needed for commits.
                 let open = Arc::clone(&open);
                 let tree = Arc::clone(&self.context.tree);
                 self.context
@@ -165,6 +184,7 @@ impl FileContent {
                     follow_packing(&self.context.tree, &writer, &open)?;
                 }
                 Err(error) => {
+                    // This fetches the block if the error names a missing one, and returns any other error.
                     Box::pin(self.context.tree.fetch_missing(error, &mut fetched)).await?;
                 }
                 read => return read,
@@ -180,7 +200,8 @@ impl FileContent {
             draft.state.may_be_mapped() && draft.pieces.contains(&HOLE)
         };
         if may_have_filled_holes {
-            // Only the kernel has what programs have just stored through a mapping, and a copy must not skip that.
+            // Only the kernel has what programs have just stored through a mapping. Dropping its cache writes that
+            // back, so that a program like `cp` does not skip the new data as a hole.
             self.context.notifier.drop_cache(&open).await?;
         }
         let draft = open.draft.lock();
@@ -197,14 +218,18 @@ impl FileContent {
     ) -> Result<()> {
         let open = self.context.open_files.get(instance)?;
         let mut fetched = Vec::new();
+        // A write that fails may leave bytes in the kernel's page cache, which the next open must then drop.
+        let note_failure = |_: &FileError| open.cache.lock().has_failed_write = true;
+        // Refuse a program that relies on shared memory which is in use on another node.
         let checked = shared_memory::check_write(&self.context, &open, thread).await;
-        checked.inspect_err(|_| open.cache.lock().has_failed_write = true)?;
+        checked.inspect_err(note_failure)?;
         let writer = open.writer.lock().await;
         self.writeback.throttle(&writer, &open).await;
-        // An edit reads all that it needs before it changes anything.
+        // An edit reads all that it needs before it changes anything, so it can be repeated after a missing block was
+        // fetched.
         while let Err(error) = self.try_edit(&open, thread, &edit) {
             let fetching = self.context.tree.fetch_missing(error, &mut fetched);
-            fetching.await.inspect_err(|_| open.cache.lock().has_failed_write = true)?;
+            fetching.await.inspect_err(note_failure)?;
         }
         Ok(())
     }
@@ -225,10 +250,14 @@ impl FileContent {
         }
         self.context.tree.check_grant(&draft.state.users.path)?;
         self.context.leases.held().note_guards(&mut draft, thread)?;
+        // If the last append was half of a write(2), this edit ends the wait for the other half: see `write`.
         draft.split_append = None;
         draft.writers.insert(thread);
+        // If the application's answers to its clients are held back until its writes are safe, they now wait for this
+        // one too.
         self.context.tree.databases.cluster().add_draft_write(&draft.state.users.path);
         let done = edit(open, &mut draft);
+        // If the draft is still unchanged, it depends on no lock.
         if draft.state.change == Change::None {
             draft.noted_locks = None;
             draft.state.edits.guards.clear();
@@ -253,17 +282,19 @@ impl FileContent {
             }
             WriteMode::Append(request) => {
                 let append = |open: &Arc<OpenFile>, draft: &mut Draft| {
-                    // The bytes landed at another offset, because the kernel does not know yet what other nodes
-                    // appended.
-                    if draft.append(tree, request, bytes)? != offset {
-                        self.context.notifier.changed_beneath_kernel(open, draft, None);
+                    let landed_at = draft.append(tree, request, bytes)?;
+                    // The kernel has expected another offset if it does not know yet what other nodes have appended.
+                    // Its cached pages are then wrong, and have to be invalidated.
+                    if landed_at != offset {
+                        let replaced_draft = None;
+                        self.context.notifier.changed_beneath_kernel(open, draft, replaced_draft);
                     }
-                    // The kernel ends a request after a part of a page that it has not cached
-                    // (`fuse_fill_write_pages`). So one write(2) may have a second request to come, and the draft must
-                    // not be published in between.
-                    let within = offset % PAGE_BYTES;
-                    let may_continue =
-                        within > 0 && (offset + bytes.len() as u64).is_multiple_of(PAGE_BYTES);
+                    // The kernel splits a write(2) that begins within an uncached page at the end of that page
+                    // (`fuse_fill_write_pages`). So if this request begins within a page and ends at a page boundary, a
+                    // second one may follow. `split_append` keeps the draft from being published in between.
+                    let offset_in_page = offset % PAGE_BYTES;
+                    let may_continue = offset_in_page > 0
+                        && (offset + bytes.len() as u64).is_multiple_of(PAGE_BYTES);
                     draft.split_append =
                         may_continue.then(|| SplitAppend { thread, at: Instant::now() });
                     Ok(())
@@ -273,6 +304,8 @@ impl FileContent {
                 Ok(())
             }
             WriteMode::Mapped(handle) => {
+                // No program's thread makes this request, so it counts as a write of the process that opened the
+                // handle.
                 let opener = self
                     .context
                     .open_files
@@ -285,26 +318,33 @@ impl FileContent {
                     .get(&handle)
                     .copied();
                 let write = |open: &Arc<OpenFile>, draft: &mut Draft| {
-                    let first =
+                    // The kernel sends whole pages, and only the bytes that a program has changed are written. To find
+                    // those, the pages are also compared with the `earlier` drafts from which the kernel may have read
+                    // them.
+                    let first_changed =
                         draft.write_mapped(tree, offset, bytes, &open.cache.lock().earlier)?;
-                    first.map_or(Ok(()), |byte| shared_memory::note_store(tree, draft, byte))
+                    // A store through a mapping may show that the file is used as shared memory.
+                    first_changed
+                        .map_or(Ok(()), |byte| shared_memory::note_store(tree, draft, byte))
                 };
-                self.edit(instance, opener.map_or(0, |opener| opener.pid), write).await
+                self.edit(instance, opener.map_or(UNKNOWN_THREAD, |opener| opener.pid), write).await
             }
         }
     }
 
-    /// If a program syncs each append, the append itself waits for the commit that the `fsync` would wait for. That
-    /// costs it nothing, and the bytes are safe even if the machine is lost between the two calls.
+    /// Publishes an append at once, if the program is in the habit of calling `fsync` after each one, which
+    /// [`Self::sync`] detects. The program would wait for that commit in its `fsync` anyway. This way, the bytes are
+    /// safe even if the machine is lost between the two calls.
     async fn publish_before_sync(&self, open: &Arc<OpenFile>, thread: u32) {
-        let is_expected = {
+        let is_sync_expected = {
             let mut habit = open.appends.lock();
             habit.since_sync += 1;
             habit.syncs_each && habit.since_sync == 1
         };
+        // Not in the middle of a write(2), and not if an earlier attempt to publish has failed ("overdue").
         let is_ready =
             |draft: &Draft| draft.split_append.is_none() && !draft.state.stage.is_overdue();
-        if is_expected && is_ready(&open.draft.lock()) {
+        if is_sync_expected && is_ready(&open.draft.lock()) {
             // The `fsync` reports a failure.
             let _ = self.publisher.publish(open, Cause::Call(thread)).await;
         }
@@ -353,18 +393,24 @@ impl FileContent {
     /// quorum has yet.
     pub async fn sync(&self, instance: FileInstance, thread: u32) -> Result<()> {
         let open = self.context.open_files.get(instance)?;
+        // Exactly one append since the last `fsync` suggests that the program syncs each of them.
         {
             let mut habit = open.appends.lock();
             habit.syncs_each = std::mem::take(&mut habit.since_sync) == 1;
         }
         let published = self.publisher.publish(&open, Cause::Sync(thread)).await;
+        // Lost writes count as reported even if publishing has failed, whose error comes first.
         published.and(report_lost_writes(&open, |state| handles_of(state, thread)))?;
-        // The file may have been moved since it was opened.
-        let opened_at = || open.draft.lock().state.users.path.clone();
+        // Wait for the earlier changes of the application that owns this path. The file may have been moved since it
+        // was opened, so the path of that time is only the fallback.
+        let path_when_opened = || open.draft.lock().state.users.path.clone();
         self.context
             .committer
-            .commit_before(&self.context.tree.path(instance.file).unwrap_or_else(|_| opened_at()))
+            .commit_before(
+                &self.context.tree.path(instance.file).unwrap_or_else(|_| path_when_opened()),
+            )
             .await?;
+        // The draft may have been fenced during these waits.
         self.context.leases.usable(instance).map(drop)
     }
 
@@ -376,6 +422,7 @@ impl FileContent {
             return Ok(());
         }
         let published = self.publisher.publish(&open, Cause::Call(thread)).await;
+        // After a temporary error, such as a missing quorum, the call would have to wait for the cluster.
         let must_wait = published.as_ref().is_err_and(FileError::is_temporary);
         if must_wait && self.is_left_to_writers(&open, thread).await {
             return Ok(());
@@ -397,24 +444,29 @@ impl FileContent {
             let closer = process_of(thread);
             processes
                 .into_iter()
-                .all(|it| it != closer && it.is_some_and(|pid| can_write(pid, inode)))
+                .all(|writer| writer != closer && writer.is_some_and(|pid| can_write(pid, inode)))
         })
         .await
     }
 
     /// Runs a `question` that reads `/proc` on another thread. Returns false if it does not finish in time.
     async fn ask_proc(&self, question: impl FnOnce() -> bool + Send + 'static) -> bool {
-        let found = pin!(self.context.tree.block_pool.run(question));
+        let answer = pin!(self.context.tree.block_pool.run(question));
         let timeout = pin!(self.context.tree.sleep(DESCRIPTORS_TIMEOUT));
-        matches!(select(found, timeout).await, Either::Left((Ok(true), _)))
+        matches!(select(answer, timeout).await, Either::Left((Ok(true), _)))
     }
 
-    /// Whether the file was only emptied, and the handle has another descriptor, whose `close` is still to come. A
-    /// shell closes one before its command writes to `> file`. The kernel takes a descriptor out of the process before
-    /// it flushes it (`close`, fs/open.c).
+    /// Whether this `close` should not publish, because the file was only emptied and its content is still to come.
+    ///
+    /// For `command > file`, a shell opens the file with `O_TRUNC`, duplicates the descriptor and closes the original.
+    /// To publish then would show an empty file to the other nodes. So this looks in `/proc` for another descriptor of
+    /// the handle. The one that is being closed is not listed there, because the kernel removes it before the FLUSH
+    /// (`close`, fs/open.c).
     async fn awaits_content(&self, open: &OpenFile, handle: u64, thread: u32) -> bool {
         let opener = {
             let state = &open.draft.lock().state;
+            // `Tree` means that the file's name is committed already, and `Live` that nothing has gone wrong with the
+            // draft.
             let is_emptied = state.change == Change::Emptied
                 && state.origin == Origin::Tree
                 && state.stage == Stage::Live;
@@ -423,7 +475,8 @@ impl FileContent {
                 _ => return false,
             }
         };
-        // `/proc` does not say to which handle a descriptor belongs.
+        // `/proc` does not say to which handle a descriptor belongs, so its answer counts only if no other handle can
+        // write.
         let has_other_writer =
             self.context.open_files.of_file(open.instance.file).iter().any(|open| {
                 open.draft
@@ -450,7 +503,7 @@ impl FileContent {
                 && handles.iter().all(|(other, writes)| *other == handle || !writes)
         };
         let published = if is_last_writer {
-            self.publisher.publish(&open, Cause::Call(0)).await
+            self.publisher.publish(&open, Cause::Call(UNKNOWN_THREAD)).await
         } else {
             Ok(())
         };
@@ -480,12 +533,13 @@ fn seek_in(pieces: &[PieceId], size: u64, offset: u64, wants_hole: bool) -> Opti
 /// Returns the handles that this thread's process has opened. If there are none, it may be using any, so all count.
 fn handles_of(state: &DraftState, thread: u32) -> Vec<u64> {
     let process = process_and_parent(thread).map(|(process, _)| process);
-    let is_own = |handle: &u64| state.users.openers.get(handle).map(|it| it.pid) == process;
+    let is_own = |handle: &u64| state.users.openers.get(handle).map(|opener| opener.pid) == process;
     let (own, others): (Vec<_>, Vec<_>) = state.handles.keys().copied().partition(is_own);
     if own.is_empty() { others } else { own }
 }
 
-/// Fails with EIO if writes through one of the caller's `handles` went to `lost+found` instead of into the file.
+/// Fails with EIO if writes through one of the caller's `handles` went to `lost+found` instead of into the file, as
+/// after a conflict with another node. `unreported_handles` are the handles that have not been told of such a loss yet.
 ///
 /// As on a local disk, the next `close` or `fsync` of each handle reports that once. A fenced draft always reports it.
 fn report_lost_writes(

@@ -1,19 +1,21 @@
 //! Creates a file and opens it in one step, before a quorum has its name.
 //!
-//! The file starts as a *draft*, which holds what programs on this node write until it is *published* (committed to a
-//! quorum). There are two such cases:
+//! Normally, a new name is first committed to the *tree*, the replicated SQLite database of all ordinary files, and the
+//! file is opened afterwards. Here the file starts as a *draft*, which holds what programs on this node write until it
+//! is *published* (committed to a quorum). There are two such cases:
 //!
-//! - A file from `O_TMPFILE` has no name until it is linked ([`crate::links`]).
-//! - In the directory of an application that runs on this node, the new name is a *record*: a small description of
-//!   the change, which this node shows at once and sends later. So `open(O_CREAT)` needs no commit of its own.
+//! - [`Creator::create_ahead`], in the directory of an application that runs on this node. No other node can write
+//!   there, so none can take the name. The node makes a *record*, a small description of the change, which it applies
+//!   locally at once and replicates later. So `open(O_CREAT)` needs no commit of its own.
+//! - [`Creator::make_unnamed`], for `O_TMPFILE`. The file has no name until it is linked ([`crate::links`]).
 //!
 //! After a restart of the daemon, the kernel resends unanswered requests, so both cases first look for their result.
 //!
 //! # Rules
 //!
-//! - **A new name may wait for its content.** The record of a new file's name may wait for the record of its content.
-//!   Each sync and each transaction of its node includes the name. Without it, a program syncs the directory, and the
-//!   file is lost with its machine.
+//! - **A new name may wait for its content.** The record of a new file's name may stay on this node until the file's
+//!   content is published. But any sync, and any transaction of this node, commits the name too. Without that, a
+//!   program syncs the directory, and the file is lost with its machine.
 
 use std::sync::Arc;
 
@@ -48,13 +50,17 @@ impl Creator {
         (handle, opener): (u64, Opener),
         thread: u32,
     ) -> Result<Option<FileInstance>> {
+        // The previous daemon has done the work. Commit all waiting records, so that the name is not left behind.
         if let Some(instance) = created_before(&self.context.open_files, new.request, handle) {
             return self.context.committer.commit_all().await.map(|()| Some(instance));
         }
+        // `writer` is this node's role as the only one that may write the directory.
         let Some(writer) = self.context.recorder.writer_of(parent) else { return Ok(None) };
+        // The previous daemon may have made the name without opening it. `make` handles that.
         if new.request.is_resent {
             return Ok(None);
         }
+        // Make the name as a record. `Later` means that it is sent only together with the next one.
         let path = join(&self.context.tree.path(parent)?, name);
         let entries = [parent];
         let scope = ChangeScope {
@@ -64,16 +70,20 @@ impl Creator {
         let make = |tables: &Tables<'_>| make_in(&self.context.tree, tables, parent, name, new);
         let entry = match self.context.recorder.record(&writer, &scope, &make).await {
             Ok(Some(entry)) => entry,
+            // The change needs a transaction, or the name exists. Both are left to the ordinary way.
             Ok(None) | Err(FileError::Errno(libc::EEXIST)) => return Ok(None),
             Err(error) => return Err(error),
         };
+        // Open the file. `NewName` tells the draft that a name which is missing from the committed tree does not mean a
+        // removal.
         let instance = FileInstance { file: entry.id, number: 0 };
         let mut draft = self.new_draft(instance, entry, (handle, opener));
         draft.state.origin = Origin::NewName;
         draft.state.users.path = path;
         self.context.open_files.insert(draft);
-        // Emptying the file marks the draft as changed. From then on, a close, a sync and the periodic writeback all
-        // publish it, and with it the name. If that fails, the name is committed now.
+        // Truncating the empty file marks the draft as changed. From then on, a close, a sync and the periodic
+        // writeback all publish it, and with it the name. If the truncation fails, nothing would, so the name is
+        // committed now. If that fails too, the handle is closed again.
         if self.content.truncate(instance, 0, thread).await.is_err() {
             self.context.open_files.get(instance)?.draft.lock().save_best_effort();
             if let Err(error) = self.context.committer.commit_all().await {
@@ -95,17 +105,21 @@ impl Creator {
             return Ok(instance);
         }
         let tree = Arc::clone(&self.context.tree);
-        let draw = move |tables: &Tables<'_>| {
+        // The transaction inserts no row. It only takes an id, and builds the entry for the draft.
+        let allocate_entry = move |tables: &Tables<'_>| {
+            // In an application's directory, only the node that runs the application may create files.
             tree.check_grant(&tables.entries().path(directory)?)?;
             let id = tables.next_number()?;
             let permissions = tables.entries().inherit(directory, permissions)?;
             let mtime_ns = tables.now_ns();
             let ctime_ns = tables.now_ns();
+            // The first version of a file has the number of its id.
             Ok(Entry { id, permissions, mtime_ns, ctime_ns, version: id, ..Entry::default() })
         };
-        let entry = self.context.queue.change(ChangeKind::NewName, draw).await?;
+        let entry = self.context.queue.change(ChangeKind::NewName, allocate_entry).await?;
         let instance = FileInstance { file: entry.id, number: 0 };
         let mut draft = self.new_draft(instance, entry, (handle, opener));
+        // A nameless draft is never published. It is saved locally, so that the next daemon can go on with the handle.
         draft.state.stage = Stage::Nameless;
         draft.save_best_effort();
         self.context.open_files.insert(draft);
@@ -120,7 +134,8 @@ impl Creator {
         (handle, opener): (u64, Opener),
     ) -> Draft {
         let mut draft = self.context.open_files.new_draft(instance, entry);
-        draft.state.handles.insert(handle, true);
+        let may_write = true;
+        draft.state.handles.insert(handle, may_write);
         draft.state.users.openers.insert(handle, opener);
         draft
     }
@@ -128,9 +143,11 @@ impl Creator {
 
 /// Returns the file that the previous daemon created and opened for this request, if the request is a resent one.
 fn created_before(open_files: &OpenFiles, request: RequestId, handle: u64) -> Option<FileInstance> {
+    if !request.is_resent {
+        return None;
+    }
     let has_handle = |open: &Arc<OpenFile>| open.draft.lock().state.handles.contains_key(&handle);
-    let open_files = request.is_resent.then(|| open_files.all())?;
-    open_files.into_iter().find(has_handle).map(|open| open.instance)
+    open_files.all().into_iter().find(has_handle).map(|open| open.instance)
 }
 
 #[cfg(test)]

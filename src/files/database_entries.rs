@@ -1,9 +1,12 @@
 //! Gives each SQLite database a place in the directory hierarchy.
 //!
-//! The pages of a database are replicated apart from the *tree*, the internal database of all directories and ordinary
-//! files. Its mode, owner, times and inode number come from a row of the tree with the same path, the entry *beneath*
-//! the database, which the database hides. A database that was imported or restored, and not created on the mount, may
-//! lack that entry and its directories. This module finds them, and makes those that are missing.
+//! Directories and ordinary files are rows (*entries*) of an internal database, the *tree*. The pages of a program's
+//! database, such as `shop/app.db`, are replicated separately. But its mode, owner, times and inode number come from an
+//! entry with the same path. That is the entry *beneath* the database: a regular file that programs do not see, because
+//! the database hides it.
+//!
+//! A database that was imported or restored, and not created on the mount, may lack that entry and its directories.
+//! This module finds them, and makes those that are missing. Each `queue.change` commits one transaction of the tree.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,6 +23,7 @@ use litefs_py_base::DatabaseName;
 const FIRST_COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Returns the tree's regular file whose path is that of the database plus `suffix`, such as `""` or `"-wal"`.
+// RENAME part -> file_of_database
 pub fn part(tables: &Tables<'_>, name: &DatabaseName, suffix: &str) -> Result<Option<Entry>> {
     tables.entries().file_at(format!("{name}{suffix}").as_bytes())
 }
@@ -53,14 +57,18 @@ impl DatabaseEntries {
     /// Waits until a database that another node has just created has its content on this node.
     ///
     /// The name exists as soon as the Raft log has the first transaction, but the database looks empty until that is
-    /// applied. Applying waits for the tree, so that no row is shown before a file that was written earlier.
+    /// applied. That can take a while, because it waits for the earlier changes of the tree: a row must not be visible
+    /// before an ordinary file that it may refer to.
     pub async fn await_first_commit(&self, name: &DatabaseName) {
         let databases = &self.context.tree.databases;
-        if databases
-            .find(name)
-            .is_some_and(|new| new.state().incarnation().is_none() && !new.state().shows(u64::MAX))
-        {
-            databases.visibility().until_at(name, 1, FIRST_COMMIT_TIMEOUT).await;
+        let has_queued_first_commit = databases.find(name).is_some_and(|database| {
+            // A database has no incarnation before its first transaction is applied. If it does not show all log
+            // entries (up to `u64::MAX`), that transaction is in its queue.
+            database.state().incarnation().is_none() && !database.state().shows(u64::MAX)
+        });
+        if has_queued_first_commit {
+            let first_txid = 1;
+            databases.visibility().until_at(name, first_txid, FIRST_COMMIT_TIMEOUT).await;
         }
     }
 
@@ -85,6 +93,7 @@ impl DatabaseEntries {
         let database = database.clone();
         let tree = Arc::clone(&self.context.tree);
         let prepare = move |tables: &Tables<'_>| {
+            // The name is taken, so the import will be refused. The existing database must keep its permissions.
             if tree.databases.find(&database).is_some() {
                 return Ok(None);
             }
@@ -131,6 +140,7 @@ impl DatabaseEntries {
         let database = database.clone();
         let tree = Arc::clone(&self.context.tree);
         block_on(self.context.queue.change(ChangeKind::Small, move |tables| {
+            // The database may have been deleted meanwhile, and then needs no directory.
             match tree.databases.find(&database) {
                 Some(_) => tables
                     .entries()
@@ -141,9 +151,10 @@ impl DatabaseEntries {
         }))
     }
 
-    /// Whether an import under this name would hide a file, or lie below one.
+    /// Whether something prevents an import under this name.
     pub fn is_in_the_way(&self, database: &DatabaseName) -> Result<bool> {
         let path = database.as_str();
+        // No directory on the path may be a database or a file.
         for (end, _) in path.match_indices('/') {
             let directory = &path.as_bytes()[..end];
             if self.context.tree.database_at(directory)?.is_some()
@@ -152,12 +163,14 @@ impl DatabaseEntries {
                 return Ok(true);
             }
         }
-        Ok(database.is_tree()
-            || self
-                .context
-                .tree
-                .entry_at(path.as_bytes())?
-                .is_some_and(|entry| (entry.size > 0 && !entry.is_tombstone()) || !entry.is_file()))
+        // The name of the tree itself is reserved.
+        if database.is_tree() {
+            return Ok(true);
+        }
+        // The database may hide only an empty regular file, or a tombstone, which a deleted database has left behind.
+        let Some(entry) = self.context.tree.entry_at(path.as_bytes())? else { return Ok(false) };
+        let has_content = entry.size > 0 && !entry.is_tombstone();
+        Ok(has_content || !entry.is_file())
     }
 }
 

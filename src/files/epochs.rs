@@ -31,14 +31,17 @@ use super::tree::VERDICT_TIMEOUT;
 use litefs_py_base::applications::is_within;
 use litefs_py_commit::DraftSource;
 
+/// Stands for the calling thread when the node publishes a draft as a `close` would, but no program has asked for it.
+const NO_THREAD: u32 = 0;
+
 /// Whether any name of the file lies in or below `directory`.
 fn lies_in(tables: &Tables<'_>, file: FileId, directory: &str) -> Result<bool> {
     let Some(entry) = tables.entries().named(file)? else { return Ok(false) };
     Ok(tables.entries().paths(&entry)?.iter().any(|path| is_within(path, directory.as_bytes())))
 }
 
-/// Frees the locks of all nodes on the files in `directory`. It allocates a number too, so that the transaction changes
-/// the tree even if there are no locks.
+/// Frees the locks of all nodes on the files in `directory`. It also advances the tree's counter of ids, only so that
+/// the transaction changes the tree even if there are no locks: see [`Epochs::begin_epoch`].
 fn free_locks_in(tables: &Tables<'_>, directory: &str) -> Result<()> {
     for file in tables.locks().locked_files()? {
         if lies_in(tables, file, directory)? {
@@ -53,8 +56,8 @@ pub struct Epochs {
     context: Arc<Context>,
     cache: Arc<KernelCache>,
     publisher: Arc<Publisher>,
-    /// The threads that publish for the output gate. An attempt goes on there even if the gate stops waiting, because a
-    /// draft must learn its outcome.
+    /// The threads that publish for the output gate. An attempt goes on there even if the gate drops its future,
+    /// because a draft whose commit was abandoned would not know whether it is published.
     gate_pool: Pool,
 }
 
@@ -99,13 +102,16 @@ impl Epochs {
     /// fails goes to `lost+found` later.
     pub async fn publish_directory(&self, directory: &str) -> Result<()> {
         let drafts = self.drafts_in(directory)?;
-        join_all(drafts.iter().map(|open| self.publisher.publish(open, Cause::Call(0)))).await;
+        join_all(drafts.iter().map(|open| self.publisher.publish(open, Cause::Call(NO_THREAD))))
+            .await;
+        // Wait for the application's SQLite commits that have returned before a quorum had them (write-behind).
         self.context
             .tree
             .databases
             .cluster()
             .commit_pending(directory.as_bytes(), VERDICT_TIMEOUT)
             .await?;
+        // And wait for its changes of files that were answered in the same way.
         self.context.committer.commit_all().await
     }
 
@@ -118,18 +124,20 @@ impl Epochs {
         Ok(())
     }
 
-    /// Fences the open files whose version is newer than the tree's. Such a version came from a
-    /// [record](crate::records) that was still uncommitted when its epoch ended, and so never took effect. No other
-    /// program must get it as the newest version.
+    /// Fences the open files whose version is newer than the tree's.
+    ///
+    /// The node that runs an application applies its changes of files locally at once, as [records](crate::records),
+    /// and commits them later. If the epoch ends first, those records are lost. A file that is still open may then have
+    /// a version that the cluster never got, and no other program must get that as the newest one.
     pub(super) fn fence_lost_versions(&self) -> Result<()> {
         if !self.context.tree.own_records.has_losses() {
             return Ok(());
         }
         for open in self.context.open_files.all() {
             let mut draft = open.draft.lock();
-            let is_older = |entry: Entry| entry.version < draft.state.entry.version;
+            let is_older_than_draft = |entry: Entry| entry.version < draft.state.entry.version;
             if !draft.state.stage.is_fenced()
-                && self.context.tree.entry(open.instance.file)?.is_some_and(is_older)
+                && self.context.tree.entry(open.instance.file)?.is_some_and(is_older_than_draft)
             {
                 draft.fence();
             }
@@ -142,8 +150,11 @@ impl Epochs {
         self.context.open_files.get(instance).map(|open| open.draft.lock().fence())
     }
 
-    /// Frees all locks in a directory, in a transaction that always changes the tree. The Raft log then refuses every
-    /// transaction that a node built before it knew of the present grant, because its base is outdated.
+    /// Prepares the directory for a new run: frees all its file locks, fences the versions that the last run has lost,
+    /// and waits until the kernel caches nothing outdated.
+    ///
+    /// The transaction that frees the locks always changes the tree. A node that did not know of the new grant yet may
+    /// have built a transaction on the earlier tree. The Raft log now refuses that, because its base is outdated.
     pub async fn begin_epoch(self: &Arc<Self>, directory: &str) -> Result<()> {
         let directory = directory.to_owned();
         let begin = move |tables: &Tables<'_>| free_locks_in(tables, &directory);
@@ -160,14 +171,18 @@ impl DraftSource for Epochs {
         let pool = self.gate_pool.clone();
         let publish = move || {
             let Ok(drafts) = self.drafts_in(&directory) else { return false };
-            // A draft that has failed before is left to the periodic writeback, which retries at a pace that suits its
-            // size.
+            // If an earlier attempt has failed for any draft ("overdue"), give up without trying. That draft is left to
+            // the periodic writeback, which retries at a pace that suits its size.
             let has_failed = |open: &Arc<OpenFile>| {
                 let state = &open.draft.lock().state;
                 state.is_unpublished() && state.stage.is_overdue()
             };
-            let all = drafts.iter().map(|open| self.publisher.publish(open, Cause::Call(0)));
-            !drafts.iter().any(has_failed) && block_on(join_all(all)).iter().all(Result::is_ok)
+            if drafts.iter().any(has_failed) {
+                return false;
+            }
+            let attempts =
+                drafts.iter().map(|open| self.publisher.publish(open, Cause::Call(NO_THREAD)));
+            block_on(join_all(attempts)).iter().all(Result::is_ok)
         };
         Box::pin(async move { pool.run(publish).await.unwrap_or(false) })
     }

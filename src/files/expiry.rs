@@ -12,15 +12,17 @@
 //!    time, by default two minutes, so a member that is down keeps nothing for longer than that.
 //! 3. Each node removes the files of the blocks whose rows are gone ([`Sweeper`]).
 //!
-//! [`Retention`] protects content from this: it renews or copies what open files still read, and serves the backup and
-//! changes of the voters. [`WriteThrottle`] slows writers down if they replace content faster than it expires.
-//! [`crate::upkeep`] runs all of these periodically.
+//! To *renew* a row is to commit a change of it that restarts its expiry time. [`Retention`] does that for content that
+//! open files still read. It also has the calls about blocks that the backup and changes of the Raft voters need.
+//! [`WriteThrottle`] slows writers down if they replace content faster than it expires. [`crate::upkeep`] runs the
+//! periodic jobs of all of these.
 //!
 //! # Rules
 //!
-//! - **A node sweeps only blocks that it knows to be expired.** A node removes a block only if its own tree has passed
-//!   the block's id and has no row for it, and only after it has synced the Raft log's commit mark. Without it, a node
-//!   that lags removes a block that it has just acknowledged, or restarts into an older tree that still uses the block.
+//! - **A node sweeps only blocks that it knows to be expired.** A block's file can arrive before its row. So a node
+//!   removes a file without a row only if its own tree has allocated that id already. It also first syncs its note of
+//!   how far the Raft log is committed. Without this, a node that lags removes a block that it has just acknowledged,
+//!   or restarts into an older tree that still uses the block.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
@@ -48,6 +50,7 @@ const EXPIRED_AT_ONCE: usize = 256;
 /// The job that releases this node's replaced content and, on the leader, deletes released and expired rows.
 #[derive(Default)]
 pub struct Expirer {
+    /// When this node first saw each unused row.
     timers: ExpiryTimers,
 }
 
@@ -60,31 +63,38 @@ impl Expirer {
         queue: &CommitQueue,
         open_files: &OpenFiles,
     ) -> Result<()> {
+        // This also forgets old notes of reuse, so it comes before the early return.
         let reused = tree.holds.reused_within(tree.expiry);
         // Without a quorum nobody could renew a row, so that time must not count toward its expiry.
         if !tree.exists() || !tree.databases.cluster().has_recent_quorum() {
             self.timers = ExpiryTimers::default();
             return Ok(());
         }
-        // This reads the stored tree, without the recent changes (records) that are shown on top of it, because the
-        // backup and an export may have a tree without them.
+        // Find the rows whose time has run out. `read_folded` reads the tree as it is stored, without the recent
+        // changes that are only laid over it. The backup or an export may have the tree without those, and still need
+        // what they replace.
         let unused = tree.read_folded(|tables| tables.unused_rows().all())?;
         let now = Instant::now();
         let mut expired = self.timers.update(&unused, now, tree.expiry);
-        // The holds come before the open files, because a hold may end by giving its pieces to one of them.
-        let limit = tree.holds.oldest().map_or(now, |taken| taken.min(now));
-        let mut released = self.timers.replaced_before(limit);
+        // Release the content that was replaced before the oldest hold, unless an open file or an upload needs it. The
+        // holds are read before the open files, because a hold may end by giving its pieces to an open file.
+        let oldest_hold = tree.holds.oldest().map_or(now, |taken| taken.min(now));
+        let mut released = self.timers.replaced_before(oldest_hold);
         if !released.is_empty() {
+            // Among the ids of pieces, a whole block goes by the id of its first piece.
             let reused = reused.into_iter().map(|block| in_block(block, 0)).collect();
-            let needed = needed_of(&unused, reused, tree, open_files)?;
+            let needed = needed_rows(&unused, reused, tree, open_files)?;
             released.retain(|row| row.content().is_some_and(|(id, _)| !needed.contains(&id)));
         }
+        // This only stores the list, for which the leader asks.
         tree.blocks.release(released.iter().filter_map(UnusedRow::content).collect());
+        // The leader adds the rows that all members have released to the expired ones.
         if tree.leads() && !released.is_empty() {
             let by_all = block_on(tree.blocks.released_by(tree.databases.cluster().others()));
             expired.extend(among(released, &by_all));
         }
-        // Rows with neighbouring ids share their pages.
+        // Delete them in the order of their ids, because neighbouring rows share pages, which keeps each transaction
+        // small.
         expired.sort_unstable();
         expired.dedup();
         for rows in expired.chunks(EXPIRED_AT_ONCE).take_while(|_| tree.leads()) {
@@ -98,9 +108,10 @@ impl Expirer {
     }
 }
 
-/// Returns `needed`, plus the unused rows that open files refer to, plus the pieces that any patch among these is based
-/// on. A patch is a piece that is stored as its differences from another one.
-fn needed_of(
+/// Returns the ids of the rows that this node must not release: those in `needed`, and the `unused` rows that open
+/// files refer to. A piece may be stored as its differences from another one, its base, so the bases of these are added
+/// too.
+fn needed_rows(
     unused: &[UnusedRow],
     mut needed: BTreeSet<PieceId>,
     tree: &Tree,
@@ -115,7 +126,7 @@ fn needed_of(
 
 /// Returns those of `rows` that are in `released`.
 fn among(rows: Vec<UnusedRow>, released: &Released) -> impl Iterator<Item = UnusedRow> {
-    rows.into_iter().filter(|row| row.content().is_some_and(|it| released.contains(&it)))
+    rows.into_iter().filter(|row| row.content().is_some_and(|content| released.contains(&content)))
 }
 
 /// A guard that keeps this node from releasing any content that was in use when the hold was taken, or later.
@@ -132,11 +143,13 @@ pub struct Hold {
 pub struct Holds {
     /// When each hold was taken, the oldest first. A dropped hold cannot be upgraded.
     taken: Mutex<Vec<Weak<Instant>>>,
-    /// The blocks that an upload has found in the tree, and when it last asked for each.
+    /// The blocks that a writer on this node did not have to add, because the tree had the same content, or that it has
+    /// renewed. Each has the time of the last such use.
     reused: Mutex<BTreeMap<BlockId, Instant>>,
 }
 
 impl Holds {
+    /// Takes a new hold, and forgets those that were dropped.
     pub fn take(&self) -> Hold {
         let mut all = self.taken.lock();
         all.retain(|other| other.strong_count() > 0);
@@ -150,7 +163,8 @@ impl Holds {
         self.taken.lock().iter().find_map(Weak::upgrade).map(|taken| *taken)
     }
 
-    /// Notes that an upload relies on an existing block, which its last file may be about to give up.
+    /// Notes that a writer relies on an existing block. The last file that uses the block may be replaced before that
+    /// writer commits, and the block must not be released then.
     pub fn note_reused(&self, block: BlockId) {
         self.reused.lock().insert(block, Instant::now());
     }
@@ -181,6 +195,7 @@ pub struct Sweeper {
 }
 
 impl Sweeper {
+    /// Whether a sweep may find anything. `removed` is the tree's present count of expired blocks.
     fn is_due(&self, removed: i64) -> bool {
         self.last
             .is_none_or(|last| last.removed != removed || last.at.elapsed() >= FULL_SWEEP_PERIOD)
@@ -199,6 +214,7 @@ impl Sweeper {
         }
         let mut is_complete = true;
         let of_drafts = blocks_of_drafts(open_files);
+        // The store has one directory for each group of `GROUP_IDS` consecutive ids.
         for group in blocks.store.groups()? {
             let mut names = blocks.store.list(group)?;
             let ids = group * GROUP_IDS..(group + 1) * GROUP_IDS;
@@ -209,6 +225,7 @@ impl Sweeper {
                 ))
             })?;
             retain_expired(&mut names, &rows, last_number);
+            // After a crash, this node must not come back with an older tree that still uses these blocks.
             if !names.is_empty() {
                 tree.databases.cluster().sync_committed_mark()?;
             }
@@ -237,7 +254,9 @@ fn retain_expired(names: &mut Vec<String>, rows: &[(i64, Block)], last_number: i
 
 /// The rows of blocks that the tree has at one position, as the backup reads them.
 pub struct BlockRows {
-    /// Each block with the number that it got when a file first used it (its *publication*), or 0 if none has yet.
+    /// Reads the blocks with a publication number above `published_after`. With `None` it reads all, also the
+    /// unpublished. Each block with the number that it got when a file first used it (its *publication*), or 0 if none
+    /// has yet.
     pub blocks: Vec<(i64, Block)>,
     /// Every later block has a higher id.
     pub last_number: i64,
@@ -245,9 +264,10 @@ pub struct BlockRows {
 
 impl BlockRows {
     fn read(tables: &Tables<'_>, published_after: Option<i64>) -> Result<Self> {
+        let unlimited = i64::MAX;
         let blocks = match published_after {
-            Some(number) => tables.blocks().published_after(number, i64::MAX)?,
-            None => tables.blocks().with_ids(0..BlockId::MAX, i64::MAX)?,
+            Some(number) => tables.blocks().published_after(number, unlimited)?,
+            None => tables.blocks().with_ids(0..BlockId::MAX, unlimited)?,
         };
         let last_number = tables.transaction().last_number()?;
         Ok(Self { blocks, last_number })
@@ -305,8 +325,11 @@ impl Retention {
             .transpose()
     }
 
-    /// Prepares a change of the voters: from now on, writers on all nodes also send each block to a quorum of these
-    /// `voters`. Returns the [`Self::last_published`] of that moment, up to which the new voters have to fetch blocks.
+    /// Prepares a change of the Raft voters, so that a quorum of the new `voters` will have each block.
+    ///
+    /// It stores them in the tree, and from then on writers on all nodes also send each block to a quorum of them.
+    /// Returns the [`Self::last_published`] of that moment. The new voters have to fetch the blocks up to that number
+    /// themselves.
     pub async fn announce_voters(&self, voters: &BTreeSet<NodeId>) -> Result<Option<i64>> {
         if !self.context.tree.exists() {
             return Ok(None);
@@ -318,14 +341,14 @@ impl Retention {
         self.context.queue.submit(ChangeKind::Small, announce).await.map(Some)
     }
 
-    /// Takes back a change of the voters that was prepared and has not happened. Call it with the present `voters`
-    /// while no change is under way.
+    /// Undoes [`Self::announce_voters`] for a change that has not happened. Call it with the present `voters` while no
+    /// change is under way.
     pub async fn settle_voters(&self, voters: &BTreeSet<NodeId>) -> Result<()> {
         if !self.context.tree.exists() {
             return Ok(());
         }
-        let named = self.context.tree.read(|tables| tables.voters().get())?.nodes;
-        if named.is_empty() || named == *voters {
+        let announced = self.context.tree.read(|tables| tables.voters().get())?.nodes;
+        if announced.is_empty() || announced == *voters {
             return Ok(());
         }
         let voters = voters.clone();
@@ -335,17 +358,21 @@ impl Retention {
             .await
     }
 
-    /// Forces all blocks that were sent so far to be sent again before a file may use them. Call it before this node
-    /// returns the vote of a witness: while it worked alone with that vote, a block may have reached this node only.
+    /// Forces all blocks that were sent, and that no file uses yet, to be sent again before a file may use them.
+    ///
+    /// One of two nodes can work alone by borrowing the vote of a witness, which stores no data. Call this before the
+    /// node returns that vote, because a block from that time may have reached this node only.
     pub async fn outdate_sent_blocks(&self) -> Result<()> {
         if !self.context.tree.exists() {
             return Ok(());
         }
+        // A sent block is valid only for the serial number that the set of voters had at that time.
         self.context.queue.submit(ChangeKind::Small, |tables| tables.voters().raise_number()).await
     }
 
-    /// Rescues the blocks that the tree needs from the data of an earlier, diverged history of this node, which was set
-    /// aside under this `id` and is about to be deleted.
+    /// Rescues blocks from old data that is about to be deleted. When this node's history diverged from the cluster's,
+    /// its data was moved aside under this `id`. The present tree may use some of the same blocks, and those are taken
+    /// over.
     ///
     /// If that data has blocks, this needs a quorum, because a node that has just joined does not know yet which ones
     /// are in use. It has to run on the node's runtime.
@@ -353,9 +380,10 @@ impl Retention {
         let tree = Arc::clone(&self.context.tree);
         let asides =
             self.context.slow_pool.try_run(move || Ok(tree.blocks.store.asides()?)).await?;
-        let Some((_, aside)) = asides.into_iter().find(|(one, _)| *one == id) else {
+        let Some((_, aside)) = asides.into_iter().find(|(aside_id, _)| *aside_id == id) else {
             return Ok(());
         };
+        // Catch up with the cluster, so that the tree lists all blocks that are in use.
         let databases = &self.context.tree.databases;
         let timeout = databases.cluster().settings().stall_timeout();
         databases
@@ -387,66 +415,82 @@ impl Retention {
             .await
     }
 
-    /// Keeps the content that only the open files of this node still need. It copies their pieces into their drafts
-    /// (the local state of an open file) before they expire, and postpones the expiry of their blocks. It also renews
-    /// the blocks that a slow writer has sent, and that no committed version uses yet.
+    /// Keeps the content that only the open files of this node still need from expiring. It tries all files, and
+    /// returns the first error.
     pub(super) fn keep_open_versions(&self) -> Result<()> {
         let keep = |open: &OpenFile| {
-            let sent = {
-                let draft = open.draft.lock();
-                let is_slow =
-                    draft.changed_at.is_none_or(|at| at.elapsed() > self.context.tree.expiry / 4);
-                if is_slow && !draft.state.stage.is_overdue() {
-                    draft.sent.blocks()
-                } else {
-                    BTreeSet::new()
-                }
-            };
-            if !sent.is_empty() {
-                block_on(self.context.sender.renew_blocks(sent))?;
-            }
-            let Ok(writer) = open.writer.try_lock() else { return Ok(()) };
-            // The tree itself keeps the content of a version that is still the newest one of a named file.
-            if follow_packing(&self.context.tree, &writer, open)?
-                && self.context.tree.named(open.instance.file)?.is_some()
-            {
-                return Ok(());
-            }
-            let pieces = open.draft.lock().pieces.clone();
-            let mut blocks: BTreeMap<_, _> =
-                pieces.iter().filter_map(|id| Some((block_of(*id)?.0, *id))).collect();
-            blocks.retain(|_, id| {
-                self.context
-                    .tree
-                    .read(|tables| tables.pieces().uses(*id))
-                    .is_ok_and(|uses| uses == Some(0))
-            });
-            // A learner cannot change the tree, so it copies blocks, too.
-            let renews = self.context.tree.check_writable().is_ok();
-            for (index, id) in pieces.into_iter().enumerate().filter(|(_, id)| *id > HOLE) {
-                let expires = match block_of(id) {
-                    Some((block, _)) => !renews && blocks.contains_key(&block),
-                    None => self.context.tree.read(|tables| tables.pieces().uses(id))? == Some(0),
-                };
-                if expires {
-                    let bytes = self.context.tree.fetch_piece(id)?;
-                    open.draft.lock().keep_piece(&self.context.tree, index, bytes)?;
-                }
-            }
-            drop(writer);
-            if renews && !blocks.is_empty() {
-                block_on(self.context.sender.renew_blocks(blocks.into_keys().collect()))?;
-            }
-            Ok(())
+            self.renew_sent_blocks(open)?;
+            self.keep_replaced_content(open)
         };
         let kept: Vec<Result<()>> =
             self.context.open_files.all().iter().map(|open| keep(open)).collect();
         kept.into_iter().collect()
     }
+
+    /// Renews the blocks that a slow writer has sent ahead of its commit. No committed version uses them yet, so they
+    /// would expire. The *draft* is the local state of the open file, with its uncommitted writes.
+    fn renew_sent_blocks(&self, open: &OpenFile) -> Result<()> {
+        let sent = {
+            let draft = open.draft.lock();
+            // The draft's first change is a quarter of the expiry time ago, or was made under the previous daemon.
+            let is_slow =
+                draft.changed_at.is_none_or(|at| at.elapsed() > self.context.tree.expiry / 4);
+            // A draft is overdue if an attempt to commit it has failed. Its blocks are left to expire.
+            if is_slow && !draft.state.stage.is_overdue() {
+                draft.sent.blocks()
+            } else {
+                BTreeSet::new()
+            }
+        };
+        if !sent.is_empty() {
+            block_on(self.context.sender.renew_blocks(sent))?;
+        }
+        Ok(())
+    }
+
+    /// Keeps an open version readable after the file was overwritten or removed. It copies the version's unused pieces
+    /// into the draft, and renews its unused blocks.
+    fn keep_replaced_content(&self, open: &OpenFile) -> Result<()> {
+        let tree = &self.context.tree;
+        // A file that is being written or committed right now waits for the next round.
+        let Ok(writer) = open.writer.try_lock() else { return Ok(()) };
+        // If the leader has moved the version's pieces into blocks ("packing"), this switches the draft to those.
+        let is_newest_version = follow_packing(tree, &writer, open)?;
+        // The tree itself keeps the content of the newest version of a file that has a name.
+        if is_newest_version && tree.named(open.instance.file)?.is_some() {
+            return Ok(());
+        }
+        // Find the version's blocks that no file uses. Each is mapped to one of its pieces, by which `uses` looks it
+        // up.
+        let pieces = open.draft.lock().pieces.clone();
+        let mut unused_blocks: BTreeMap<_, _> =
+            pieces.iter().filter_map(|id| Some((block_of(*id)?.0, *id))).collect();
+        unused_blocks.retain(|_, id| {
+            tree.read(|tables| tables.pieces().uses(*id)).is_ok_and(|uses| uses == Some(0))
+        });
+        // A Raft learner cannot change the tree, so it copies the pieces of those blocks instead of renewing them.
+        let can_renew = tree.check_writable().is_ok();
+        // Only ids above `HOLE` refer to content that the cluster stores.
+        for (index, id) in pieces.into_iter().enumerate().filter(|(_, id)| *id > HOLE) {
+            let must_copy = match block_of(id) {
+                Some((block, _)) => !can_renew && unused_blocks.contains_key(&block),
+                None => tree.read(|tables| tables.pieces().uses(id))? == Some(0),
+            };
+            if must_copy {
+                let bytes = tree.fetch_piece(id)?;
+                open.draft.lock().keep_piece(tree, index, bytes)?;
+            }
+        }
+        drop(writer);
+        if can_renew && !unused_blocks.is_empty() {
+            block_on(self.context.sender.renew_blocks(unused_blocks.into_keys().collect()))?;
+        }
+        Ok(())
+    }
 }
 
-/// Less replaced content than this is not worth waiting for, and writers are never slower than they would be with this
-/// much room.
+/// The throttle assumes at least this much free room. So less replaced content than this never slows writers down, and
+/// the rate has a lower bound.
 const ROOM_BYTES_MIN: u64 = 16 << 20;
 
 /// The write rate that is in force.
@@ -484,6 +528,7 @@ impl WriteThrottle {
     /// Sets the limit by how much waits for its expiry, and how much room there is.
     pub fn adjust(&self, waiting_bytes: u64, room_bytes: u64, expiry: Duration) {
         let mut peak = self.peak.lock();
+        // Replace the peak if the new amount is at least as large, or if the peak is old: 10 s with the default expiry.
         peak.take_if(|peak| peak.bytes <= waiting_bytes || peak.at.elapsed() > expiry / 12);
         let peak_bytes =
             peak.get_or_insert(Peak { bytes: waiting_bytes, at: Instant::now() }).bytes;

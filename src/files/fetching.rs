@@ -2,11 +2,16 @@
 //!
 //! A *block* is an immutable file with up to 4 MiB of a large file. Its writer waits only for a quorum, so a node that
 //! was down or slow misses some. The *tree*, the replicated SQLite database of all ordinary files, has a row for each
-//! block, and numbers the blocks in the order in which files first used them (their *publication*). The [`Fetcher`]
-//! follows these numbers with a cursor, in a round each second. It also fetches damaged blocks again, and retries
-//! those that failed.
+//! block, and numbers the blocks in the order in which files first used them (their *publication*).
 //!
-//! Other nodes ask for the cursor before they change the voters. `litefs-py status` shows the count of missing bytes.
+//! Once a second, [`Fetcher::fetch_blocks`] runs a round:
+//!
+//! 1. It fetches again the blocks that are damaged on this disk, and retries those that have *failed* before.
+//! 2. It fetches the blocks after its *cursor*, the publication number up to which it has got, and advances the cursor.
+//! 3. A failed block is *absent* if no node and no backup has provided it. The round finds the files that use absent
+//!    blocks, and counts the missing bytes for `litefs-py status`.
+//!
+//! Other nodes ask for the cursor before they change the Raft voters, so that the new voters have all blocks.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -29,7 +34,7 @@ const ROWS_AT_ONCE: i64 = 512;
 /// How many blocks are fetched at the same time.
 const FETCHES_AT_ONCE: usize = 4;
 
-/// A count looks up this many blocks after the fetcher's cursor on the disk. Later ones count as missing.
+/// [`Fetcher::count_blocks`] looks for this many blocks after the cursor on the disk. Later ones count as missing.
 const LOOKUPS_MAX: i64 = 2048;
 
 /// The state that the fetching job keeps from one round to the next.
@@ -81,36 +86,40 @@ impl Fetcher {
 
     /// Runs one round of fetching. Blocks the calling thread.
     pub(crate) fn fetch_blocks(&self, rounds: &mut FetchRounds) -> Result<()> {
+        // The position (transaction id and checksum) changes with each commit to the tree.
         let position = self.tree.position();
         if !self.tree.exists() || self.has_all_blocks() {
             return Ok(());
         }
-        self.fetched.lock().settled = None;
+        self.fetched.lock().complete_at = None;
+        // The status is updated even if fetching has failed, so that error is returned only afterwards.
         let round = self.fetch_published(rounds);
         self.find_unreadable_files(&mut rounds.search)?;
         self.count_blocks()?;
         round?;
         let mut fetched = self.fetched.lock();
-        fetched.settled = fetched.failed.is_empty().then_some(position);
+        fetched.complete_at = fetched.failed.is_empty().then_some(position);
         Ok(())
     }
 
     /// Fetches the damaged blocks and those that are due for a retry, and then all blocks after the cursor.
     fn fetch_published(&self, rounds: &mut FetchRounds) -> Result<()> {
         let store = &self.tree.blocks.store;
+        // Choose the blocks to fetch again. A newly damaged one is fetched at once. Failed ones are retried twelve
+        // times within the time for which an unused block is kept, which is every 10 s by default.
         let is_retry_due = rounds.retried.is_none_or(|at| at.elapsed() >= self.tree.expiry / 12);
         let mut again = Vec::new();
         let failed = self.fetched.lock().failed.clone();
-        for id in &failed | &store.damaged().into_iter().collect() {
-            match self
-                .tree
-                .read(|tables| tables.blocks().get(id))?
-                .filter(|block| !store.has(block))
-            {
+        let damaged: BTreeSet<BlockId> = store.damaged().into_iter().collect();
+        for id in &failed | &damaged {
+            let row = self.tree.read(|tables| tables.blocks().get(id))?;
+            match row.filter(|block| !store.has(block)) {
+                // The block has been deleted from the tree, or has arrived meanwhile.
                 None => {
                     self.fetched.lock().forget(id);
                     store.forget_damage(id);
                 }
+                // It counts as failed until it is here, so that this node does not look complete to the others.
                 Some(block) if is_retry_due || !failed.contains(&id) => {
                     self.fetched.lock().failed.insert(id);
                     again.push(block);
@@ -118,6 +127,7 @@ impl Fetcher {
                 Some(_) => {}
             }
         }
+        // The cursor stays during these fetches, but what the other nodes are told depends on the failed blocks too.
         let cursor = self.fetched.lock().cursor;
         self.report_progress(cursor);
         for blocks in again.chunks(FETCHES_AT_ONCE) {
@@ -126,7 +136,8 @@ impl Fetcher {
             self.report_progress(cursor);
         }
         self.for_published(cursor, |rows| {
-            // The cursor passes the blocks that are here, even if the next one cannot be fetched.
+            // Step over the blocks that are here one by one, so that the cursor passes them even if the next fetch
+            // returns an error. From the first one that is missing, fetch a few at a time.
             let mut rest = rows;
             while let Some((number, block)) = rest.first() {
                 if store.has(block) {
@@ -134,24 +145,25 @@ impl Fetcher {
                     rest = &rest[1..];
                     continue;
                 }
-                let next;
-                (next, rest) = rest.split_at(rest.len().min(FETCHES_AT_ONCE));
-                let blocks = next.iter().map(|(_, block)| *block);
+                let batch;
+                (batch, rest) = rest.split_at(rest.len().min(FETCHES_AT_ONCE));
+                let blocks = batch.iter().map(|(_, block)| *block);
                 let missing: Vec<_> = blocks.filter(|block| !store.has(block)).collect();
                 self.fetch_some(&missing)?;
-                self.report_progress(next.last().map_or(*number, |(last, _)| *last));
+                self.report_progress(batch.last().map_or(*number, |(last, _)| *last));
             }
             Ok(())
         })
     }
 
-    /// Fetches one block out of turn. If nobody provides it, [`Self::block_status`] says so before this returns. Blocks
-    /// the calling thread.
+    /// Fetches one block now, outside of the rounds. If nobody provides it, [`Self::block_status`] shows a problem
+    /// before this returns. Blocks the calling thread.
     pub fn fetch_block(&self, block: &Block) -> std::result::Result<Content, BlockError> {
         let content = block_on(self.tree.blocks.fetch(*block, self.tree.quorums()));
         if let Some(absence) = content.as_ref().err().and_then(BlockError::absence) {
             let is_first_absence = self.fetched.lock().absent.is_empty();
             self.fetched.lock().note_failure(block.id, Some(absence));
+            // If other blocks were absent already, the status shows that, and the next round corrects its numbers.
             if is_first_absence && let Err(error) = self.count_blocks() {
                 tracing::debug!(%error, "the fetcher's next round counts the blocks");
             }
@@ -174,18 +186,20 @@ impl Fetcher {
         if blocks.is_empty() {
             return Ok(());
         }
-        let all = &self.tree.blocks;
-        all.store.check_room()?;
+        let shared_blocks = &self.tree.blocks;
+        shared_blocks.store.check_room()?;
         if !self.tree.databases.cluster().has_recent_quorum() {
+            // This is the general error for a cluster that is unavailable for now.
             return Err(FileError::stopping());
         }
-        let fetches = blocks.iter().map(|block| all.fetch(*block, self.tree.quorums()));
+        let fetches = blocks.iter().map(|block| shared_blocks.fetch(*block, self.tree.quorums()));
         for (block, fetched) in blocks.iter().zip(block_on(join_all(fetches))) {
-            if fetched.is_ok() && all.store.has(block) {
+            if fetched.is_ok() && shared_blocks.store.has(block) {
                 self.fetched.lock().forget(block.id);
                 continue;
             }
-            // The other nodes may have removed it, and this node has not applied that yet.
+            // The cluster may have deleted the block, in an entry that this node has not applied yet. That is no
+            // failure.
             block_on(self.tree.catch_up());
             if self.tree.read(|tables| tables.blocks().get(block.id))?.is_none() {
                 self.fetched.lock().forget(block.id);
@@ -206,21 +220,24 @@ impl Fetcher {
         let is_due = |last: &Search| {
             began >= last.next && (last.blocks != blocks || last.position != position)
         };
+        // Without absent blocks there is nothing to read, so the list is cleared at once.
         if !blocks.is_empty() && !last.as_ref().is_none_or(is_due) {
             return Ok(());
         }
-        let mut found = BTreeSet::new();
-        let mut cursor = (!blocks.is_empty()).then_some(ROOT);
-        while let Some(after) = cursor {
+        // Read the files in batches, in the order of their ids, of which the root's is the lowest. `None` is the end.
+        let mut unreadable = BTreeSet::new();
+        let mut last_examined = (!blocks.is_empty()).then_some(ROOT);
+        while let Some(after) = last_examined {
             let paths;
-            (paths, cursor) = self
+            (paths, last_examined) = self
                 .tree
                 .read(|tables| tables.contents().paths_with_blocks(&blocks, after, ROWS_AT_ONCE))?;
-            found.extend(paths.iter().map(|path| String::from_utf8_lossy(path).into_owned()));
+            unreadable.extend(paths.iter().map(|path| String::from_utf8_lossy(path).into_owned()));
         }
         *last = Some(Search { blocks, position, next: began + began.elapsed() * 10 });
-        let before = std::mem::replace(&mut self.fetched.lock().unreadable_files, found.clone());
-        for path in found.difference(&before) {
+        let known =
+            std::mem::replace(&mut self.fetched.lock().unreadable_files, unreadable.clone());
+        for path in unreadable.difference(&known) {
             tracing::error!(?path, "a part of a file cannot be read");
         }
         Ok(())
@@ -234,14 +251,15 @@ impl Fetcher {
     /// Whether the fetcher has found nothing missing, and neither the tree nor a block has changed since.
     fn has_all_blocks(&self) -> bool {
         let position = self.tree.position();
-        self.fetched.lock().settled == Some(position) && self.tree.blocks.store.damaged().is_empty()
+        self.fetched.lock().complete_at == Some(position)
+            && self.tree.blocks.store.damaged().is_empty()
     }
 
-    /// Counts the bytes of the blocks that this node lacks. Blocks the calling thread.
+    /// Counts the bytes of the blocks that this node lacks, and stores the result for [`Self::block_status`]. Blocks
+    /// the calling thread, but does not wait for a round of fetching, which a slow link can hold up.
     ///
     /// A published block counts as missing unless it was seen on the disk, so that a node that was just wiped does not
-    /// look complete. The exception is a lost block that no file uses, whose row a restored cluster has until it
-    /// expires. The count does not wait for a round of fetching, which a slow link can hold up.
+    /// look complete.
     pub fn count_blocks(&self) -> Result<BlockStatus> {
         if !self.tree.exists() {
             return Ok(BlockStatus::default());
@@ -249,8 +267,8 @@ impl Fetcher {
         if self.has_all_blocks() {
             return Ok(self.block_status());
         }
-        // The lock also keeps an earlier count from replacing a later one.
         let store = &self.tree.blocks.store;
+        // This lock is held to the end, which also keeps an earlier count from replacing a later one.
         let fetched = self.fetched.lock();
         let format = self.tree.stored_format()?;
         let count = |tables: &Tables<'_>| {
@@ -259,18 +277,26 @@ impl Fetcher {
                 bytes: tables.blocks().totals()?.bytes,
                 ..BlockStatus::default()
             };
+            // The candidates are the next blocks after the cursor. All that follow those count as missing without a
+            // look.
             let mut rows = tables.blocks().published_after(fetched.cursor, LOOKUPS_MAX)?;
             if let Some((last, _)) = rows.last() {
                 status.missing_bytes = tables.blocks().bytes_published_after(*last)?;
             }
+            // Further candidates are the failed and the damaged blocks that the cursor has passed. The publication
+            // number 0 means that no file has used a block yet.
             for id in &fetched.failed | &store.damaged().into_iter().collect() {
                 let row = tables.blocks().with_ids(id..id + 1, 1)?.pop();
                 rows.extend(row.filter(|(number, _)| (1..=fetched.cursor).contains(number)));
             }
+            // Count each candidate that is not on the disk. An absent one that a file uses also counts as lost or
+            // unreachable.
             for (_, block) in rows.iter().filter(|(_, block)| !store.has(block)) {
                 let absence = fetched.absent.get(&block.id);
                 let is_needed = absence.is_some() && tables.blocks().is_used(block.id)?;
                 match absence {
+                    // Nobody has it, and nobody needs it. A restored cluster has the rows of such blocks until they
+                    // expire.
                     Some(Absence::Lost) if !is_needed => continue,
                     Some(Absence::Lost) => status.lost_bytes += block.bytes,
                     Some(_) if is_needed => status.unreachable_bytes += block.bytes,
@@ -301,11 +327,13 @@ pub struct FetchProgress {
     pub absent: BTreeMap<BlockId, Absence>,
     /// The paths of the files that use the absent blocks.
     pub unreadable_files: BTreeSet<String>,
-    /// The position of the tree at the last round, if that round left nothing to do.
-    pub settled: Option<Position>,
+    /// The position of the tree at the last round, if that round left nothing to do. Rounds are skipped until it
+    /// changes.
+    pub complete_at: Option<Position>,
 }
 
 impl FetchProgress {
+    /// Takes a block off the lists of failures, because it has arrived or is not needed any more.
     pub fn forget(&mut self, block: BlockId) {
         self.failed.remove(&block);
         self.absent.remove(&block);
@@ -316,7 +344,7 @@ impl FetchProgress {
         self.forget(block);
         self.failed.insert(block);
         self.absent.extend(absence.map(|absence| (block, absence)));
-        self.settled = None;
+        self.complete_at = None;
     }
 
     /// Whether another node may have a block that this one has failed to get.

@@ -6,7 +6,7 @@
 //! entry behind, marked as a *tombstone*, which counts as absent.
 //!
 //! The calls that look up, make, remove or rename a name use [`find_at`] or [`find_to_change`]. The methods of [`Tree`]
-//! below answer what the databases hide.
+//! below tell which paths belong to databases.
 
 use super::error::Result;
 use super::tables::{Action, Entry, ExpectedKind, FileId, Name, Tables, join};
@@ -29,22 +29,25 @@ pub enum Found {
     Nothing,
 }
 
-/// Returns what `path` stands for. `entry` reads the tree's entry of that path, and is called only if it is needed.
+/// Returns what `path` stands for. `read_entry` reads the tree's entry of that path, and is called only if it is
+/// needed.
 pub fn find_at(
     tree: &Tree,
     path: &[u8],
-    entry: impl Fn() -> Result<Option<Entry>>,
+    read_entry: impl Fn() -> Result<Option<Entry>>,
 ) -> Result<Found> {
-    let entry = || entry().map(|entry| entry.filter(|entry| !entry.is_tombstone()));
+    let live_entry = || read_entry().map(|entry| entry.filter(|entry| !entry.is_tombstone()));
     Ok(match find_database(tree, path)? {
+        // An ordinary file wins over a database's `-pos` file, but not over its other companions.
         Some(found @ Found::Companion(_, POSITION)) => {
-            entry().ok().flatten().map_or(found, Found::Entry)
+            live_entry().ok().flatten().map_or(found, Found::Entry)
         }
         Some(found) => found,
-        None => entry()?.map_or(Found::Nothing, Found::Entry),
+        None => live_entry()?.map_or(Found::Nothing, Found::Entry),
     })
 }
 
+/// Returns the database or the companion that `path` stands for, or `None` if it belongs to no database.
 fn find_database(tree: &Tree, path: &[u8]) -> Result<Option<Found>> {
     Ok(match split_companion(path) {
         Some((base, suffix)) => tree.database_at(base)?.map(|name| Found::Companion(name, suffix)),
@@ -58,6 +61,7 @@ fn split_companion(path: &[u8]) -> Option<(&[u8], &'static str)> {
     COMPANIONS.into_iter().chain([POSITION]).find_map(base)
 }
 
+/// Like [`find_at`], for a name in the directory `parent`, inside a transaction.
 fn find_in(tree: &Tree, tables: &Tables<'_>, parent: FileId, name: &[u8]) -> Result<Found> {
     find_at(tree, &join(&tables.entries().path(parent)?, name), || {
         tables.entries().child(parent, name)
@@ -76,6 +80,8 @@ pub fn find_to_change(
 ) -> Result<Found> {
     tree.check_grant_of_name(tables, parent, name)?;
     match find_in(tree, tables, parent, name)? {
+        // A `-pos` name is free for an ordinary file. In both cases, `find_in` has found no live entry, so any entry
+        // that the tree has under this name is a tombstone.
         Found::Nothing | Found::Companion(_, POSITION) => {
             if let Some(tombstone) = tables.entries().child(parent, name)? {
                 remove_entry(tables, &tombstone, ExpectedKind::File)?;
@@ -93,6 +99,7 @@ pub fn last_name_of(entry: &Entry) -> Option<FileId> {
 
 /// Removes the name under which `entry` was found. It fails if the entry is not of the `expected` kind.
 pub fn remove_entry(tables: &Tables<'_>, entry: &Entry, expected: ExpectedKind) -> Result<()> {
+    // An `Action` describes the change, so that other nodes can repeat it.
     tables.perform(Action::Remove {
         name: Name::from_entry(entry),
         expected,
@@ -103,8 +110,9 @@ pub fn remove_entry(tables: &Tables<'_>, entry: &Entry, expected: ExpectedKind) 
 /// The suffixes of the files that SQLite keeps beside a database.
 pub const COMPANIONS: [&str; 3] = ["-journal", "-wal", "-shm"];
 
-/// Whether the file beneath a new database has been used as an ordinary file. Until the database's first commit, the
-/// other nodes see an empty file, and may have written it, linked it, or put a companion beside it.
+/// Whether the tree's file at the `path` of a new database has been used as an ordinary file. Until the database's
+/// first commit, the other nodes see an empty file there, and may have written it, linked it, or put a companion beside
+/// it.
 pub fn is_filled(tables: &Tables<'_>, path: &[u8]) -> Result<bool> {
     for suffix in COMPANIONS {
         if tables.entries().at(&[path, suffix.as_bytes()].concat())?.is_some() {
@@ -120,13 +128,15 @@ pub fn main_path_of(path: &[u8]) -> Option<&[u8]> {
 }
 
 impl Tree {
-    /// Whether a database has taken the place of this file, or of the file whose companion it is, or is about to.
-    /// Writes must not be committed to such a file, because nobody would find them.
+    /// Whether a database hides this file, as its main file or as a companion, or is about to. Writes must not be
+    /// committed to such a file, because nobody would find them.
     pub fn is_hidden(&self, tables: &Tables<'_>, entry: &Entry, path: &[u8]) -> Result<bool> {
         let main_path = main_path_of(path);
         if entry.is_tombstone() || self.database_at(main_path.unwrap_or(path))?.is_some() {
             return Ok(true);
         }
+        // There is no database yet. But a node may be converting the main file into one, and holds a special lock on it
+        // meanwhile.
         let main = match main_path {
             Some(path) => tables.entries().file_at(path)?.map(|main| main.id),
             None => Some(entry.id),
@@ -137,8 +147,9 @@ impl Tree {
 
     /// Returns the database at this path, if there is one.
     ///
-    /// A database without any commit exists only on this node. If no program has it open, and the file beneath it has
-    /// been used or removed meanwhile, this discards the database and returns `None`.
+    /// It can also discard a database. One that a program has created and never committed to exists only on this node,
+    /// and the other nodes see an empty ordinary file. If they have used or removed that file, and no program here has
+    /// the database open, the file wins: the database is discarded, and the result is `None`.
     pub fn database_at(&self, path: &[u8]) -> Result<Option<DatabaseName>> {
         let name = str::from_utf8(path).ok().and_then(|path| DatabaseName::from_path(path).ok());
         let Some(database) =
@@ -146,15 +157,21 @@ impl Tree {
         else {
             return Ok(None);
         };
-        let has_changed = |tables: &Tables<'_>| {
+        let is_file_used_or_removed = |tables: &Tables<'_>| {
             Ok(is_filled(tables, path)?
                 || tables.entries().file_at(path)?.is_none_or(|entry| entry.is_tombstone()))
         };
-        let is_outdated = database.state().incarnation().is_none()
-            && !database.is_open()
-            && self.read(has_changed)?
-            && self.databases.ordinary_files().discard_empty(&database.name, IgnoredUsers::Nobody);
-        Ok((!is_outdated).then(|| database.name.clone()))
+        // A database gets its incarnation with its first commit.
+        let is_uncommitted = database.state().incarnation().is_none();
+        if is_uncommitted && !database.is_open() && self.read(is_file_used_or_removed)? {
+            // This fails if a program has opened the database meanwhile. `Nobody` means that any open handle counts.
+            let is_discarded =
+                self.databases.ordinary_files().discard_empty(&database.name, IgnoredUsers::Nobody);
+            if is_discarded {
+                return Ok(None);
+            }
+        }
+        Ok(Some(database.name.clone()))
     }
 
     /// Whether the entry is a tombstone whose database is gone, so that it must not show as an empty file.

@@ -8,10 +8,10 @@
 //! # Rules
 //!
 //! - **Each change checks the grant.** Each change of the tree checks the grant in its own transaction, for all names
-//!   of a file. No link or rename gives a file names in two applications. A new epoch ([`crate::epochs`]) changes the
-//!   tree, which outdates all transactions that were built before it, and frees the directory's file locks and write
-//!   locks. Without it, the application's old instance still writes files, and the new one exits because its lock file
-//!   is held.
+//!   of a file. No link or rename gives a file names in two applications. A check that passed just before a new grant
+//!   does no harm: each epoch begins with a change of the tree ([`crate::epochs`]), so the Raft log refuses all
+//!   transactions that were built before it. A new epoch also frees the directory's file locks and write locks. Without
+//!   all this, the application's old instance still writes files, and the new one exits because its lock file is held.
 
 use super::error::{FileError, Result};
 use super::tables::{Entry, FileId, Name, Tables, join};
@@ -66,29 +66,36 @@ impl Tree {
     /// of them are checked. An entry that has lost its last name belongs to no application.
     pub fn check_grant_of(&self, tables: &Tables<'_>, id: FileId) -> Result<()> {
         let cluster = self.databases.cluster();
-        // A file can have thousands of names, which need not be read if no application is closed to this node.
-        if cluster.applications().all().all(|(_, it)| it.may_write(cluster.own_id())) {
+        // A file can have thousands of names, which need not be read if this node may write all applications'
+        // directories.
+        if cluster
+            .applications()
+            .all()
+            .all(|(_, application)| application.may_write(cluster.own_id()))
+        {
             return Ok(());
         }
         let Some(entry) = tables.entries().named(id)? else { return Ok(()) };
         tables.entries().paths(&entry)?.iter().try_for_each(|path| self.check_grant(path))
     }
 
-    /// Fails if a file with these names would belong to two applications. No node could write it once they run apart.
+    /// Fails with EXDEV if a file with these names would belong to two applications. When those run on different nodes,
+    /// no node could write the file.
     fn check_one_owner(&self, paths: &[Vec<u8>]) -> Result<()> {
         let applications = self.databases.cluster().applications();
+        // `owner_of` returns the name and the state of the application whose directory has the path.
         let mut owners = paths.iter().filter_map(|path| Some(applications.owner_of(path)?.0));
         let Some(first) = owners.next() else { return Ok(()) };
-        owners.find(|other| *other != first).map_or(Ok(()), |other| {
-            let why = format!(
-                "a file cannot have hard links in the directories of both {first} and {other}; copy it instead"
-            );
-            Err(FileError::refused(libc::EXDEV, why))
-        })
+        let Some(other) = owners.find(|other| *other != first) else { return Ok(()) };
+        let why = format!(
+            "a file cannot have hard links in the directories of both {first} and {other}; copy it instead"
+        );
+        Err(FileError::refused(libc::EXDEV, why))
     }
 
     /// Like [`Self::check_one_owner`], for a file that gets the further name `path`.
     pub fn check_link(&self, tables: &Tables<'_>, file: &Entry, path: Vec<u8>) -> Result<()> {
+        // It takes at least two applications.
         if self.databases.cluster().applications().all().nth(1).is_none() {
             return Ok(());
         }
@@ -100,13 +107,15 @@ impl Tree {
     /// Like [`Self::check_one_owner`], for the files whose paths change when `entry` gets the name `to`.
     pub fn check_move(&self, tables: &Tables<'_>, entry: &Entry, to: &Name) -> Result<()> {
         let applications = self.databases.cluster().applications();
+        // It takes at least two applications, and a file with several names: the entry itself, or one below it.
         if applications.all().nth(1).is_none() || !(entry.is_directory() || entry.hard_links > 0) {
             return Ok(());
         }
         let entries = tables.entries();
         let from = join(&entries.path(entry.parent)?, &entry.name);
         let to = join(&entries.path(to.parent)?, &to.name);
-        // A file can gain an application only if the move enters an application's directory, or creates one.
+        // A file can come to belong to a further application in two ways. The destination is, or contains, that
+        // application's directory. Or the move enters that directory from outside.
         let enters = applications.all().any(|(_, application)| {
             let directory = application.options.directory.as_bytes();
             is_within(directory, &to) || (is_within(&to, directory) && !is_within(&from, directory))
@@ -114,12 +123,15 @@ impl Tree {
         if !enters {
             return Ok(());
         }
+        // `linked_files` are all files of the tree that have several names. Those without a name below `from` are
+        // skipped.
         let files =
             if entry.is_directory() { entries.linked_files()? } else { vec![entry.clone()] };
         for file in files {
             let (moved, mut paths): (Vec<_>, Vec<_>) =
                 entries.paths(&file)?.into_iter().partition(|path| is_within(path, &from));
             if !moved.is_empty() {
+                // Add the moved names as they will be, with `to` in place of the prefix `from`.
                 paths.extend(moved.iter().map(|path| [&to, &path[from.len()..]].concat()));
                 self.check_one_owner(&paths)?;
             }
@@ -137,7 +149,7 @@ impl Tree {
         self.check_grants(|| Ok(join(&tables.entries().path(parent)?, name)), Reach::Subtree)
     }
 
-    /// Returns the grant of the application whose directory has this path, as far as this node has applied the Raft
+    /// Returns the grant of the application in whose directory this path lies, as far as this node has applied the Raft
     /// log.
     pub fn grant_of(&self, path: &[u8]) -> Option<Grant> {
         self.databases.cluster().applications().owner_of(path)?.1.grant

@@ -1,14 +1,22 @@
 //! Tracks which programs on this node hold file locks, and whether they may still trust them.
 //!
 //! `flock` and `fcntl` locks are cluster-wide: they are rows of the *tree*, the replicated SQLite database of all
-//! ordinary files. A node has its locks under a *lease*, which it must keep renewing ([`crate::leases`]). If it cannot,
-//! the other nodes free them, and the locks are *lost*. A program that works under a lost lock, or under one whose
-//! lease may have run out, must change nothing more.
+//! ordinary files. A node has all its locks under one *lease*, which it must keep renewing ([`crate::leases`]). A lock
+//! is in one of three states here:
+//!
+//! - It is **held**, and the lease is valid.
+//! - It has **lapsed**: the lease has expired, as after a pause of the node, so the other nodes may have freed the
+//!   lock. If the next renewal still finds it in the tree, it is held again.
+//! - It is **lost**: the tree does not have it any more. It stays listed until its program releases it.
+//!
+//! A program cannot be told that its lock is gone. So [`HeldLocks::check`] makes its changes fail with EIO instead, if
+//! it *works under* a lapsed or lost lock. That includes the children of the process that took the lock, as with
+//! `flock FILE COMMAND`.
 //!
 //! A [`Locker`] is one lock owner on one file, as the kernel identifies it, and a [`Holder`] is the process behind it.
-//! [`Holdings`] is the list of both. The tree is updated to follow this list, and the list is saved in the data
-//! directory, so that it survives a restart of the daemon. [`HeldLocks`] shares it between threads, and answers whether
-//! a given thread works under a doubtful lock.
+//! [`Holdings`] is the list of both, and [`HeldLocks`] shares it between threads. The tree is updated to follow the
+//! list. The list is also saved in the data directory, because programs keep running while the daemon restarts. The new
+//! daemon either resumes their mount, or makes a new one.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -64,6 +72,7 @@ impl HeldLocks {
         self.holdings.lock().holders.get(&locker).copied()
     }
 
+    /// Returns the matching holders, without those that have lost their locks.
     pub fn holders(&self, which: impl Fn(&Locker, &Holder) -> bool) -> Vec<(Locker, Holder)> {
         let holdings = self.holdings.lock();
         let chosen = holdings.holders.iter().filter(|(locker, holder)| which(locker, holder));
@@ -85,26 +94,28 @@ impl HeldLocks {
         self.check_with(thread, |_| false)
     }
 
-    /// Like [`Self::check`], but the locks for which `has_ended` holds count as lost too. It reads `/proc` only if some
-    /// lock is doubtful.
-    pub fn check_with(&self, thread: u32, has_ended: impl Fn(&Locker) -> bool) -> Result<()> {
+    /// Like [`Self::check`], but the locks for which `counts_as_lost` returns true are treated as lost too. It reads
+    /// `/proc` only if some lock has lapsed or is lost.
+    pub fn check_with(&self, thread: u32, counts_as_lost: impl Fn(&Locker) -> bool) -> Result<()> {
         let doubtful: Vec<(Locker, Holder)> = {
             let holdings = self.holdings.lock();
             let is_expired = !holdings.holders.is_empty() && holdings.is_expired(self.lease);
-            let ended =
-                holdings.holders.iter().filter(|(locker, _)| is_expired || has_ended(locker));
-            ended.chain(&holdings.lost).map(|(locker, holder)| (*locker, *holder)).collect()
+            let lapsed =
+                holdings.holders.iter().filter(|(locker, _)| is_expired || counts_as_lost(locker));
+            lapsed.chain(&holdings.lost).map(|(locker, holder)| (*locker, *holder)).collect()
         };
         if doubtful.is_empty() {
             return Ok(());
         }
         let works_under_one = || {
+            // A lineage is the thread's process with its ancestors.
             let process = Lineage::for_thread(thread);
             doubtful.iter().any(|(locker, holder)| {
                 holder.acts_for(&process) || (!holder.is_alive() && self.is_heir(&process, *locker))
             })
         };
-        // A COMMIT asks on the runtime that Raft uses, which must not wait for `/proc`.
+        // A SQLite COMMIT calls this on the Tokio runtime that Raft uses. `off_worker` keeps a slow `/proc` from
+        // stalling it.
         if off_worker(works_under_one) {
             return Err(FileError::refused(libc::EIO, LOST_LOCK));
         }
@@ -123,6 +134,8 @@ impl HeldLocks {
     /// committed without them. These *guards* are the locks on the file itself, and those of the thread's process and
     /// its ancestors. Fails if that process may have lost a lock.
     pub fn note_guards(&self, draft: &mut Draft, thread: u32) -> Result<()> {
+        // Finding the guards reads `/proc`. Skip it if there are no locks, or if this thread made the draft's last
+        // change, no lock was gained or lost since, and the lease is valid.
         let generation = {
             let holdings = self.holdings.lock();
             let has_locks = !holdings.holders.is_empty() || !holdings.lost.is_empty();
@@ -136,7 +149,8 @@ impl HeldLocks {
         let writer = Lineage::for_thread(thread);
         let file = draft.instance().file;
         let guards = self.holders(|locker, holder| locker.file == file || holder.acts_for(&writer));
-        // In this order, a lock that is lost meanwhile is either among the guards, or found here.
+        // The check comes after the guards were read. So a lock that is lost meanwhile is either among the guards, or
+        // fails it.
         self.check(thread)?;
         draft.state.edits.guards.extend(guards.into_iter().map(|(locker, _)| locker));
         draft.noted_locks = Some(NotedLocks { thread, generation });
@@ -149,12 +163,12 @@ impl HeldLocks {
     }
 
     /// Marks the lockers that are not `in_tree` as lost, and returns them with their holders.
-    pub fn lose_all_but(&self, in_tree: &BTreeSet<Locker>) -> Vec<(Locker, Holder)> {
-        self.holdings.lock().lose_all_but(in_tree, &self.directory)
+    pub fn mark_lost_except(&self, in_tree: &BTreeSet<Locker>) -> Vec<(Locker, Holder)> {
+        self.holdings.lock().mark_lost_except(in_tree, &self.directory)
     }
 
     /// Takes the lockers that have a holder out of the set.
-    pub fn subtract_from(&self, lockers: &mut BTreeSet<Locker>) {
+    pub fn remove_held_from(&self, lockers: &mut BTreeSet<Locker>) {
         for locker in self.holdings.lock().holders.keys() {
             lockers.remove(locker);
         }
@@ -165,7 +179,8 @@ impl HeldLocks {
         self.holdings.lock().renew(renewal, granted, &self.directory);
     }
 
-    /// Whether programs have exactly these locks, and no lease has to be renewed for them.
+    /// Whether programs hold exactly these `lockers`, and the set is empty or needs no lease. Then there is nothing to
+    /// commit.
     pub fn is_without_lease_for(&self, lockers: &BTreeSet<Locker>) -> bool {
         self.holdings.lock().is_without_lease_for(lockers)
     }
@@ -176,14 +191,14 @@ impl HeldLocks {
     }
 }
 
-/// The files in which the holders are saved, and those that have lost their locks.
+/// The files in which [`Holdings`] and its lost holders are saved.
 const HOLDERS_FILE: &str = "locks";
 const LOST_FILE: &str = "lost-locks";
 /// The file in which the parent processes of both kinds of holders are saved.
 const PARENTS_FILE: &str = "lock-parents";
 
 /// The value of [`Holdings::renewed`] while the locks need no lease, because all lie in the directories of applications
-/// that this node runs. No clock reaches it, so such locks do not lapse for lack of a renewal.
+/// that this node runs. Such locks are kept valid without commits, by [`HeldLocks::confirm`].
 const WITHOUT_LEASE: Duration = Duration::from_secs(1 << 40);
 
 /// The duration of a lease, and the clock that measures it.
@@ -218,12 +233,14 @@ type Process = (u32, Option<u64>);
 /// The process that has taken a lock.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub struct Holder {
-    /// The file handle through which it asked. `None` means that the mount has ended, and the lock then stays until the
-    /// process ends.
+    /// The FUSE file handle through which it asked. `None` means that the lock is from an earlier mount, whose handles
+    /// are gone. No unlock can arrive for it, so it stays until the process ends.
     pub handle: Option<u64>,
     /// It is 0 for a process outside the daemon's PID namespace.
     pub(super) pid: u32,
+    /// The start time of the process, which tells it from a later one with the same pid.
     start_ticks: Option<u64>,
+    /// The pid of its parent when it took the lock. It is saved separately, in [`PARENTS_FILE`].
     #[serde(skip)]
     parent: Option<u32>,
 }
@@ -242,13 +259,13 @@ impl Holder {
         parent_and_start_ticks(self.pid).is_some_and(|(_, ticks)| Some(ticks) == self.start_ticks)
     }
 
-    /// Returns the process that stands for the lock: the holder while it lives, and then its parent, as after `flock 9`
-    /// in a script. `None` means that both are gone.
+    /// Returns the pid of the process that has the lock in effect: the holder while it lives, and then its parent (see
+    /// [`Self::acts_for`]). `None` means that both are gone.
     pub(super) fn owner(&self) -> Option<u32> {
         if self.is_alive() {
             return Some(self.pid);
         }
-        // A later process may have got the parent's id.
+        // A process that is younger than the holder cannot be its parent, and has only got the same pid.
         let is_older = |parent: &u32| {
             parent_and_start_ticks(*parent)
                 .is_some_and(|(_, ticks)| Some(ticks) <= self.start_ticks)
@@ -256,7 +273,7 @@ impl Holder {
         self.parent.filter(is_older)
     }
 
-    /// Whether both the mount and the process have ended, so that nobody will release the lock.
+    /// Whether the lock is from an earlier mount and its process has ended, so that nobody uses it or will release it.
     pub(super) fn has_ended(&self) -> bool {
         self.handle.is_none() && !self.is_alive()
     }
@@ -266,9 +283,12 @@ impl Holder {
         self.handle.is_none() && self.process() == other.process()
     }
 
-    /// Whether a process works under this lock: it is the holder, or descends from it. `flock 9` in a script ends at
-    /// once, and leaves the lock to its parent. Processes that the daemon cannot see count as one.
+    /// Whether a process works under this lock. It does if it is the holder, or descends from it.
+    ///
+    /// If the holder has ended, its parent takes its place. That is how shell scripts lock: the command `flock 9` locks
+    /// a descriptor that it has inherited from the shell, and exits at once.
     pub(super) fn acts_for(&self, process: &Lineage) -> bool {
+        // All processes outside the daemon's PID namespace look the same, and so count as one.
         if self.pid == 0 {
             return process.is_unknown();
         }
@@ -280,6 +300,7 @@ impl Holder {
 /// The list of the locks of this node's programs, with the state of their lease. Each change is saved at once.
 #[derive(Default, Serialize, Deserialize)]
 pub struct Holdings {
+    /// The locks that are held or have lapsed.
     pub holders: BTreeMap<Locker, Holder>,
     /// The time of the last renewal, by [`Lease::clock`], or [`WITHOUT_LEASE`].
     renewed: Duration,
@@ -311,13 +332,15 @@ fn save_in_place(path: &Path, value: &impl Serialize) {
 }
 
 impl Holdings {
-    /// Loads what the previous daemon has saved. On a new mount, its handles are void, and lost locks are forgotten.
+    /// Loads what the previous daemon has saved. On a new mount, the old handles are void, and lost locks are
+    /// forgotten.
     pub fn load(directory: &Path, start: Start) -> Self {
         let mut holdings: Self = load_or_default(&directory.join(HOLDERS_FILE));
         if start == Start::ResumedMount {
             holdings.lost = load_or_default(&directory.join(LOST_FILE));
         } else {
             holdings.holders.values_mut().for_each(|holder| holder.handle = None);
+            // `lost` is empty here, so this clears its file.
             holdings.save_lost(directory);
             holdings.save(directory);
         }
@@ -351,6 +374,7 @@ impl Holdings {
         directory: &Path,
     ) {
         if let Some((locker, holder)) = granted {
+            // A locker that had lost its lock has taken it again.
             if self.lost.remove(&locker).is_some() {
                 self.save_lost(directory);
             }
@@ -363,6 +387,7 @@ impl Holdings {
         self.save(directory);
     }
 
+    /// Removes the matching locks, whether they are held or lost.
     pub fn release(&mut self, which: impl Fn(&Locker, &Holder) -> bool, directory: &Path) {
         if self.lost.extract_if(.., |locker, holder| which(locker, holder)).count() > 0 {
             self.save_lost(directory);
@@ -373,7 +398,7 @@ impl Holdings {
     }
 
     /// Marks the lockers that are not `in_tree` as lost, and returns them with their holders.
-    pub fn lose_all_but(
+    pub fn mark_lost_except(
         &mut self,
         in_tree: &BTreeSet<Locker>,
         directory: &Path,
@@ -395,7 +420,8 @@ impl Holdings {
         self.holders.keys().eq(lockers) && (lockers.is_empty() || self.renewed == WITHOUT_LEASE)
     }
 
-    /// Whether the lease has run out, so that other nodes may have freed this node's locks.
+    /// Whether the lease has run out, so that other nodes may have freed this node's locks. For locks that need no
+    /// lease, the same time counts from when this node last confirmed that with a quorum.
     pub fn is_expired(&self, lease: Lease) -> bool {
         let trusted = if self.renewed == WITHOUT_LEASE { self.confirmed } else { self.renewed };
         (lease.clock)() > trusted + lease.time
@@ -457,7 +483,7 @@ mod tests {
         let next_daemon = || HeldLocks::load(directory.path(), LEASE, Start::ResumedMount);
         next_daemon().renew(Renewal { began: NOW, needs_lease: true }, Some((LOCKER, holder)));
         assert_eq!(guards(&next_daemon()), Ok(vec![LOCKER]));
-        next_daemon().lose_all_but(&BTreeSet::new());
+        next_daemon().mark_lost_except(&BTreeSet::new());
         assert_eq!(guards(&next_daemon()), Err(libc::EIO));
     }
 }

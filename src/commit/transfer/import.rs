@@ -45,8 +45,9 @@ pub(crate) enum ImportedFrom {
 /// The lowest disk speed that is assumed, in bytes per second. It extends the commit timeout for a large file.
 const SPEED_MIN: u64 = 8 << 20;
 
-/// A round of sending that took longer is repeated, because a staged file that no entry refers to is removed after ten
-/// minutes (`raft::staged`).
+/// If sending the staged file to all nodes took longer than this, it is sent to all of them again. A node removes a
+/// staged file that no log entry refers to after ten minutes (`raft::staged`), so the first copies could be gone before
+/// the import is committed.
 const ROUND_TIMEOUT: Duration = Duration::from_mins(5);
 
 /// How often the import checks whether the node is stopping, or whether its readers see the database.
@@ -54,7 +55,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// A database that is ready to be proposed.
 pub(crate) struct Prepared {
+    /// The position (transaction id and checksum), the size and the journal mode that the database will have.
     encoded: EncodedDatabase,
+    /// The LTX for the log entry: the bytes themselves, or the reference to a staged file.
     payload: Payload,
 }
 
@@ -91,13 +94,14 @@ pub(crate) fn prepare_file(
     from: ImportedFrom,
 ) -> Result<Prepared, TransferError> {
     let invalid = |error| file_error(database, error);
-    let full = |error: io::Error| disk_error(database, &error);
+    let disk_failure = |error: io::Error| disk_error(database, &error);
     let name = format!("making-{id}");
-    let target = LtxOutput::new(shared, file.bytes(), &name).map_err(full)?;
-    // A file from the mount is marked as a copy that no program has written, so the daemon leaves its journal mode
-    // alone.
+    let target = LtxOutput::new(shared, file.bytes(), &name).map_err(disk_failure)?;
+    // The LTX header names the node whose program wrote the transaction. `NO_WRITER` marks a file from the mount as a
+    // copy that no program has written yet, so the daemon does not switch it to WAL mode.
     let node = if from == ImportedFrom::Mount { NO_WRITER } else { shared.group.own_id().0 };
     let as_wal = from != ImportedFrom::Mount && shared.settings.current().turn_to_wal;
+    // The job publishes the progress. When the node stops, its next report fails, which interrupts the encoding.
     let job = shared.work.begin(database);
     let progress = |done, bytes| job.report(WorkStage::Packing, done, bytes);
     let encoded = file.encode(target, node, signed_unix_ms(), as_wal, &progress);
@@ -105,13 +109,14 @@ pub(crate) fn prepare_file(
         return Err(unavailable(database, "the node is stopping"));
     }
     let (target, encoded) = encoded.map_err(invalid)?;
-    let payload = target.finish(shared).map_err(full)?;
+    let payload = target.finish(shared).map_err(disk_failure)?;
     Ok(Prepared { encoded, payload })
 }
 
 /// The import of one database.
 #[derive(Clone, Copy)]
 pub(crate) struct Import<'a> {
+    /// All databases of this node, with access to the Raft group and the settings.
     catalog: &'a Catalog,
     name: &'a DatabaseName,
 }
@@ -121,14 +126,14 @@ impl<'a> Import<'a> {
         Self { catalog, name }
     }
 
-    /// Checks that the name is free, as far as this node knows. A database without a commit has no incarnation, and
-    /// does not count.
+    /// Checks that the name is free, as far as this node knows. A database that a program has created but never
+    /// committed to does not count. It has no *incarnation* yet, the id that its first commit gives it.
     pub(crate) fn must_be_free(self) -> Result<(), TransferError> {
-        let there = self
+        let is_taken = self
             .catalog
             .find(self.name)
             .is_some_and(|database| database.state().incarnation().is_some());
-        if there { Err(exists(self.name)) } else { Ok(()) }
+        if is_taken { Err(exists(self.name)) } else { Ok(()) }
     }
 
     /// Creates the database on all nodes.
@@ -139,6 +144,7 @@ impl<'a> Import<'a> {
         let len = payload_bytes(&payload);
         let limit =
             shared.settings.current().stall_timeout() + Duration::from_secs(len / SPEED_MIN);
+        // Distribute a large file first. The leader must have it, and need not be in the quorum that received it.
         if let Some(staged) = StagedPayload::from_payload(&payload) {
             self.stage_on_all_nodes(staged, len).await?;
             if !staged.to_leader(&shared.group, limit).await {
@@ -148,9 +154,10 @@ impl<'a> Import<'a> {
                 ));
             }
         }
+        // Propose a commit without an incarnation and on an empty base, which asks the log to create the database.
         let EncodedDatabase { position, page_size, pages, mode } = encoded;
         let database = self.name.clone();
-        let make = move |id| {
+        let make_command = move |id| {
             Command::Commit(Commit {
                 id,
                 database,
@@ -162,8 +169,8 @@ impl<'a> Import<'a> {
                 payload,
             })
         };
-        let (incarnation, index) = self.propose_and_wait(make, limit).await?;
-        self.until_shown(incarnation, index, limit).await;
+        let (incarnation, index) = self.propose_and_wait(make_command, limit).await?;
+        self.until_visible(incarnation, index, limit).await;
         let journal = match mode {
             store::JournalMode::Wal => JournalMode::Wal,
             store::JournalMode::Rollback => JournalMode::Rollback,
@@ -190,20 +197,24 @@ impl<'a> Import<'a> {
         let others = group.others();
         let send = move |node| async move { (node, staged.to_node(group, node).await) };
         let job = shared.work.begin(self.name);
-        let report = |nodes: usize| {
+        let report_progress = |nodes_done: usize| {
             let reported =
-                job.report(WorkStage::Sending, len * nodes as u64, len * others.len() as u64);
+                job.report(WorkStage::Sending, len * nodes_done as u64, len * others.len() as u64);
             reported.map_err(|error| unavailable(self.name, &error.to_string()))
         };
+        // A second round is needed only after a slow one: see `ROUND_TIMEOUT`.
         loop {
-            let begun = Instant::now();
+            let round_began = Instant::now();
             let mut transfers: FuturesUnordered<_> = others.iter().copied().map(send).collect();
             let mut results = Vec::new();
             while !transfers.is_empty() {
                 // The report fails if the node is stopping, which ends the import.
-                report(results.len())?;
-                results.extend(timeout(POLL_INTERVAL, transfers.next()).await.ok().flatten());
+                report_progress(results.len())?;
+                if let Ok(Some(result)) = timeout(POLL_INTERVAL, transfers.next()).await {
+                    results.push(result);
+                }
             }
+            // Sort the nodes into those that have the file, and those without it, each with its reason.
             let mut holders = vec![group.own_id()];
             let mut without = Vec::new();
             for (node, result) in &results {
@@ -219,7 +230,7 @@ impl<'a> Import<'a> {
                     format!("no quorum received the file ({}); try again", without.join("; "));
                 return Err(unavailable(self.name, &why));
             }
-            if begun.elapsed() < ROUND_TIMEOUT {
+            if round_began.elapsed() < ROUND_TIMEOUT {
                 if !without.is_empty() {
                     tracing::warn!(database = %self.name, ?without, "some nodes did not receive the imported file, and will fetch it later");
                 }
@@ -232,7 +243,7 @@ impl<'a> Import<'a> {
     /// incarnation, which identifies this life of its name, and the index of its entry.
     async fn propose_and_wait(
         self,
-        make: impl FnOnce(litefs_py_base::TransactionId) -> Command,
+        make_command: impl FnOnce(litefs_py_base::TransactionId) -> Command,
         limit: Duration,
     ) -> Result<(Incarnation, u64), TransferError> {
         let (sender, receiver) = oneshot::channel();
@@ -243,7 +254,8 @@ impl<'a> Import<'a> {
                 let _ = sender.send(event);
             }
         });
-        self.catalog.shared().proposer.submit_external(make, WaitLimit::after(limit), on_event);
+        let proposer = &self.catalog.shared().proposer;
+        proposer.submit_external(make_command, WaitLimit::after(limit), on_event);
         match receiver.await {
             Ok(Event::Verdict { verdict: Verdict::Accepted { incarnation, index }, .. }) => {
                 Ok((incarnation, index))
@@ -264,20 +276,22 @@ impl<'a> Import<'a> {
         }
     }
 
-    /// Waits until a new reader on this node finds the database. It is committed even if this times out.
-    async fn until_shown(self, incarnation: Incarnation, index: u64, limit: Duration) {
-        let shown = async {
+    /// Waits until a new reader on this node sees the database as of the log entry `index`. A timeout is only logged,
+    /// because the import is committed in any case.
+    async fn until_visible(self, incarnation: Incarnation, index: u64, limit: Duration) {
+        let visible = async {
             loop {
-                let found = self.catalog.find(self.name);
-                if found.is_some_and(|found| {
-                    found.state().incarnation() == Some(incarnation) && found.state().shows(index)
+                let database = self.catalog.find(self.name);
+                if database.is_some_and(|database| {
+                    database.state().incarnation() == Some(incarnation)
+                        && database.state().shows(index)
                 }) {
                     return;
                 }
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
         };
-        if timeout(limit, shown).await.is_err() {
+        if timeout(limit, visible).await.is_err() {
             tracing::warn!(database = %self.name, "the database was imported, but this node does not show it yet");
         }
     }

@@ -1,12 +1,17 @@
 //! Finds the databases whose files do not match the Raft log when the node starts, and fetches them from another node.
 //!
 //! Such a database is *lost*. Its files are *set aside*, that is, moved away and kept for the operator, and a
-//! placeholder takes its name. Until a copy has arrived, opening it fails with EIO, because it must not be mistaken for
-//! an empty database. The cluster goes on writing to it meanwhile, and this node queues those entries. The copy arrives
-//! as of some entry, and the later entries are applied to it before the first open.
+//! placeholder takes its name. Opening the placeholder fails with EIO, because it must not be mistaken for an empty
+//! database. The node calls [`LostDatabases`] three times:
 //!
-//! The node calls [`LostDatabases`] three times: before the log is replayed, after the replay, and then to fetch. An
-//! *incarnation* identifies one life of a database's name, and is higher for each later one.
+//! 1. [`LostDatabases::check_before_replay`] finds the databases that are missing, or too old for the log to update.
+//! 2. After the replay, [`LostDatabases::serve_or_set_aside`] verifies the others, and opens them to applications.
+//! 3. [`LostDatabases::fetch_all`] replaces each placeholder with a copy from another node.
+//!
+//! The cluster goes on writing to a lost database, and the placeholder queues those log entries. The copy arrives as of
+//! some entry, and the later ones are applied to it before the first open.
+//!
+//! An *incarnation* tells apart databases that had the same name at different times. A later one has a higher number.
 //!
 //! # Rules
 //! - **Files are checked before they are served.** After a recovery, the node compares checksums, and recomputes them
@@ -58,6 +63,7 @@ enum FetchError {
 /// Finds the databases that do not match the log at a start, and replaces them.
 #[derive(Clone, Copy)]
 pub(crate) struct LostDatabases<'a> {
+    /// The databases of this node by name, including the placeholders. `catalog.store()` has their files.
     catalog: &'a Arc<Catalog>,
 }
 
@@ -66,31 +72,40 @@ impl<'a> LostDatabases<'a> {
         Self { catalog }
     }
 
-    /// Compares the files with the state on which the log is replayed. A database that is missing or older than that
-    /// state is lost, because no entry can bring it back.
+    /// Compares the files with `state`, the state machine on which the log is about to be replayed. A database that is
+    /// missing or older than `state` is lost, because the log lacks the entries that would update it. Its files are set
+    /// aside, and it gets a placeholder.
+    // RENAME replay_begins -> check_before_replay
     pub(crate) fn replay_begins(self, state: &cluster::State) -> Result<(), StoreError> {
-        for (name, at) in state.databases() {
+        for (name, expected) in state.databases() {
             // An interrupted snapshot may have set the database aside.
-            let found = match self.catalog.find(name) {
-                None => self.take_back(name, at.incarnation)?,
-                found => found,
+            let local = match self.catalog.find(name) {
+                None => self.take_back(name, expected.incarnation)?,
+                local => local,
             };
-            // A later incarnation is complete, because all its entries are still in the log.
-            let is_complete = found.as_ref().is_some_and(|found| {
-                found.state().incarnation().is_some_and(|incarnation| incarnation >= at.incarnation)
-                    && found.store().applied().index >= at.index
+            // Files of a later incarnation will do as well, because all entries since its creation are still in the
+            // log.
+            let can_be_replayed = local.as_ref().is_some_and(|local| {
+                local
+                    .state()
+                    .incarnation()
+                    .is_some_and(|incarnation| incarnation >= expected.incarnation)
+                    && local.store().applied().index >= expected.index
             });
-            if is_complete {
-                self.catalog.last_entries().note(name, at.index);
+            // `last_entries` has the index of the last log entry that changed each database.
+            if can_be_replayed {
+                self.catalog.last_entries().note(name, expected.index);
                 continue;
             }
-            // The log may still delete it. So only `serve_or_set_aside` reports which databases are lost.
-            if let Some(found) = found {
+            if let Some(outdated) = local {
                 tracing::error!(database = %name, "the database's files are damaged, or older than the log expects");
-                put_aside(self.catalog, &found, "its files were of another time than the log")?;
+                put_aside(self.catalog, &outdated, "its files were of another time than the log")?;
             }
-            self.catalog.last_entries().note(name, at.index);
-            self.lose(name, at.incarnation, u64::from(at.pages) * u64::from(at.page_size))?;
+            self.catalog.last_entries().note(name, expected.index);
+            // `log_lost` is not called yet, because the replay may still delete the database. `serve_or_set_aside`
+            // calls it for the placeholders that remain.
+            let bytes = u64::from(expected.pages) * u64::from(expected.page_size);
+            self.add_placeholder(name, expected.incarnation, bytes)?;
         }
         self.catalog.shared().applied.send_replace(state.applied());
         Ok(())
@@ -105,9 +120,10 @@ impl<'a> LostDatabases<'a> {
         let Some(store) = self.catalog.store().take_back(name, incarnation)? else {
             return Ok(None);
         };
-        let visible = store.applied().index;
+        let last_index = store.applied().index;
         tracing::info!(database = %name, "the database was restored from aside/, because the snapshot that was to replace it was interrupted");
-        let database = self.catalog.new_database(store, name.clone(), Some(incarnation), visible);
+        let database =
+            self.catalog.new_database(store, name.clone(), Some(incarnation), last_index);
         self.catalog.adopt(Arc::clone(&database));
         Ok(Some(database))
     }
@@ -121,11 +137,12 @@ impl<'a> LostDatabases<'a> {
         // This comes first, so that a database that appears meanwhile is served at once.
         self.catalog.serve_new_databases();
         for database in self.catalog.all() {
-            // This node has no files of it.
+            // This is a placeholder from before the replay, so there are no files to verify.
             if database.state().is_lost() && database.store().incarnation().is_none() {
                 self.log_lost(&database.name, "its files are missing");
                 continue;
             }
+            // This waits until the database's share of the replay is applied, and fails if the files then are wrong.
             match serve_when_ready(&database) {
                 Ok(()) => {}
                 Err(error) if error.is_damage() || database.state().is_lost() => {
@@ -138,34 +155,39 @@ impl<'a> LostDatabases<'a> {
         Ok(())
     }
 
-    /// Sets the files aside, and replaces them with a lost database that nobody can open.
+    /// Replaces a damaged database with a placeholder, and sets its files aside.
     fn replace_damaged(self, database: &Arc<Database>, why: &str) -> Result<(), StoreError> {
         let store = database.store();
         let bytes = u64::from(store.pages()) * u64::from(store.page_size());
         let incarnation =
             database.state().incarnation().or(store.incarnation()).unwrap_or_default();
-        // This comes first, so that an entry that arrives meanwhile finds the lost database instead of creating a new
-        // one.
-        self.lose(&database.name, incarnation, bytes)?;
+        // The placeholder takes the name before the damaged database is closed. If the name were free in between, a log
+        // entry that arrives then would create a new, empty database.
+        self.add_placeholder(&database.name, incarnation, bytes)?;
         database.delete();
         self.log_lost(&database.name, "its files are not what the log says");
         keep_aside(self.catalog, database, why)
     }
 
     /// Puts the placeholder of a lost database under this name. Programs see it with a size of `bytes`.
-    fn lose(
+    fn add_placeholder(
         self,
         name: &DatabaseName,
         incarnation: Incarnation,
         bytes: u64,
     ) -> Result<(), StoreError> {
-        let slot = self.catalog.store().create_slot(name)?;
-        let database = self.catalog.new_database(slot, name.clone(), Some(incarnation), 0);
+        // The placeholder is an empty database, to which no log entry has been applied.
+        let empty_files = self.catalog.store().create_slot(name)?;
+        let last_index = 0;
+        let database =
+            self.catalog.new_database(empty_files, name.clone(), Some(incarnation), last_index);
+        // The gate is the state machine that decides who may use a database. From now on it admits no program.
         database.state().lock().gate.mark_lost(bytes);
         self.catalog.adopt(database);
         Ok(())
     }
 
+    /// Tells the operator that the database cannot be opened, and what happens next.
     fn log_lost(self, name: &DatabaseName, why: &str) {
         let others = self.catalog.shared().group.others().len();
         if others == 0 {
@@ -217,11 +239,12 @@ impl<'a> LostDatabases<'a> {
         }
     }
 
-    /// Asks the leader first, and then the other nodes.
+    /// Tries the leader first, and then the other nodes. Returns the node whose copy was installed.
     async fn fetch_from_any(self, database: &Arc<Database>) -> Result<NodeId, FetchError> {
         let group = &self.catalog.shared().group;
         let leader = group.leadership().borrow().leader;
         let mut others = group.others();
+        // `false` sorts first, which puts the leader in front.
         others.sort_by_key(|other| Some(*other) != leader);
         let mut whys = Vec::new();
         for from in others {
@@ -238,12 +261,14 @@ impl<'a> LostDatabases<'a> {
         let shared = self.catalog.shared();
         let name = database.name.clone();
         let incarnation = database.state().begin_fetch().ok_or(FetchError::Deleted)?;
-        // This is read after the queue was emptied, so that the copy covers every entry that was in it.
+        // `begin_fetch` has dropped the log entries that the placeholder had queued, so the copy must include them. The
+        // index of the last such entry is therefore read only now.
         let at_least = self.catalog.last_index(&name);
         let group = &shared.group;
         let incoming = group.fetch_database(from, name, incarnation, at_least).await;
         let incoming = incoming.map_err(|error| FetchError::Transfer(error.into()))?;
-        // The files must not get ahead of this node's own log, so the copy waits until that has reached its entry.
+        // The sender may have applied more of the log than this node. The files must not get ahead of this node's own
+        // log, so wait until the log has reached the copy's last entry.
         let index = incoming.index;
         let mut applied = shared.applied.subscribe();
         let reached = applied.wait_for(|entry| entry.index >= index);
@@ -251,8 +276,9 @@ impl<'a> LostDatabases<'a> {
             Ok(Ok(entry)) => drop(entry),
             _ => return Err(FetchError::LogBehind { index }),
         }
-        // The copy must not have a row before its file is visible in the tree, the internal database of directories and
-        // files.
+        // A row in the copy may refer to an ordinary file that the application wrote first, such as an upload, and a
+        // reader of the row must find that file. Ordinary files are stored in the tree, an internal database. So wait
+        // until the tree's readers see the same log entry.
         if let Some(tree) = self.catalog.find(&DatabaseName::tree()) {
             tree.state().until_shown(index).await;
         }
@@ -272,8 +298,12 @@ fn put_in_place(
     let term = catalog.shared().applied.borrow().term;
     let entry = EntryId { term, index: incoming.index };
     let gone = || io::Error::other("deleted meanwhile");
-    let held = lock_for_install(database, incoming.incarnation, None, &|| true).ok_or_else(gone)?;
-    install_one(catalog, database, held, incoming, term).map_err(io::Error::other)?;
+    // The page size only decides whether readers have to be locked out, and a placeholder has no readers.
+    let page_size = None;
+    let is_still_needed = || true;
+    let lock = lock_for_install(database, incoming.incarnation, page_size, &is_still_needed)
+        .ok_or_else(gone)?;
+    install_one(catalog, database, lock, incoming, term).map_err(io::Error::other)?;
     database.make_durable(entry).map_err(io::Error::other)
 }
 

@@ -99,7 +99,8 @@ impl<'a> PageRepair<'a> {
         bytes: &[u8],
     ) -> Result<bool, StoreError> {
         let Some(database) = self.catalog.find(name) else { return Ok(false) };
-        // The database file cannot be changed while the WAL has commits that the log has not accepted yet.
+        // The database file cannot be changed while the WAL ends in commits that the Raft log has not accepted yet (its
+        // "tail"). This waits a while for those to be decided, and allows no new ones until the guard is dropped.
         let _no_tail = database.without_tail();
         let mended = retry_while_busy(BUSY_TIMEOUT, || {
             database.store().scrubber().repair_page(pgno, bytes)
@@ -130,7 +131,8 @@ enum Repair {
 #[derive(Default)]
 pub struct CorruptPages {
     pages: Mutex<BTreeMap<CorruptPage, Repair>>,
-    found: Notify,
+    /// Wakes [`CorruptPages::next`] when a page is queued.
+    page_queued: Notify,
 }
 
 /// The result of [`CorruptPages::add`].
@@ -156,11 +158,12 @@ impl CorruptPages {
             Some(Repair::Failed(_)) | None => {}
         }
         pages.insert(page, Repair::Queued);
-        self.found.notify_one();
+        self.page_queued.notify_one();
         Reported { is_new: known.is_none(), is_repairing: true }
     }
 
-    /// Waits for a queued page. The caller reports the result with [`CorruptPages::done`].
+    /// Waits for a queued page, and marks its repair as running. The caller reports the result with
+    /// [`CorruptPages::done`].
     pub async fn next(&self) -> CorruptPage {
         loop {
             let waiting = {
@@ -173,7 +176,7 @@ impl CorruptPages {
             };
             match waiting {
                 Some(page) => return page,
-                None => self.found.notified().await,
+                None => self.page_queued.notified().await,
             }
         }
     }

@@ -18,8 +18,8 @@ use litefs_py_base::{DatabaseName, Incarnation};
 use litefs_py_raft::{Offered, Pages};
 use litefs_py_store::{self as store, Snapshot};
 
-/// How long a node that is asked for a database waits to reach the requested entry. It is shorter than the asking
-/// node's timeout.
+/// How long [`SnapshotSource::offered`] waits until the requested log entry is visible to readers on this node. It is
+/// shorter than the asking node's timeout.
 const SHOW_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Opens databases page by page. All calls block.
@@ -33,7 +33,9 @@ impl<'a> SnapshotSource<'a> {
         Self { catalog }
     }
 
-    /// Offers a database as of the log entry `at_least` or later, to a node that may have some of its pages already.
+    /// The sender's side: opens a database as of the log entry `at_least` or later. The result has the checksum of each
+    /// page, from which the receiver learns which pages it lacks, and a reader for those pages. Fails if this node has
+    /// no sound copy of that incarnation.
     pub(crate) fn offered(
         self,
         name: &DatabaseName,
@@ -49,11 +51,13 @@ impl<'a> SnapshotSource<'a> {
         wait_until(&database.name, SHOW_TIMEOUT, "to show the requested entry", || {
             database.state().shows(at_least)
         })?;
+        // Begin a read transaction, which the store calls a `Snapshot`. `reading` keeps the mode of the attempt that
+        // succeeds.
         let store = Arc::clone(database.store());
         let mut reading = ReadMode::Locked;
-        let found = retry_while_busy(BUSY_TIMEOUT, || {
-            // A program with `locking_mode=EXCLUSIVE` may keep its lock for months, and the other node must not wait
-            // for that.
+        let begun = retry_while_busy(BUSY_TIMEOUT, || {
+            // A lone writer is a program that has the database to itself, as with `locking_mode=EXCLUSIVE`. It may keep
+            // its lock for months, and the other node must not wait for that.
             if database.state().has_lone_writer() {
                 reading = ReadMode::BesideWriter;
                 store.readers().snapshot_beside_writers()
@@ -62,8 +66,9 @@ impl<'a> SnapshotSource<'a> {
                 store.readers().snapshot_with_sums()
             }
         });
-        let (held, sums) = found.map_err(io::Error::other)?;
-        // The files do not record entries that did not change this database.
+        let (held, sums) = begun.map_err(io::Error::other)?;
+        // The files record only the last entry that changed this database, which may be before `at_least`. The wait
+        // above has shown that they are also right as of `at_least`.
         let index = held.entry.index.max(at_least);
         if held.incarnation != Some(incarnation) {
             return Err(refused("was deleted and created again meanwhile"));
@@ -75,13 +80,17 @@ impl<'a> SnapshotSource<'a> {
         Ok(Offered { index, position, page_size, sums, pages })
     }
 
-    /// The pages of the served database, or else of the one that was set aside last, because a damaged database differs
-    /// from its replacement in only a few pages. Returns `None` if this node has nothing to read.
+    /// The receiver's side: opens this node's own copy, so that pages which it has already need not be sent.
+    ///
+    /// For a lost database, that is the copy that was set aside last, because a damaged database differs from its
+    /// replacement in only a few pages. Returns `None` if this node has nothing to read.
     pub(crate) fn pages_of(self, name: &DatabaseName) -> Option<Box<dyn Pages>> {
         let served = self.catalog.find(name).filter(|database| !database.state().is_lost());
         if let Some(database) = served {
             let store = Arc::clone(database.store());
-            // A writer with a rollback journal may keep readers out until this very snapshot decides its COMMIT.
+            // Take no lock. A local writer with a rollback journal locks readers out while its COMMIT waits for the
+            // cluster's decision. That decision may arrive only with the snapshot that is being received, so waiting
+            // would deadlock.
             let begin = || store.readers().snapshot_beside_writers();
             let (held, _) = retry_while_busy(BUSY_TIMEOUT, begin).ok()?;
             return Some(Box::new(LivePages::new(store, held, ReadMode::BesideWriter)));
@@ -108,6 +117,7 @@ pub const BUSY_TIMEOUT: Duration = Duration::from_secs(10);
 pub struct LivePages {
     database: Arc<store::Database>,
     incarnation: Option<Incarnation>,
+    /// The incarnation and the page size at the start. Each later read transaction must find the same.
     page_size: u32,
     /// The read transaction, or `None` while it is released.
     held: Option<Snapshot>,
@@ -128,6 +138,7 @@ impl Pages for LivePages {
         self.page_size
     }
 
+    /// Returns false if the database has no such page.
     fn read(&mut self, pgno: u32, page: &mut Vec<u8>) -> io::Result<bool> {
         let held = self.held.as_ref().ok_or_else(|| io::Error::other("nothing is held"))?;
         if pgno == 0 || pgno > held.pages {
@@ -136,13 +147,16 @@ impl Pages for LivePages {
         held.page(pgno, page).map(|()| true).map_err(io::Error::other)
     }
 
+    /// Begins a new read transaction, at the database's present state.
     fn hold(&mut self) -> io::Result<()> {
         self.held = None;
         let begin = || {
             if self.reading == ReadMode::BesideWriter {
                 return self.database.readers().snapshot_beside_writers().map(|(held, _)| held);
             }
-            self.database.readers().snapshot(0, 0)
+            // These two only go into the header of an LTX export, which is not made here.
+            let (node, timestamp_ms) = (0, 0);
+            self.database.readers().snapshot(node, timestamp_ms)
         };
         let held = retry_while_busy(BUSY_TIMEOUT, begin).map_err(io::Error::other)?;
         if held.incarnation != self.incarnation || held.page_size() != self.page_size {
@@ -153,6 +167,7 @@ impl Pages for LivePages {
         Ok(())
     }
 
+    /// Ends the read transaction, so that the WAL can be reset meanwhile.
     fn let_go(&mut self) {
         self.held = None;
     }

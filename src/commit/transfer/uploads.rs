@@ -112,21 +112,25 @@ impl Uploads {
         }
         let id = upload_id(upload)?;
         let state = self.upload_state(&id);
+        // The client repeats a request whose import is running. Tell it that all bytes are here.
         if matches!(*state.outcome.borrow(), Outcome::Importing) {
             return Ok(Uploaded { upload: id, received: upload.bytes });
         }
         self.importer.must_be_free(&upload.database)?;
-        // An earlier outcome belongs to a database that has been removed since.
+        // The name is free. So if this upload was imported before, that database has been removed, and the import
+        // starts anew.
         state.outcome.send_replace(Outcome::Open);
         let failed = |error: io::Error| disk_error(&upload.database, &error);
         self.remove_old().map_err(failed)?;
-        let _one = state.writing.lock();
+        // Create the upload's files, or keep the bytes that an earlier attempt has sent.
+        let _writing = state.writing.lock();
         let directory = self.directory_of(&id);
         fs::create_dir_all(&directory).map_err(failed)?;
         let text = serde_json::to_vec(upload).map_err(|error| failed(error.into()))?;
         fs::write(directory.join("upload"), text).map_err(failed)?;
         let data = open_data(&directory).map_err(failed)?;
         let received = data.metadata().map_err(failed)?.len().min(upload.bytes);
+        // Refuse now if the import could not finish. Bytes that have arrived are kept for a later attempt.
         let free = free_bytes(&directory).map_err(failed)?;
         let wanted = upload.bytes.saturating_mul(SPACE_FACTOR) - received;
         if free < wanted {
@@ -153,7 +157,7 @@ impl Uploads {
         piece: &[u8],
     ) -> Result<Uploaded, TransferError> {
         let state = self.upload_state(id);
-        let _one = state.writing.lock();
+        let _writing = state.writing.lock();
         let upload = self.read(id)?;
         let failed = |error: io::Error| disk_error(&upload.database, &error);
         let data = open_data(&self.directory_of(id)).map_err(failed)?;
@@ -183,7 +187,8 @@ impl Uploads {
     /// There is no such upload, or it is being imported.
     pub fn forget(&self, id: &UploadId) -> Result<Uploaded, TransferError> {
         let state = self.upload_state(id);
-        let _one = state.writing.lock();
+        let _writing = state.writing.lock();
+        // This only checks that the upload exists.
         self.read(id)?;
         if matches!(*state.outcome.borrow(), Outcome::Importing) {
             return Err(TransferError::OutOfStep("the upload is being imported".to_owned()));
@@ -205,16 +210,18 @@ impl Uploads {
     ) -> Result<Option<Imported>, TransferError> {
         let state = self.upload_state(&id);
         let mut outcome = state.outcome.subscribe();
+        // Start the import, unless it is running or has succeeded. A failed one is tried again.
         if !matches!(*outcome.borrow(), Outcome::Importing | Outcome::Finished(Ok(_))) {
             let upload = self.read(&id)?;
-            let begun = state.outcome.send_if_modified(|outcome| {
+            // Of several concurrent calls, only the one that changes the outcome to `Importing` starts the task.
+            let must_start = state.outcome.send_if_modified(|outcome| {
                 let idle = !matches!(outcome, Outcome::Importing);
                 if idle {
                     *outcome = Outcome::Importing;
                 }
                 idle
             });
-            if begun {
+            if must_start {
                 let uploads = Arc::clone(self);
                 let state = Arc::clone(&state);
                 tokio::spawn(async move {
@@ -223,8 +230,9 @@ impl Uploads {
                 });
             }
         }
-        let over = outcome.wait_for(|outcome| matches!(outcome, Outcome::Finished(_)));
-        match tokio::time::timeout(timeout, over).await {
+        // Wait for the result, whichever call has started the import.
+        let finished = outcome.wait_for(|outcome| matches!(outcome, Outcome::Finished(_)));
+        match tokio::time::timeout(timeout, finished).await {
             Ok(Ok(outcome)) => match &*outcome {
                 Outcome::Finished(result) => result.clone().map(Some),
                 Outcome::Open | Outcome::Importing => Ok(None),
@@ -247,7 +255,7 @@ impl Uploads {
             let why = format!("only {received} of {} bytes are here", upload.bytes);
             Err(TransferError::OutOfStep(why))
         };
-        // A refusal is permanent. After other errors the upload is kept for a retry.
+        // A bad file (`Unfit`) or a taken name is final. After other errors the upload is kept for a retry.
         if matches!(result, Ok(_) | Err(TransferError::Unfit(_) | TransferError::Exists(_))) {
             self.remove(id);
         }
@@ -259,7 +267,7 @@ impl Uploads {
     fn upload_state(&self, id: &UploadId) -> Arc<UploadState> {
         let mut states = self.states.lock();
         if states.len() > OUTCOMES_MAX {
-            states.retain(|_, one| Arc::strong_count(one) > 1);
+            states.retain(|_, state| Arc::strong_count(state) > 1);
         }
         let new = || UploadState {
             writing: Mutex::default(),
@@ -309,8 +317,8 @@ fn open_data(directory: &Path) -> io::Result<File> {
 }
 
 fn free_bytes(directory: &Path) -> io::Result<u64> {
-    let found = rustix::fs::statvfs(directory)?;
-    Ok(found.f_bavail.saturating_mul(found.f_frsize))
+    let usage = rustix::fs::statvfs(directory)?;
+    Ok(usage.f_bavail.saturating_mul(usage.f_frsize))
 }
 
 /// Derives the id of an upload. The same bytes under the same name get the same id, so that a client can resume.

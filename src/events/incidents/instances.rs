@@ -1,16 +1,22 @@
 //! Turns the changes of supervised applications in the Raft log into *incidents*, the items of the cluster's history:
 //! starts, moves, stops, outages, failovers and releases.
 //!
-//! The log says only what holds now. The cluster gives one node a *grant*, the right to run an application, which has a
-//! serial number (its *epoch*) and a lease that the node must renew. The processes that run under it are an *instance*,
-//! which reports when it is ready to serve. A *release* is an addition, update, rollback or restore of the application.
+//! An application runs on the node that has its *grant*, the cluster's permission to run it. The node must keep
+//! renewing the grant, or it expires. The processes that run under one grant are an *instance*, which reports when it
+//! is ready to serve. The log has only the present grant, and does not say why it has changed.
 //!
-//! For each log entry that it applies, every node calls [`InstanceTracker::apply`] with the applications before and
-//! after. Whether a new grant is a start, a move or a failover depends on how the previous one ended, so the tracker
-//! remembers that. Each incident carries the entry's index, by which the nodes' copies are merged later.
+//! So for each log entry, every node calls [`InstanceTracker::apply`] with the applications before and after, and the
+//! tracker remembers how each last instance ended. A failover, for example, is recorded like this:
 //!
-//! An outage stays open until [`end_outages`] sees the application run again. All other incidents here are momentary.
-//! The level of an incident is `Safe` if it is part of planned work, and `AtRisk` if the operator should look at it.
+//! 1. The grant of n1 expires. `describe_ended_grant` opens the outage "shop went down on n1", and notes the failure.
+//! 2. n2 gets a grant. `describe_new_grant` finds that note, and records "shop failed over from n1 to n2". After an
+//!    orderly stop, the same entry would be recorded as a move.
+//! 3. [`end_outages`] sees in the node's status that the application runs again, and ends the outage.
+//!
+//! Only outages last. All other incidents here are momentary. A *release* (an addition, update, rollback or restore of
+//! the application) is one incident, and the stops and starts within it are not recorded. The level of an incident is
+//! `Safe` if it is part of planned work, and `AtRisk` if the operator should look at it. Each incident carries the
+//! index of its log entry, by which the nodes' copies are merged later.
 
 use std::collections::BTreeMap;
 
@@ -35,8 +41,8 @@ pub struct InstanceTracker {
 
 /// What happened to the last instance of an application.
 enum LastInstance {
-    /// The instance was ready, and is not any more, since this outage began. An orderly stop begins in the same way, so
-    /// the outage is shown only if the same instance becomes ready again.
+    /// The instance still has its grant, but has stopped being ready. This is the outage that began then. An orderly
+    /// stop begins in the same way, so the outage stays hidden unless the same instance becomes ready again.
     Unready(Box<IncidentEntry>),
     /// A release has stopped the instance. The next start is part of that release.
     Replaced,
@@ -77,11 +83,14 @@ impl ApplyContext<'_> {
         Incident { level, since_ms, until_ms: None, ..incident }
     }
 
-    /// Rates the loss of the instance on `node`. It is `Safe` while that node, or this one, is stopped on purpose.
-    /// (When a whole cluster shuts down, the last node has no quorum to which it could release its grants.)
+    /// Returns the level for the loss of the instance on `node`: `Safe` if a planned shutdown explains it.
+    ///
+    /// That can be a shutdown of `node`, or of this node. The latter suggests that the whole cluster was shut down, and
+    /// then the last node had no quorum to which it could return its grants.
     fn level_of_loss(&self, node: &str, list: &IncidentList) -> SafetyLevel {
         let is_stopped = |node| planned_stop(node, list, self.now_ms).is_some();
-        // A recorded loss of the node overrules this node's own stop: had it been down then, it would have recorded none.
+        // If `node` is recorded as lost, it has really failed. During a shutdown of the whole cluster, this node would
+        // have been down, and could not have recorded that loss.
         let is_lost =
             list.find_open(IncidentKind::Problem(ProblemKind::MemberLost), node).is_some();
         if !is_lost && (is_stopped(node) || is_stopped(self.name)) {
@@ -91,8 +100,7 @@ impl ApplyContext<'_> {
         }
     }
 
-    /// Estimates when the instance on `node` last ran, after its grant has expired. That is the start of the last lease,
-    /// or the earlier time at which the node went away, but not before the application's previous incident.
+    /// Estimates when the instance on `node` last ran, after its grant has expired. That is when the outage began.
     fn last_running_ms(
         &self,
         application: &str,
@@ -100,21 +108,28 @@ impl ApplyContext<'_> {
         lease_ms: u64,
         list: &IncidentList,
     ) -> i64 {
+        // The grant has just expired, so it was last renewed about one lease ago.
         let renewed_ms = self.now_ms.saturating_sub_unsigned(lease_ms);
-        let absences = list.incidents().filter(|one| {
+        // The instance may have ended earlier: when its node went away, or when this node last knew its own to be
+        // running.
+        let absences = list.incidents().filter(|incident| {
             use IncidentKind::{MemberStopped, Problem};
-            matches!(one.kind, MemberStopped | Problem(ProblemKind::MemberLost))
-                && one.subject == node
-                && one.until_ms.is_none_or(|ms| ms > renewed_ms - EXPIRY_DELAY_MS)
+            matches!(incident.kind, MemberStopped | Problem(ProblemKind::MemberLost))
+                && incident.subject == node
+                && incident.until_ms.is_none_or(|ms| ms > renewed_ms - EXPIRY_DELAY_MS)
         });
         let own_ms = if node == self.name { self.active_ms } else { None };
-        let earliest_ms = absences.map(|one| one.since_ms).chain(own_ms).fold(renewed_ms, i64::min);
-        // A faster node's incident for this log entry, or for a later one, may have arrived already, and must not count.
+        let earliest_ms =
+            absences.map(|absence| absence.since_ms).chain(own_ms).fold(renewed_ms, i64::min);
+        // But the outage cannot precede the application's previous incident, such as its start. Only those of earlier
+        // log entries count, because a faster node may have sent its incidents for this entry, or for later ones,
+        // already.
         let is_earlier =
             |entry: &&IncidentEntry| entry.index.is_some_and(|index| index < self.index);
         let changes = list.entries().iter().filter(is_earlier);
-        let changes = changes.map(|entry| &entry.incident).filter(|one| one.subject == application);
-        changes.map(|one| one.since_ms).fold(earliest_ms, i64::max).min(self.now_ms)
+        let changes =
+            changes.map(|entry| &entry.incident).filter(|change| change.subject == application);
+        changes.map(|change| change.since_ms).fold(earliest_ms, i64::max).min(self.now_ms)
     }
 
     /// Builds a momentary incident of a failure, with advice for the operator.
@@ -139,6 +154,7 @@ impl ApplyContext<'_> {
             let what = format!("failed on {}: {why}", (self.name_of)(*node));
             return Some(self.failover(name, &what, SafetyLevel::AtRisk));
         }
+        // The holder is the active machine. Only a change from none to one is recorded.
         if before.holder().is_some() {
             return None;
         }
@@ -156,14 +172,15 @@ impl ApplyContext<'_> {
         let next_step =
             format!("read litefs-py app history {application} and app logs {application}");
         match (kind, outcome) {
-            // This release only stands for what was running already when the history began.
+            // This is no real release. It stands for the version that was running when the list of releases began.
             (ReleaseKind::Found, _) => None,
+            // `TakenBack` means that the release was undone, and the one before it came back.
             (_, ReleaseOutcome::Failed | ReleaseOutcome::TakenBack) => Some(Incident {
                 level: SafetyLevel::AtRisk,
                 next_step: Some(next_step),
                 ..incident
             }),
-            // The restore has an incident of its own.
+            // A successful restore is recorded elsewhere, as an incident of its own kind.
             (ReleaseKind::Restore, _) => None,
             _ => Some(incident),
         }
@@ -182,36 +199,46 @@ impl InstanceTracker {
         context: &ApplyContext<'_>,
         list: &IncidentList,
     ) -> Vec<IncidentEntry> {
+        // Forget the applications that were removed.
         self.last.retain(|name, _| after.get(name).is_some());
-        let mut revised = Vec::new();
-        let changed = after.all().filter_map(|(name, now)| {
-            let earlier = before.get(name).filter(|earlier| earlier.index != now.index);
-            // A release is one incident, with its stops, starts and failures.
-            let is_in_release =
-                before.operation(name).is_some_and(|it| it.phase != OperationPhase::Preparing);
+        let mut incidents = Vec::new();
+        let mut outages = Vec::new();
+        for (name, application) in after.all() {
+            // `index` is that of the last log entry that changed the application.
+            let changed_from = before.get(name).filter(|old| old.index != application.index);
+            // While a release is only being prepared, the application runs as before.
+            let is_in_release = before
+                .operation(name)
+                .is_some_and(|operation| operation.phase != OperationPhase::Preparing);
             let change = if is_in_release {
-                if now.is_granted() {
+                // The stops and starts within a release get no incidents. `Replaced` also silences a start that comes
+                // only after the release has ended.
+                if application.is_granted() {
                     self.last.remove(name);
                 } else {
                     self.last.insert(name.to_owned(), LastInstance::Replaced);
                 }
                 None
+            } else if let Some(old) = changed_from {
+                self.describe_change(name, (old, application), context, list, &mut outages)
             } else {
-                earlier.and_then(|it| {
-                    self.describe_change(name, (it, now), context, list, &mut revised)
-                })
+                None
             };
-            let known = last_release(before, name).map(|release| release.number);
-            let ended = last_release(after, name)
-                .filter(|release| known.is_none_or(|number| release.number > number));
-            ended.and_then(|release| context.release(name, release)).or(change)
-        });
-        let changed: Vec<_> = changed.map(|incident| context.to_entry(incident)).collect();
-        [changed, revised].concat()
+            // A release that this entry has added to the application's list takes precedence over any other change.
+            let previous_number = last_release(before, name).map(|release| release.number);
+            let new_release = last_release(after, name)
+                .filter(|release| previous_number.is_none_or(|number| release.number > number));
+            let incident =
+                new_release.and_then(|release| context.release(name, release)).or(change);
+            incidents.extend(incident.map(|incident| context.to_entry(incident)));
+        }
+        [incidents, outages].concat()
     }
 
-    /// Returns the incident for a change of one application outside of a release. Outages of an instance that is not
-    /// ready are added to `outages` when they begin or are revised. Those marked `is_brief` are hidden from the history.
+    /// Returns the incident for a change of one application outside of a release.
+    ///
+    /// If the change also begins or revises the outage of a [`LastInstance::Unready`], that entry is added to
+    /// `outages`. The history hides an entry while it is marked `is_brief`.
     fn describe_change(
         &mut self,
         name: &str,
@@ -228,33 +255,20 @@ impl InstanceTracker {
                 "was stopped by an operator",
             ));
         }
+        // Only an application that runs on every machine at once has `instances`.
         if after.instances.is_some() {
             return context.describe_every_machine(name, before, after);
         }
         match (before.grant, after.grant) {
-            // The same instance goes on, and only its readiness may have changed.
+            // Each grant has its own epoch. So the same instance goes on, and only its readiness may have changed.
             (Some(old), Some(new)) if old.epoch == new.epoch => {
-                let node = (context.name_of)(new.node);
-                if old.is_ready && !new.is_ready {
-                    let level = context.level_of_loss(&node, list);
-                    let what = format!("stopped serving on {node}");
-                    let outage =
-                        context.to_entry(context.outage(name, &what, level, context.now_ms));
-                    outages.push(IncidentEntry { is_brief: true, ..outage.clone() });
-                    self.last.insert(name.to_owned(), LastInstance::Unready(Box::new(outage)));
-                }
-                if old.is_ready || !new.is_ready {
-                    return None;
-                }
-                // It is ready again, so its outage is shown after all.
-                let LastInstance::Unready(outage) = self.last.remove(name)? else { return None };
-                let level = outage.incident.level;
-                outages.push(*outage);
-                Some(context.failover(name, &format!("restarted on {node}"), level))
+                self.describe_readiness(name, (old, new), context, list, outages)
             }
             (_, Some(new)) => self.describe_new_grant(name, new, context),
             // The grant has ended, although the application is meant to run.
             (Some(old), None) if after.goal != Goal::Stop => {
+                // If the instance had stopped being ready first, end that outage and leave it hidden. After a failure,
+                // the new outage takes over its start.
                 let mut unready_ms = context.now_ms;
                 if let Some(LastInstance::Unready(outage)) = self.last.remove(name) {
                     unready_ms = outage.incident.since_ms;
@@ -269,6 +283,36 @@ impl InstanceTracker {
             }
             (_, None) => None,
         }
+    }
+
+    /// Handles a change of readiness under one grant. Losing it begins a hidden outage. Regaining it shows that outage,
+    /// and returns the incident of a restart.
+    fn describe_readiness(
+        &mut self,
+        name: &str,
+        (old, new): (Grant, Grant),
+        context: &ApplyContext<'_>,
+        list: &IncidentList,
+        outages: &mut Vec<IncidentEntry>,
+    ) -> Option<Incident> {
+        let node = (context.name_of)(new.node);
+        if old.is_ready == new.is_ready {
+            return None;
+        }
+        if old.is_ready {
+            let level = context.level_of_loss(&node, list);
+            let what = format!("stopped serving on {node}");
+            let outage = context.to_entry(context.outage(name, &what, level, context.now_ms));
+            outages.push(IncidentEntry { is_brief: true, ..outage.clone() });
+            self.last.insert(name.to_owned(), LastInstance::Unready(Box::new(outage)));
+            return None;
+        }
+        // There is no outage if the instance has become ready for the first time.
+        let LastInstance::Unready(outage) = self.last.remove(name)? else { return None };
+        let level = outage.incident.level;
+        // This copy is not marked `is_brief`, so merging it into the history makes the outage visible.
+        outages.push(*outage);
+        Some(context.failover(name, &format!("restarted on {node}"), level))
     }
 
     /// Describes a new grant as a start, a move, a failover or a restart, depending on how the last instance ended.
@@ -315,7 +359,7 @@ impl InstanceTracker {
         let (why, level, since_ms) = if let Some((_, why)) = failure {
             (why.clone(), SafetyLevel::AtRisk, context.now_ms)
         } else if after.is_fenced(node) {
-            // The grant has expired without a word from the node.
+            // A node is fenced if its grant has expired, and it has not confirmed since that the instance is gone.
             let since_ms = context.last_running_ms(name, &from, after.options.lease_ms, list);
             (
                 format!("{from} did not renew its grant"),
@@ -341,17 +385,18 @@ fn with_end(entry: &IncidentEntry, now_ms: i64) -> IncidentEntry {
 /// Ends the outage of each application that runs again, or is no longer meant to.
 pub fn end_outages(list: &mut IncidentList, status: &Status, now_ms: i64) {
     let is_over = |IncidentEntry { incident, index, .. }: &&IncidentEntry| {
-        let application = status.applications.iter().find(|one| one.name == incident.subject);
+        let application =
+            status.applications.iter().find(|application| application.name == incident.subject);
         incident.kind == IncidentKind::ApplicationLost
             && incident.is_open()
             // The status may be older than the incident, and counts only if it is from a later log entry.
-            && application.is_none_or(|one| {
-                index.is_none_or(|index| one.index > index)
-                    && matches!(one.state, ApplicationState::Running | ApplicationState::Stopped)
+            && application.is_none_or(|application| {
+                index.is_none_or(|index| application.index > index)
+                    && matches!(application.state, ApplicationState::Running | ApplicationState::Stopped)
             })
     };
     let ended: Vec<_> =
-        list.entries().iter().filter(is_over).map(|it| with_end(it, now_ms)).collect();
+        list.entries().iter().filter(is_over).map(|entry| with_end(entry, now_ms)).collect();
     if !ended.is_empty() {
         list.merge(ended);
     }

@@ -19,11 +19,11 @@ use serde::{Deserialize, Serialize};
 use litefs_py_base::console::{Incident, IncidentKind};
 use litefs_py_base::engine::SafetyLevel;
 
-/// How many ended incidents are kept: some 200 KB. The limit applies separately to brief incidents, and to those that
-/// record the time of a message, so that neither class displaces the others.
+/// How many ended incidents of one class are kept: some 200 KB. The classes are those of `drop_oldest`.
 const ENDED_MAX: usize = 500;
 
-/// How many ended incidents may have the same kind and subject, so that a flapping problem displaces no others.
+/// How many ended incidents of one class may have the same kind and subject, so that a flapping problem displaces no
+/// others.
 const SAME_SUBJECT_MAX: usize = 50;
 
 /// The length to which the text of an incident is cut.
@@ -43,8 +43,9 @@ pub struct IncidentEntry {
     /// How far each receiver, by its id, has been notified. One that has been told nothing is missing.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub told: BTreeMap<String, DeliveryState>,
-    /// The keys are the ids of the receivers that were configured while the incident lasted, and only those are notified.
-    /// The values are the times of the messages in which it was the newest incident of its kind and subject.
+    /// This map has two uses. Its keys are the ids of the receivers that were configured while the incident lasted, and
+    /// only those are notified of it. Its values are the times of the messages that each has got, for rate limits. A
+    /// message about several incidents of one kind and subject is noted only in the newest of them.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub messages_ms: BTreeMap<String, BTreeSet<i64>>,
     /// Whether it is too short to be shown in the history, as the side effects of an election are. Its duration still
@@ -53,7 +54,8 @@ pub struct IncidentEntry {
     pub is_brief: bool,
 }
 
-/// How far one receiver has been notified of an incident. It only ever advances, so a merge takes the maximum.
+/// How far one receiver has been notified of an incident. It only ever advances, in the order of the variants, so a
+/// merge takes the maximum.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum DeliveryState {
@@ -100,6 +102,7 @@ impl IncidentEntry {
     fn is_same_incident(&self, later: &Self) -> bool {
         let overlaps = match self.incident.until_ms {
             Some(until_ms) => later.incident.since_ms <= until_ms,
+            // An open entry does not absorb an ended one that began later, which counts as an incident of its own.
             None => later.incident.is_open(),
         };
         self.key() == later.key() && (self.index.is_some() || overlaps)
@@ -126,6 +129,7 @@ impl IncidentEntry {
             let known = told.entry(receiver).or_insert(theirs);
             *known = theirs.max(*known);
         }
+        // Keep the whole entry with the better description, and then put the merged fields into it.
         // The last two criteria only break ties, in the same way on every node.
         let rank = |Self { incident, described_ms, .. }: &Self| {
             (
@@ -173,9 +177,10 @@ impl IncidentList {
 
     /// When the last incident of this kind and subject ended.
     pub fn last_end_ms(&self, kind: IncidentKind, subject: &str) -> Option<i64> {
-        let same_subject =
-            self.incidents().filter(|one| one.kind == kind && one.subject == subject);
-        same_subject.filter_map(|one| one.until_ms).max()
+        let same_subject = self
+            .incidents()
+            .filter(|incident| incident.kind == kind && incident.subject == subject);
+        same_subject.filter_map(|incident| incident.until_ms).max()
     }
 
     /// Opens an incident, unless one of its kind and subject is open. Its start is moved after the end of the previous
@@ -194,6 +199,7 @@ impl IncidentList {
     /// Ends the incident of this kind and subject, if one is open.
     pub fn end(&mut self, kind: IncidentKind, subject: &str, until_ms: i64) {
         if let Some(mut entry) = self.find_open(kind, subject).cloned() {
+            // It must last at least 1 ms, or it would count as momentary.
             entry.incident.until_ms = Some(until_ms.max(entry.incident.since_ms.saturating_add(1)));
             self.merge([entry]);
         }
@@ -208,8 +214,8 @@ impl IncidentList {
             entry
         }));
         // Sort the copies of an incident next to each other. An ended copy comes before stale ones that are still open.
-        let begin = |entry: &IncidentEntry| (entry.incident.since_ms, entry.incident.is_open());
-        all.sort_by(|a, b| (a.key(), begin(a)).cmp(&(b.key(), begin(b))));
+        let start = |entry: &IncidentEntry| (entry.incident.since_ms, entry.incident.is_open());
+        all.sort_by(|a, b| (a.key(), start(a)).cmp(&(b.key(), start(b))));
         for entry in all {
             match self.0.last_mut().filter(|last| last.is_same_incident(&entry)) {
                 Some(last) => last.merge_from(entry),
@@ -221,9 +227,13 @@ impl IncidentList {
     }
 
     /// Removes the oldest ended incidents beyond the limits. Open ones always stay.
+    ///
+    /// The limits apply separately to four classes: brief or not, and with the time of a message or without. So brief
+    /// incidents do not displace shown ones, and the times that the rate limits need are not displaced by either.
     fn drop_oldest(&mut self) {
-        let mut same_subject = BTreeMap::<_, usize>::new();
-        let mut ended = BTreeMap::<_, usize>::new();
+        let mut count_by_subject = BTreeMap::<_, usize>::new();
+        let mut count_by_class = BTreeMap::<_, usize>::new();
+        // Count from the newest to the oldest.
         self.0.reverse();
         self.0.retain(|entry| {
             let Incident { kind, subject, .. } = &entry.incident;
@@ -231,11 +241,14 @@ impl IncidentList {
                 return true;
             }
             let class = (entry.is_brief, entry.has_message());
-            let same_subject = same_subject.entry((class, *kind, subject.clone())).or_default();
-            *same_subject += 1;
-            let ended = ended.entry(class).or_default();
-            *ended += usize::from(*same_subject <= SAME_SUBJECT_MAX);
-            *same_subject <= SAME_SUBJECT_MAX && *ended <= ENDED_MAX
+            let of_subject = count_by_subject.entry((class, *kind, subject.clone())).or_default();
+            *of_subject += 1;
+            if *of_subject > SAME_SUBJECT_MAX {
+                return false;
+            }
+            let of_class = count_by_class.entry(class).or_default();
+            *of_class += 1;
+            *of_class <= ENDED_MAX
         });
         self.0.reverse();
     }

@@ -2,12 +2,17 @@
 //!
 //! The status lists only the *problems* of the present moment, such as a lost member or a failing backup. Each has a kind
 //! and a subject (the member, application or target that it concerns). Every node passes its status to
-//! [`ProblemObserver::observe`] periodically, and so knows when each problem began. A new leader therefore knows the true
-//! time of the loss that has made it the leader. Only a node with a [`ReportingScope`] writes to the history, though.
+//! [`ProblemObserver::observe`] periodically, which does this:
 //!
-//! A problem that is marked as *planned*, because a reboot or a release causes it, becomes an incident only when it has
-//! used up a budget of ten minutes in an hour. An incident that is shorter than [`BRIEF_MS`] is *brief*, and is not
-//! shown.
+//! 1. It notes in a [`Sighting`] when each problem began and when it went away. Every node does so, and a new leader
+//!    therefore knows the true time at which the old one was lost.
+//! 2. If this is the node that reports, which has a [`ReportingScope`], it opens an incident for each sighting.
+//! 3. When a problem has stayed away for [`SETTLE_MS`], it drops the sighting, and the reporting node ends the
+//!    incident.
+//!
+//! The status marks a problem as *planned* if a reboot or an update causes it. Such a problem is ignored until it has
+//! lasted for ten minutes ([`PLANNED_MS`]) of an hour ([`BUDGET_PERIOD_MS`]). An incident that is shorter than
+//! [`BRIEF_MS`] is marked as *brief*: it is stored, but hidden from the history.
 //!
 //! # Rules
 //!
@@ -40,7 +45,8 @@ const DESCRIPTION_MS: i64 = 10_000;
 pub enum ReportingScope {
     /// The node is the leader and has a quorum, so it reports on everything.
     Cluster,
-    /// The node reports for nodes that have no quorum. They know only that, and which members they cannot reach.
+    /// The node reports for nodes that have no quorum. They know only that they have none, and which members they
+    /// cannot reach.
     Minority,
 }
 
@@ -72,7 +78,7 @@ pub struct ProblemObserver {
     sightings: BTreeMap<ProblemKey, Sighting>,
     /// The members that this process has had a connection to.
     reached: BTreeSet<String>,
-    /// How much of its budget each planned problem has used. It recovers slowly while the problem is gone.
+    /// For how long each planned problem has existed. The time is slowly taken off again while the problem is gone.
     planned_ms: BTreeMap<ProblemKey, i64>,
     /// The time of the previous observation.
     observed_ms: Option<i64>,
@@ -106,28 +112,43 @@ impl ProblemObserver {
             self.begin_incidents(scope, now_ms, receivers, list);
             self.adopt_open_incidents(scope, now_ms, list);
         }
-        // End and forget the problems that have stayed away for long enough.
+        self.end_gone_problems(status, scope, now_ms, list);
+    }
+
+    /// Drops the sightings of the problems that have been gone for [`SETTLE_MS`], and ends their incidents if `scope`
+    /// allows that.
+    fn end_gone_problems(
+        &mut self,
+        status: &Status,
+        scope: Option<ReportingScope>,
+        now_ms: i64,
+        list: &mut IncidentList,
+    ) {
         self.sightings.retain(|(kind, subject), Sighting { gone_ms, .. }| {
-            let Some(until_ms) = gone_ms else { return true };
+            let Some(gone_ms) = gone_ms else { return true };
             let is_open = list.find_open(IncidentKind::Problem(*kind), subject).is_some();
+            // A masked problem may still exist, so its waiting time starts again.
             if is_open && is_masked(*kind, subject, &status.safety.problems) {
-                *until_ms = now_ms;
+                *gone_ms = now_ms;
             }
-            let has_ended = distance_ms(now_ms, *until_ms) >= SETTLE_MS;
+            let has_ended = distance_ms(now_ms, *gone_ms) >= SETTLE_MS;
             if has_ended && scope.is_some_and(|scope| scope.may_end(*kind)) {
-                list.end(IncidentKind::Problem(*kind), subject, *until_ms);
+                list.end(IncidentKind::Problem(*kind), subject, *gone_ms);
             }
             !has_ended
         });
     }
 
-    /// Updates the budgets of planned problems, so that one that keeps coming back does not get ten minutes each time.
+    /// Updates `planned_ms`. It adds up over all occurrences of a problem, so that one that keeps coming back is not
+    /// ignored for ten minutes each time.
     fn count_planned_time(&mut self, status: &Status, now_ms: i64) {
-        let before_ms = self.observed_ms.replace(now_ms).unwrap_or(now_ms);
-        // Limit the step, because the clock may have been set.
-        let step_ms = distance_ms(now_ms, before_ms).min(SETTLE_MS);
+        let previous_ms = self.observed_ms.replace(now_ms).unwrap_or(now_ms);
+        // Limit the step to a few seconds, because the clock may have been set.
+        let step_ms = distance_ms(now_ms, previous_ms).min(SETTLE_MS);
         let planned = status.safety.problems.iter().filter(|problem| problem.is_planned);
-        let planned: BTreeSet<_> = planned.map(|one| (one.kind, one.subject.clone())).collect();
+        let planned: BTreeSet<_> =
+            planned.map(|problem| (problem.kind, problem.subject.clone())).collect();
+        // The time of a problem that is gone shrinks at a rate that takes off the whole ten minutes in an hour.
         self.planned_ms.retain(|key, time_ms| {
             if !planned.contains(key) {
                 *time_ms = (*time_ms).min(PLANNED_MS) - step_ms * PLANNED_MS / BUDGET_PERIOD_MS;
@@ -139,18 +160,20 @@ impl ProblemObserver {
         }
     }
 
-    /// Updates the sightings: the problems in the status exist, apart from planned ones within their budget, and all
-    /// others are gone.
+    /// Updates the sightings from the problems in the status. A planned problem counts as absent until it has lasted
+    /// for [`PLANNED_MS`].
     fn update_sightings(&mut self, status: &Status, now_ms: i64) {
         let mut present = BTreeMap::<ProblemKey, Incident>::new();
-        // The worst problem of a kind and subject comes first, and gives the level and the next step.
+        // Make one incident of all problems with the same kind and subject. The status lists the worst first, which
+        // gives the level and the next step. The others only add their texts.
         for problem in &status.safety.problems {
             let SafetyProblem { kind, subject, level, text, next_step, .. } = problem;
             let planned_ms = self.planned_ms.get(&(*kind, subject.clone())).copied().unwrap_or(0);
             if problem.is_planned && planned_ms < PLANNED_MS {
                 continue;
             }
-            // A planned problem that has used up its budget is backdated, and gets the usual advice in place of "wait".
+            // A planned problem that has lasted too long is dated back to its start, and gets the usual advice in place
+            // of "wait".
             let (since_ms, next_step) = if problem.is_planned {
                 let usual = SafetyProblem::new(*kind, subject, text);
                 (now_ms.saturating_sub(PLANNED_MS), usual.next_step)
@@ -165,12 +188,13 @@ impl ProblemObserver {
             let add_text = |known: &mut Incident| known.text = format!("{}; {text}", known.text);
             present.entry((*kind, subject.clone())).and_modify(add_text).or_insert(first);
         }
+        // Mark all sightings as gone, and then replace those whose problem is present. They keep their start.
         for sighting in self.sightings.values_mut() {
             sighting.gone_ms.get_or_insert(now_ms);
         }
         for (key, incident) in present {
-            let before = self.sightings.get(&key).and_then(|sighting| sighting.last.as_ref());
-            let since_ms = before.map_or(incident.since_ms, |before| before.since_ms);
+            let previous = self.sightings.get(&key).and_then(|sighting| sighting.last.as_ref());
+            let since_ms = previous.map_or(incident.since_ms, |previous| previous.since_ms);
             let last = Some(Incident { since_ms, ..incident });
             self.sightings.insert(key, Sighting { last, gone_ms: None });
         }
@@ -189,27 +213,31 @@ impl ProblemObserver {
             else {
                 continue;
             };
-            // Even the shortest loss of a member is shown, but not the time that a start takes to connect.
+            // Even the shortest loss of a member is shown. A member that this process has never reached is not lost,
+            // though: the connection may still be coming up.
             let is_loss = *kind == ProblemKind::MemberLost && self.reached.contains(subject);
             let is_brief =
                 !is_loss && distance_ms(gone_ms.unwrap_or(now_ms), seen.since_ms) < BRIEF_MS;
             let entry = IncidentEntry { is_brief, ..seen.clone().into() }.for_receivers(receivers);
             match list.find_open(seen.kind, subject) {
+                // The problem goes on. Add new receivers, show the incident once it is not brief, and renew its text.
                 Some(open) if gone_ms.is_none() => {
-                    let mut known = open.clone().for_receivers(receivers);
-                    known.is_brief &= is_brief;
+                    let mut updated = open.clone().for_receivers(receivers);
+                    updated.is_brief &= is_brief;
                     if is_outdated(open, seen, now_ms) {
-                        known.incident =
+                        updated.incident =
                             Incident { since_ms: open.incident.since_ms, ..entry.incident };
-                        known.described_ms = now_ms.max(open.described_ms.saturating_add(1));
+                        // The newer description wins a merge, so this time must rise even if the clock is behind.
+                        updated.described_ms = now_ms.max(open.described_ms.saturating_add(1));
                     }
-                    if known != *open {
-                        list.merge([known]);
+                    if updated != *open {
+                        list.merge([updated]);
                     }
                 }
                 // Under load, a member often lacks the newest content of large files for a moment.
                 None if is_brief && *kind == ProblemKind::FilesMissing => {}
-                // A problem that has gone already is still recorded, unless an ended incident covers it.
+                // Open an incident. That includes a problem that has gone already, as one that this node saw before it
+                // became the leader, unless an ended incident covers it.
                 None if gone_ms.is_none()
                     || list.last_end_ms(seen.kind, subject).is_none_or(|ms| ms < seen.since_ms) =>
                 {
@@ -220,8 +248,9 @@ impl ProblemObserver {
         }
     }
 
-    /// Adopts the open incidents of another node, or of an earlier process, as problems that have just gone. They then
-    /// end unless this node sees them too.
+    /// Takes over the open incidents that another node, or an earlier process, has begun. Each that this node has no
+    /// sighting of gets one that says "gone just now". So it ends after [`SETTLE_MS`], unless this node sees the
+    /// problem by then.
     fn adopt_open_incidents(&mut self, scope: ReportingScope, now_ms: i64, list: &IncidentList) {
         for incident in list.incidents().filter(|incident| incident.is_open()) {
             if let IncidentKind::Problem(kind) = incident.kind
@@ -259,7 +288,7 @@ fn is_masked(kind: ProblemKind, subject: &str, problems: &[SafetyProblem]) -> bo
         is_absence && other.kind != kind
     };
     // The subject of a problem between members lists their names with "and".
-    let concerns = |other: &SafetyProblem| subject.split(" and ").any(|one| one == other.subject);
+    let concerns = |other: &SafetyProblem| subject.split(" and ").any(|name| name == other.subject);
     kind != MemberLost && problems.iter().any(|other| hides(other) && concerns(other))
 }
 

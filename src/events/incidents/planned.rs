@@ -4,9 +4,12 @@
 //! and a subject, the name of what it concerns. The node passes each one through [`PlannedWork::explain`] before it
 //! shows the status. A problem that is marked as planned causes no notification, unless it lasts too long.
 //!
-//! The evidence comes from the status, and from the history of *incidents*. A node that shuts down in an orderly way
-//! opens a `MemberStopped` incident, and ends it when it is back. A *release* (an update, rollback or restore of an
-//! application) is recorded too. A *guard* is the process that supervises an application on one machine.
+//! For example, n2 reboots. Before it shuts down, it opens a `MemberStopped` *incident*, an item of the cluster's
+//! history, and it ends that when it is back. That is a *planned stop*. Meanwhile, "member n2 is lost" is planned, and
+//! so is "the application has no standby". A full disk is not, because a reboot does not cause it.
+//!
+//! The other common cause is a *release*: an update, rollback or restore of an application. A *guard* is the process
+//! that supervises an application on one machine.
 //!
 //! # Rules
 //!
@@ -37,8 +40,8 @@ const ELECTION_MS: i64 = 3000;
 /// How long the guards may take to start the earlier release again, after a failed one was rolled back.
 const INSTALL_MS: i64 = 30_000;
 
-/// A problem that is younger than this may be the first sign of planned work: a shutdown stops the guards before the
-/// node.
+/// How long a problem may exist before the planned stop that explains it. A machine that shuts down stops its guards
+/// first, and the node announces the stop only afterwards.
 const PRELUDE_MS: i64 = 30_000;
 
 /// The advice that replaces the next step of a planned problem.
@@ -67,12 +70,15 @@ impl PlannedWork<'_> {
             }
             _ => false,
         };
-        // Two failures stay `Failing` although they are planned. Writes wait without a quorum, whatever the reason is.
-        // And a script can wait for the end of a release by watching the level.
-        let is_released =
-            |it: &ApplicationStatus| it.name == problem.subject && is_being_released(it);
+        // A planned problem is lowered to `AtRisk`, with two exceptions that stay `Failing`. A missing quorum does,
+        // because writes wait whatever the reason is. And so does an application in a release, so that a script can
+        // wait for the end of the release by watching the level.
+        let is_subject_in_release = |application: &ApplicationStatus| {
+            application.name == problem.subject && is_being_released(application)
+        };
         let keeps_level = problem.level == SafetyLevel::Failing
-            && (problem.kind == Kind::NoQuorum || self.status.applications.iter().any(is_released));
+            && (problem.kind == Kind::NoQuorum
+                || self.status.applications.iter().any(is_subject_in_release));
         let (level, next_step) = if is_planned && !keeps_level {
             (SafetyLevel::AtRisk, WAIT_ADVICE)
         } else if is_starting {
@@ -83,8 +89,8 @@ impl PlannedWork<'_> {
         SafetyProblem { level, next_step: next_step.to_owned(), is_planned, ..problem }
     }
 
-    /// Whether the problem has an open incident that is old, or that a message was sent about. Planned work does not
-    /// excuse what was wrong before it.
+    /// Whether the problem has an open incident that is older than [`PRELUDE_MS`], or that anybody was notified of.
+    /// Planned work does not excuse what was wrong before it.
     fn is_known_fault(&self, problem: &SafetyProblem) -> bool {
         self.list.find_open(IncidentKind::Problem(problem.kind), &problem.subject).is_some_and(
             |open| !open.told.is_empty() || self.age_ms(open.incident.since_ms) >= PRELUDE_MS,
@@ -94,54 +100,65 @@ impl PlannedWork<'_> {
     /// Whether work that is under way can have caused this problem: a planned stop, an orderly change of the leader, a
     /// release, a standby that is still fetching what it needs, or a drained machine.
     fn is_caused_by_work(&self, problem: &SafetyProblem) -> bool {
-        let SafetyProblem { kind, subject, level, node, .. } = problem;
-        let Status { quorum, witness, name, .. } = self.status;
+        // `reporter` is the member that has found the problem on its own machine, if any.
+        let SafetyProblem { kind, subject, level, node: reporter, .. } = problem;
+        let Status { quorum, witness, name: own_name, .. } = self.status;
         let has_new_leader = self.last_change.is_some_and(|change| {
             !change.cause.is_fault() && self.age_ms(change.since_ms) < ELECTION_MS
         });
-        let application = self.status.applications.iter().find(|one| one.name == *subject);
+        let application =
+            self.status.applications.iter().find(|application| application.name == *subject);
         match (kind, application) {
+            // The subject of these is a member.
             (Kind::MemberLost | Kind::FilesMissing | Kind::BackupUnusable, _) => {
-                self.is_stopped(subject)
+                self.has_planned_stop(subject)
             }
-            (Kind::MembersCut, _) => subject.split(" and ").any(|member| self.is_stopped(member)),
+            (Kind::MembersCut, _) => {
+                subject.split(" and ").any(|member| self.has_planned_stop(member))
+            }
             (Kind::MemberNotReady, _) => {
-                self.is_stopped(subject)
+                self.has_planned_stop(subject)
                     || has_new_leader
                     || (!quorum.ok && self.only_planned_stops())
             }
             (Kind::NoQuorum, _) => has_new_leader || self.only_planned_stops(),
             // The witness is the tie-breaker of a two-node cluster, and is in use while one of the two is away.
             (Kind::WitnessInUse, _) => self.only_planned_stops(),
+            // A witness that does not answer has failed, unless this node itself is stopping or has just returned.
             (Kind::WitnessUnusable, _) => {
                 let answers = witness.as_ref().is_some_and(|witness| witness.reachable);
-                self.only_planned_stops() && (answers || self.is_stopped(name))
+                self.only_planned_stops() && (answers || self.has_planned_stop(own_name))
             }
+            // The content may be on the stopped member. A problem that is `Failing` already is not excused.
             (Kind::FilesUnreadable, _) => {
                 *level != SafetyLevel::Failing && self.only_planned_stops()
             }
             // The leader runs the backup, and without a quorum its report is missing.
             (Kind::BackupFailing, _) => !quorum.ok && self.only_planned_stops(),
-            (Kind::NoStandby, Some(one)) => {
-                let has_stop =
-                    node.as_ref().map_or(self.only_planned_stops(), |it| self.is_stopped(it));
+            (Kind::NoStandby, Some(application)) => {
+                let has_stop = reporter
+                    .as_ref()
+                    .map_or(self.only_planned_stops(), |member| self.has_planned_stop(member));
                 has_stop
-                    || is_being_released(one)
-                    || one.machines.values().any(|findings| findings.is_fetching)
-                    || one.guards.iter().any(|node| self.status.drained.contains(node))
+                    || is_being_released(application)
+                    || application.machines.values().any(|machine| machine.is_fetching)
+                    // An operator has drained one of the machines that have a guard for the application.
+                    || application.guards.iter().any(|node| self.status.drained.contains(node))
             }
-            (Kind::ApplicationDown, Some(one)) => self.is_being_changed(one),
+            (Kind::ApplicationDown, Some(application)) => self.is_being_changed(application),
             _ => false,
         }
     }
 
-    /// Whether an application is down only because it is being started, moved or released. It is not if an unplanned
-    /// outage is open, or if it waits with no machine that could take it and nothing planned explains that.
+    /// Whether an application is down only because it is being started, moved or released.
     fn is_being_changed(&self, application: &ApplicationStatus) -> bool {
+        // An open outage with any level but `Safe` is a real failure.
         let mut outages = self.incidents_of(IncidentKind::ApplicationLost, &application.name);
         if outages.any(|outage| outage.is_open() && outage.level != SafetyLevel::Safe) {
             return false;
         }
+        // `Waiting` means that no machine runs the application. That is ordinary only if a machine is about to take it,
+        // or a release or a planned stop explains it.
         let mut releases = self.incidents_of(IncidentKind::Release, &application.name);
         application.state != ApplicationState::Waiting
             || is_being_released(application)
@@ -153,16 +170,16 @@ impl PlannedWork<'_> {
     /// Whether at least one member was stopped on purpose, and all other members are reachable.
     fn only_planned_stops(&self) -> bool {
         let members = || self.status.members.iter();
-        members().any(|member| self.is_stopped(&member.name))
-            && members().all(|member| member.reachable || self.is_stopped(&member.name))
+        members().any(|member| self.has_planned_stop(&member.name))
+            && members().all(|member| member.reachable || self.has_planned_stop(&member.name))
     }
 
     /// Whether a member is away on purpose, or has just returned from that.
-    fn is_stopped(&self, member: &str) -> bool {
+    fn has_planned_stop(&self, member: &str) -> bool {
         let is_reachable = self.is_reachable(member);
         match planned_stop(member, self.list, self.now_ms) {
-            // A member that has returned and is unreachable has failed, unless the return is so recent that its news
-            // may have overtaken the connection.
+            // The member has ended its planned stop, and is unreachable. That is a failure, unless it has only just
+            // returned: a third node may have passed the news on before this node has connected to the member.
             Some(Incident { until_ms: Some(until_ms), .. }) if !is_reachable => {
                 self.age_ms(*until_ms) < CONNECT_MS
             }
@@ -171,42 +188,47 @@ impl PlannedWork<'_> {
         }
     }
 
-    /// Whether an unreachable member may have been stopped on purpose without the reachable ones knowing. After a
-    /// shutdown of all machines, the first ones that return have not heard of the stops that followed theirs. So all
-    /// reachable members must be back from planned stops that overlapped, and no stop of `member` may be known from
-    /// that time.
+    /// Whether an unreachable member may have been stopped on purpose without the reachable ones knowing.
+    ///
+    /// Say that n1, n2 and n3 are shut down in this order, and n1 and n2 return. Neither has heard of the stop of n3.
+    /// That is assumed to be the case if all reachable members were stopped at the same time, and no stop of `member`
+    /// is known from then on.
     fn may_have_missed_stop_of(&self, member: &str) -> bool {
         let Status { members, quorum, .. } = self.status;
         let present = members.iter().filter(|member| member.reachable);
+        // This is `None`, and then empty, unless each reachable member has a recent planned stop.
         let stops: Option<Vec<_>> =
             present.map(|member| planned_stop(&member.name, self.list, self.now_ms)).collect();
         let stops = stops.unwrap_or_default();
         let Some(last_stop_ms) = stops.iter().map(|stop| stop.since_ms).max() else { return false };
-        let is_after_it = |stop: &Incident| stop.until_ms.is_none_or(|ms| ms > last_stop_ms);
-        // `age_ms` is `None` if there has been no quorum since this node started. One that was lost again is a fault.
-        (quorum.ok || quorum.age_ms.is_none())
-            && stops.into_iter().all(is_after_it)
-            && !self.incidents_of(IncidentKind::MemberStopped, member).any(is_after_it)
+        let outlasts_last_stop = |stop: &Incident| stop.until_ms.is_none_or(|ms| ms > last_stop_ms);
+        // `age_ms` is `None` if there has been no quorum since this node started. To lose a quorum again is a fault.
+        let has_not_lost_quorum = quorum.ok || quorum.age_ms.is_none();
+        has_not_lost_quorum
+            && stops.into_iter().all(outlasts_last_stop)
+            && !self.incidents_of(IncidentKind::MemberStopped, member).any(outlasts_last_stop)
     }
 
     /// Whether a reachable member may still be connecting: this node has just started, or the member has just returned,
     /// for whatever reason it was away.
     fn is_connecting(&self, member: &str) -> bool {
-        let has_started =
+        let has_just_started =
             self.status.uptime_seconds.saturating_mul(1000) < CONNECT_MS.unsigned_abs();
         let mut losses = self.incidents_of(IncidentKind::Problem(Kind::MemberLost), member);
         let has_returned =
-            losses.any(|it| it.until_ms.is_none_or(|ms| self.age_ms(ms) < CONNECT_MS));
-        self.is_reachable(member) && (has_started || has_returned)
+            losses.any(|loss| loss.until_ms.is_none_or(|ms| self.age_ms(ms) < CONNECT_MS));
+        self.is_reachable(member) && (has_just_started || has_returned)
     }
 
     fn is_reachable(&self, member: &str) -> bool {
-        self.status.members.iter().any(|one| one.name == member && one.reachable)
+        self.status.members.iter().any(|listed| listed.name == member && listed.reachable)
     }
 
     /// Returns the incidents of this kind and subject, open or not.
     fn incidents_of(&self, kind: IncidentKind, subject: &str) -> impl Iterator<Item = &Incident> {
-        self.list.incidents().filter(move |one| one.kind == kind && one.subject == subject)
+        self.list
+            .incidents()
+            .filter(move |incident| incident.kind == kind && incident.subject == subject)
     }
 
     fn age_ms(&self, since_ms: i64) -> i64 {
@@ -216,7 +238,10 @@ impl PlannedWork<'_> {
 
 /// Whether a release of the application has gone far enough to interrupt it.
 fn is_being_released(application: &ApplicationStatus) -> bool {
-    application.operation.as_ref().is_some_and(|it| it.phase != OperationPhase::Preparing)
+    application
+        .operation
+        .as_ref()
+        .is_some_and(|operation| operation.phase != OperationPhase::Preparing)
 }
 
 /// Returns the member's last planned stop, if it still excuses problems. It must be open or have just ended, and all the
@@ -229,9 +254,10 @@ pub(super) fn planned_stop<'a>(
 ) -> Option<&'a Incident> {
     let since_end_ms = |stop: &Incident| stop.until_ms.map_or(0, |ms| distance_ms(now_ms, ms));
     let length_ms = |stop: &Incident| distance_ms(stop.until_ms.unwrap_or(now_ms), stop.since_ms);
-    let mut stops = list.incidents().rev().filter(|one| {
-        (one.kind, one.subject.as_str()) == (IncidentKind::MemberStopped, member)
-            && since_end_ms(one) < BUDGET_PERIOD_MS
+    // The member's stops of the last hour, newest first.
+    let mut stops = list.incidents().rev().filter(|incident| {
+        (incident.kind, incident.subject.as_str()) == (IncidentKind::MemberStopped, member)
+            && since_end_ms(incident) < BUDGET_PERIOD_MS
     });
     let last = stops.next()?;
     let earlier_ms = stops.map(|stop| length_ms(stop).saturating_add(RETURN_MS));
@@ -250,6 +276,8 @@ pub fn is_prelude(incident: &Incident, list: &IncidentList) -> bool {
     distance_ms(until_ms, incident.since_ms) < PRELUDE_MS
         && list.incidents().any(|stop| {
             stop.kind == IncidentKind::MemberStopped
+                // The problem ended within a few seconds of the stop's announcement, because it was planned from then
+                // on.
                 && distance_ms(until_ms, stop.since_ms) < ELECTION_MS
         })
 }

@@ -48,6 +48,7 @@ pub fn run(words: &[String], message: &Message, timeout: Duration) -> Result<(),
         if has_own_unit { in_own_unit(words, timeout) } else { plain_command(words)? };
     // Collect stderr in a memory file. A pipe would stay open in a background child that goes on delivering.
     let errors = File::from(memfd_create("errors", MemfdFlags::CLOEXEC).map_err(io::Error::from)?);
+    // With this variable, the program could report to systemd in the name of the daemon.
     command.env_remove("NOTIFY_SOCKET");
     command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(errors.try_clone()?);
     let mut child = command.spawn()?;
@@ -93,11 +94,13 @@ fn in_own_unit(words: &[String], timeout: Duration) -> Command {
 
 /// Returns the end of a command's output, in one line. Its arguments are masked, because they may be secrets.
 fn output_tail(output: &File, words: &[String]) -> io::Result<String> {
+    // Read more than is shown, so that an argument at the edge of the shown part is complete when it is masked.
     let argument_bytes: usize = words.iter().map(String::len).sum();
     let mut bytes = vec![0; OUTPUT_BYTES_MAX + argument_bytes];
     let offset = output.metadata()?.len().saturating_sub(bytes.len() as u64);
     let count = output.read_at(&mut bytes, offset)?;
     bytes.truncate(count);
+    // An argument of one or two bytes hides nothing, and would match all over the text.
     let secrets = words.iter().skip(1).filter(|word| word.len() > 2);
     let text = String::from_utf8_lossy(&bytes).into_owned();
     let text = secrets.fold(text, |text, secret| text.replace(secret, "***"));
@@ -124,6 +127,7 @@ fn recipients(words: &[String]) -> Vec<&str> {
     let is_address = |word: &str| {
         word.contains('@') && !word.starts_with('-') && word.chars().all(|it| it.is_ascii_graphic())
     };
+    // Look at each argument together with the one before it, which may be an option that names the sender.
     let pairs = words.array_windows().filter(|[option, word]| {
         is_sendmail && is_address(word) && !["-f", "-F", "-r"].contains(&option.as_str())
     });

@@ -2,21 +2,24 @@
 //!
 //! The input is the history of *incidents*. Each has a kind and a subject, such as "member lost" and "n2". It is either
 //! a problem with a start and perhaps an end, or *momentary*, like a failover. A *receiver* is a configured
-//! destination, such as a chat, and each entry of the history records how far each receiver has been notified
-//! ([`DeliveryState`]). The incidents of one kind and subject form a [`Series`], and what a message says about a series
-//! is a [`Topic`].
+//! destination, such as a chat. The node that reports for the cluster does this periodically for each receiver:
 //!
-//! The node that reports for the cluster calls [`MessageScheduler::due`] periodically for each receiver, sends the topics
-//! in one message, and records that with [`Topic::attempted`] and [`Topic::delivered`]. The policy is:
+//! 1. It calls [`MessageScheduler::due`]. That groups the incidents of one kind and subject into a [`Series`], makes a
+//!    [`Topic`] of what there is to say about each series, and returns the topics that should be sent now.
+//! 2. It records [`Topic::attempted`] in the history, and sends all topics in one message.
+//! 3. When the message has arrived, it records [`Topic::delivered`].
 //!
-//! 1. The time of all problems that a receiver has not heard of adds up over ten minutes. When the sum reaches the
-//!    receiver's setting `after`, it gets a message.
-//! 2. The end of a problem gets a message too. If the problem has come back before, that message waits, and further
-//!    repetitions are reported in occasional *summaries*.
-//! 3. After 40 messages in a day, the next ones are so far apart that a day has fewer than 250.
+//! So each incident has a [`DeliveryState`] for each receiver. It has none at first, is `Owed` from step 2 on, and
+//! `Begun` from step 3 on. The message about its end likewise makes it `EndOwed` and then `Ended`. The policy is:
+//!
+//! - The time of all problems that a receiver has not heard of adds up over the last ten minutes, the *window*. When
+//!   the sum reaches the receiver's setting `after` (30 s by default), it gets a message.
+//! - The end of a problem gets a message too. If the problem has come back before, that message waits, and further
+//!   repetitions are reported in occasional *summaries*.
+//! - After 40 messages in a day, the next ones are so far apart that a day has fewer than 250.
 //!
 //! [`MessageScheduler::allows_heartbeat`] decides on the *heartbeat*, a periodic call to an outside monitor that raises
-//! an alarm when the calls stop. Both are pure functions of the status, the history and the time.
+//! an alarm when the calls stop. All decisions are pure functions of the status, the history and the time.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -38,8 +41,8 @@ const WINDOW_MS: i64 = 10 * MINUTE_MS;
 /// Problems of which none is worth a message by itself have to add up to at least this time.
 const SCATTERED_MS_MIN: i64 = 30_000;
 
-/// How long a message counts as in flight: the time until every node knows the outcome of its delivery. A node that has
-/// lost the leadership still finishes its own.
+/// For this long after an attempt, a message counts as in flight, and is not sent again. By then every node knows the
+/// outcome. That matters after a change of the leader, because the old one still finishes its deliveries.
 const ATTEMPT_MS: i64 = 12_000;
 
 /// The pause between two summaries grows by this time with each message about the same problem in a day.
@@ -117,24 +120,28 @@ impl Series<'_> {
 
 impl MessageScheduler<'_> {
     /// Returns the topics of the next message to this receiver. If there are none, no message is due.
-    pub fn due(&self, to: &Recipient<'_>) -> Vec<Topic> {
-        let sent_ms = messages_ms(self.list.entries().iter(), to.id, self.now_ms);
+    pub fn due(&self, receiver: &Recipient<'_>) -> Vec<Topic> {
+        // Keep to the daily limit.
+        let sent_ms = messages_ms(self.list.entries().iter(), receiver.id, self.now_ms);
         let is_recent = |ms: &i64| distance_ms(self.now_ms, *ms) < PACE_MS;
         if sent_ms.len() >= UNPACED_MESSAGES_MAX && sent_ms.last().is_some_and(is_recent) {
             return Vec::new();
         }
-        let after_ms = i64::try_from(to.after.as_millis()).unwrap_or(i64::MAX);
+        // Sort the topics by what the receiver knows of them: into those that are due in any case, those that it has
+        // not heard of, and repetitions of problems that it knows.
+        let after_ms = i64::try_from(receiver.after.as_millis()).unwrap_or(i64::MAX);
         let mut due = Vec::new();
         let mut unreported = Vec::new();
-        // All summaries share a message. Only the leader sends them, or each side of a partition would.
         let mut summaries = Vec::new();
         let mut is_summary_due = false;
-        for series in self.series(to) {
+        for series in self.series(receiver) {
             let Some(topic) = self.topic(&series, after_ms) else { continue };
-            match series.entries.iter().filter_map(|it| series.state(it)).min_by_key(urgency) {
+            let states = series.entries.iter().filter_map(|entry| series.state(entry));
+            match states.min_by_key(urgency) {
                 // An earlier attempt has failed, and is repeated.
                 Some(DeliveryState::Owed(_) | DeliveryState::EndOwed(_)) => due.push(topic),
-                // The receiver knows of the problem. Its end or an escalation is news, and a repetition is summarised.
+                // The receiver knows of the problem. Its end or an escalation is sent at once. A repetition waits for a
+                // summary, which only the leader sends, or each side of a partition would.
                 Some(DeliveryState::Begun(level)) => {
                     let is_worse = topic.level() == SafetyLevel::Failing && level < topic.level();
                     if topic.is_over || is_worse {
@@ -147,10 +154,12 @@ impl MessageScheduler<'_> {
                 Some(DeliveryState::Ended) | None => unreported.push(topic),
             }
         }
+        // If one summary is due, all of them go into the message.
         if is_summary_due {
             due.extend(summaries);
         }
-        let ready = self.worth_reporting(unreported, after_ms, !due.is_empty());
+        let is_sending = !due.is_empty();
+        let ready = self.worth_reporting(unreported, after_ms, is_sending);
         due.extend(ready);
         due
     }
@@ -166,22 +175,22 @@ impl MessageScheduler<'_> {
         let has_lasted = |topic: &Topic, time_ms| self.lasting_ms([topic], after_ms) >= time_ms;
         let (mut momentary, problems): (Vec<_>, Vec<_>) =
             unreported.into_iter().partition(Topic::is_momentary);
+        // A problem that has lasted for half of `after` is ripe, and so is a momentary incident of that age. Ripe
+        // topics go along with any message, because one failure causes several incidents within seconds, which belong
+        // together.
         let problems_ms = self.lasting_ms(&problems, after_ms);
-        // One failure causes several incidents within seconds, and they belong into one message. So those that have
-        // waited half of `after` go along with any message.
-        let (major, minor): (Vec<_>, Vec<_>) = problems
+        let (ripe_problems, short_problems): (Vec<_>, Vec<_>) = problems
             .into_iter()
             .partition(|topic| !topic.is_brief() && has_lasted(topic, (after_ms / 2).max(1)));
         momentary.retain(|topic| has_lasted(topic, after_ms / 2));
-        let has_due_problem = !major.is_empty() && problems_ms >= after_ms;
-        if has_due_problem
-            || is_sending
-            || momentary.iter().any(|topic| has_lasted(topic, after_ms))
-        {
-            major.into_iter().chain(momentary).collect()
+        // They cause a message of their own once the whole of `after` is reached.
+        let has_due_problem = !ripe_problems.is_empty() && problems_ms >= after_ms;
+        let has_due_momentary = || momentary.iter().any(|topic| has_lasted(topic, after_ms));
+        if has_due_problem || is_sending || has_due_momentary() {
+            ripe_problems.into_iter().chain(momentary).collect()
         } else if problems_ms >= after_ms.max(SCATTERED_MS_MIN) {
-            // No problem is worth a message by itself, but together they are.
-            minor.into_iter().filter(|topic| has_lasted(topic, 1)).collect()
+            // No problem is worth a message by itself, but together they are. Name all that have added any time.
+            short_problems.into_iter().filter(|topic| has_lasted(topic, 1)).collect()
         } else {
             Vec::new()
         }
@@ -192,24 +201,31 @@ impl MessageScheduler<'_> {
     /// count.
     pub fn allows_heartbeat(&self, name: &str) -> bool {
         let mut problems = self.status.safety.problems.iter();
-        let is_safe = problems.all(|it| it.is_planned || is_failure_of(it.kind, &it.subject, name));
+        let is_safe_now = problems.all(|problem| {
+            problem.is_planned || is_failure_of(problem.kind, &problem.subject, name)
+        });
+        // Collect the times at which there were problems within the window. The filter uses the distance in either
+        // direction, so it also drops an end far in the future, which stems from a clock that was wrong.
         let start_ms = self.now_ms.saturating_sub(WINDOW_MS);
-        let incidents = self.list.incidents().filter(|it| self.is_reportable(it, name));
-        let incidents = incidents.filter(|it| matches!(it.kind, IncidentKind::Problem(_)));
-        // An end far in the future stems from a clock that was wrong.
+        let incidents = self.list.incidents().filter(|incident| self.is_reportable(incident, name));
+        let incidents =
+            incidents.filter(|incident| matches!(incident.kind, IncidentKind::Problem(_)));
         let spans: Vec<_> = incidents
-            .map(|it| it.since_ms.max(start_ms)..it.until_ms.unwrap_or(self.now_ms))
+            .map(|incident| {
+                incident.since_ms.max(start_ms)..incident.until_ms.unwrap_or(self.now_ms)
+            })
             .filter(|span| distance_ms(self.now_ms, span.end) < WINDOW_MS)
             .collect();
         let is_quiet = spans.iter().all(|span| distance_ms(self.now_ms, span.end) >= QUIET_MS);
-        // A problem has recurred if it began after a quiet time that followed earlier problems.
+        // Problems have come back if there was a quiet time between two of them. A heartbeat in each such gap would
+        // hide the flapping from the monitor.
         let has_come_back = spans.iter().any(|span| {
             let mut earlier = spans.iter().filter(|other| other.start < span.start).peekable();
             earlier.peek().is_some() && earlier.all(|other| span.start - other.end >= QUIET_MS)
         });
         self.scope == ReportingScope::Cluster
             && self.status.uptime_seconds >= UPTIME_SECONDS_MIN
-            && is_safe
+            && is_safe_now
             && is_quiet
             && !(has_come_back && covered_ms(spans) >= RECURRING_MS_MAX)
     }
@@ -227,12 +243,13 @@ impl MessageScheduler<'_> {
 
     /// Groups the receiver's incidents into series. Leaves out those with a message in flight, and those that are
     /// outside of this node's scope.
-    fn series<'a>(&'a self, to: &Recipient<'a>) -> impl Iterator<Item = Series<'a>> {
-        let id = to.id;
+    fn series<'a>(&'a self, receiver: &Recipient<'a>) -> impl Iterator<Item = Series<'a>> {
+        let id = receiver.id;
         let mut all = BTreeMap::<_, Vec<_>>::new();
         for entry @ IncidentEntry { incident, told, messages_ms, .. } in self.list.entries() {
+            // A receiver that was configured only after an incident had ended is in neither map.
             let is_addressed = messages_ms.contains_key(id) || told.contains_key(id);
-            if is_addressed && self.is_reportable(incident, to.name) {
+            if is_addressed && self.is_reportable(incident, receiver.name) {
                 all.entry((incident.kind, &incident.subject)).or_default().push(entry);
             }
         }
@@ -241,6 +258,7 @@ impl MessageScheduler<'_> {
                 matches!(series.state(entry), Some(DeliveryState::Owed(at_ms) | DeliveryState::EndOwed(at_ms))
                     if distance_ms(self.now_ms, at_ms) < ATTEMPT_MS)
             });
+            // A node without a quorum reports only on some kinds of problems, and only while they last.
             let is_in_scope = series.entries.last().is_some_and(|IncidentEntry { incident, .. }| {
                 self.scope.covers(incident.kind, incident.level)
                     && (self.scope == ReportingScope::Cluster || incident.is_open())
@@ -252,19 +270,24 @@ impl MessageScheduler<'_> {
     /// Returns what a message would say about a series now, or `None` if there is nothing to say yet.
     fn topic(&self, series: &Series<'_>, after_ms: i64) -> Option<Topic> {
         let last = *series.entries.last()?;
-        let is_known = |entry: &&IncidentEntry| {
-            series.state(entry).is_some_and(|told| told != DeliveryState::Ended)
+        let is_reported_and_not_ended = |entry: &&IncidentEntry| {
+            series.state(entry).is_some_and(|state| state != DeliveryState::Ended)
         };
-        let has_begun = series.entries.iter().any(is_known);
-        // An unreported incident expires with the window. A failover gets a day, because it may wait long for a summary.
+        // The receiver still expects to hear how this series ends.
+        let awaits_end = series.entries.iter().any(is_reported_and_not_ended);
+        // Otherwise, an incident that was never reported is dropped when it has left the window. A momentary one is
+        // kept for a day, because a repeated failover may wait long for its summary.
         let is_fresh = |IncidentEntry { incident, .. }: &IncidentEntry| {
             let age_ms = incident.until_ms.map_or(0, |ms| distance_ms(self.now_ms, ms));
-            has_begun || age_ms < if incident.is_momentary() { DAY_MS } else { window_ms(after_ms) }
+            let age_max_ms = if incident.is_momentary() { DAY_MS } else { window_ms(after_ms) };
+            awaits_end || age_ms < age_max_ms
         };
         let mut relevant = series.entries.clone();
         relevant.retain(|entry| series.state(entry).is_some() || is_fresh(entry));
+        // Decide whether the message may say that the problem is over.
         let is_over = match (last.incident.until_ms, series.state(last)) {
             (None, _) => false,
+            // An earlier message has said so already, or has tried to.
             (_, Some(DeliveryState::EndOwed(_) | DeliveryState::Ended)) => true,
             _ if last.incident.is_momentary() => true,
             (Some(until_ms), _) => {
@@ -277,27 +300,31 @@ impl MessageScheduler<'_> {
                     >= wait_ms.min(series.summary_pause_ms(self.now_ms))
             }
         };
+        // A failover that closely follows the message about an earlier one waits as long as a summary would.
         let is_repeated_failover = last.incident.kind == IncidentKind::Failover
-            && !has_begun
+            && !awaits_end
             && !series.allows_summary(self.now_ms);
-        relevant.retain(|entry| series.state(entry) != Some(DeliveryState::Ended));
         if is_repeated_failover {
             return None;
         }
+        // The incidents whose end the receiver knows were needed only to measure the pauses.
+        relevant.retain(|entry| series.state(entry) != Some(DeliveryState::Ended));
         Topic::new(relevant.into_iter().cloned().collect(), is_over)
     }
 
-    /// Returns for how long any of these topics has had a problem within the window. A momentary incident counts with
-    /// its age.
+    /// Returns for how long any of these topics has had a problem within the window. Overlapping times count once. An
+    /// open incident and a momentary one count with their whole age.
     fn lasting_ms<'a>(&self, topics: impl IntoIterator<Item = &'a Topic>, after_ms: i64) -> i64 {
         let start_ms = self.now_ms.saturating_sub(window_ms(after_ms));
         let incidents = topics.into_iter().flat_map(Topic::incidents);
         covered_ms(incidents.filter_map(|incident| {
             let since_ms = incident.since_ms;
             match incident.until_ms {
+                // The problem has ended.
                 Some(until_ms) if until_ms > since_ms => Some(since_ms.max(start_ms)..until_ms),
-                // An incident stays open for some seconds after its problem has gone.
+                // The problem has gone, and its incident only stays open for some seconds more.
                 None if !self.is_present(incident) => None,
+                // The problem still exists, or the incident is momentary. It counts for at least 1 ms.
                 _ => Some(self.now_ms - distance_ms(self.now_ms, since_ms).max(1)..self.now_ms),
             }
         }))
@@ -404,7 +431,8 @@ impl Topic {
                 ..last.clone()
             };
         }
-        let spans = self.incidents().map(|one| one.since_ms..one.until_ms.unwrap_or(now_ms));
+        let spans =
+            self.incidents().map(|incident| incident.since_ms..incident.until_ms.unwrap_or(now_ms));
         let total = format_duration(covered_ms(spans).unsigned_abs().div_ceil(1000));
         Incident {
             text: format!("{} (on and off, for at least {total} in all)", last.text),
@@ -435,15 +463,17 @@ impl Topic {
         entries
     }
 
-    /// Copies the entries, with one state of delivery for the earlier incidents and another for the last.
+    /// Copies the topic's entries, and sets the state of the receiver `id`: to `last` in the last entry, and to
+    /// `earlier` in the others. The states of other receivers are left out, and stay as they are when the copies are
+    /// merged.
     fn with_states(
         &self,
         id: &str,
         earlier: DeliveryState,
         last: DeliveryState,
     ) -> Vec<IncidentEntry> {
-        let note = |entry: &IncidentEntry, told| IncidentEntry {
-            told: [(id.to_owned(), told)].into(),
+        let note = |entry: &IncidentEntry, state| IncidentEntry {
+            told: [(id.to_owned(), state)].into(),
             ..entry.clone()
         };
         let earlier = self.earlier.iter().map(|entry| note(entry, earlier));
