@@ -5,7 +5,8 @@
 //! see the new name with old or partial content. So a hard link first publishes the file's drafts, and a first name is
 //! committed in one transaction with the content.
 //!
-//! Both fail in the directory of an application whose *grant*, the right to run it, another node has.
+//! An *application* is a service that the cluster runs on one node at a time. Only that node has the application's
+//! *grant*, the right to write its directory. On the other nodes, both kinds of link fail there.
 
 use std::sync::Arc;
 
@@ -32,7 +33,9 @@ impl Links {
         Self { context: Arc::clone(context), publisher: Arc::clone(publisher) }
     }
 
-    /// Gives the file the further name `name` in the directory `parent`. Returns its entry under the new name.
+    /// Gives a file the further name `name` in the directory `parent`. Returns its entry under the new name.
+    ///
+    /// `instance` is the version of the file that the kernel's inode stands for, and `thread` is the calling thread.
     pub async fn link(
         &self,
         instance: FileInstance,
@@ -40,16 +43,13 @@ impl Links {
         request: RequestId,
         thread: u32,
     ) -> Result<Entry> {
-        let unnamed = self
-            .context
-            .open_files
-            .get(instance)
-            .ok()
-            .filter(|open| open.draft.lock().state.is_unnamed());
-        if let Some(open) = unnamed {
-            return self.give_first_name(&open, parent, name).await;
+        if let Ok(open) = self.context.open_files.get(instance) {
+            let is_tmpfile = open.draft.lock().state.is_unnamed();
+            if is_tmpfile {
+                return self.give_first_name(&open, parent, name).await;
+            }
         }
-        // Otherwise other nodes would see the new name with the old content.
+        // Publish the drafts first, or other nodes would see the new name with the old content.
         for open in self.context.open_files.of_file(instance.file) {
             self.publisher.publish(&open, Cause::Call(thread)).await?;
         }
@@ -58,6 +58,7 @@ impl Links {
         let link = move |tables: &Tables<'_>| {
             let file = tables.entries().named(instance.file)?.ok_or(Errno(libc::ENOENT))?;
             tree.check_grant_of(tables, file.id)?;
+            // A database has a regular entry too, so only its path reveals it.
             if !matches!(file.kind(), libc::S_IFREG | libc::S_IFLNK)
                 || tree.database_at(&tables.entries().path(file.id)?)?.is_some()
             {
@@ -65,6 +66,7 @@ impl Links {
             }
             match find_to_change(&tree, tables, parent, &name)? {
                 Found::Nothing => {
+                    // This refuses a file whose names would lie in the directories of two applications.
                     tree.check_link(tables, &file, join(&tables.entries().path(parent)?, &name))?;
                     let name = Name::new(parent, &name);
                     tables.perform(Action::Link {
@@ -79,6 +81,7 @@ impl Links {
                 _ => Err(Errno(libc::EEXIST)),
             }
         };
+        // The recorder runs `link` on the newest tree, and replicates what it has changed.
         self.context
             .recorder
             .change(ChangeScope::new(&[parent, instance.file], ChangeKind::NewName), link)
@@ -93,43 +96,50 @@ impl Links {
 
     /// Commits the name and the content of a file from `O_TMPFILE` together, so that no node shows a part of it.
     ///
-    /// Most of the content is uploaded first. If some of that expires, or the voters change before the commit, the
-    /// upload starts again, up to three times.
+    /// Most of the content is uploaded before that transaction. The transaction fails if the cluster has meanwhile
+    /// deleted some of the upload as unused, or if the Raft voters have changed, because a quorum of the new ones may
+    /// lack it. The upload then starts again, up to three times.
     async fn give_first_name(
         &self,
         open: &Arc<OpenFile>,
         parent: FileId,
         name: &[u8],
     ) -> Result<Entry> {
+        // No write may change the draft while it is uploaded and committed.
         let _writer = open.writer.lock().await;
-        let own = open.draft.lock().state.entry.clone();
-        // The hold keeps the committed content from being deleted early, until the draft refers to it.
+        let unnamed = open.draft.lock().state.entry.clone();
+        // Another node may replace the file right after the commit. This hold keeps the committed content from being
+        // deleted before the draft refers to it, at the end of this function.
         let _hold = self.context.tree.holds.take();
-        let mut attempts = 0..3;
+        let mut retries = 0..3;
         let (entry, pieces, path) = loop {
             let upload = self.context.sender.send_ahead(open).await?;
-            let own = own.clone();
+            let unnamed = unnamed.clone();
             let name = name.to_vec();
             let kind = ChangeKind::Content(upload.bytes());
             let tree = Arc::clone(&self.context.tree);
             let insert = move |tables: &Tables<'_>| {
-                let found = find_to_change(&tree, tables, parent, &name)?;
-                let mut entry = insert_once(tables, found, &own, (parent, &name))?;
+                let at_name = find_to_change(&tree, tables, parent, &name)?;
+                let mut entry = insert_once(tables, at_name, &unnamed, (parent, &name))?;
+                // This stores the rest of the content, and returns the id of each piece (64 KiB) of the file.
                 let pieces = upload.store(tables)?;
-                entry.mtime_ns = own.mtime_ns;
-                entry.stamp = own.stamp;
-                tables.contents().set(&mut entry, &pieces, own.size)?;
-                Ok((entry, pieces, tables.entries().path(own.id)?))
+                entry.mtime_ns = unnamed.mtime_ns;
+                // The stamp says which draft has made a version.
+                entry.stamp = unnamed.stamp;
+                tables.contents().set(&mut entry, &pieces, unnamed.size)?;
+                Ok((entry, pieces, tables.entries().path(unnamed.id)?))
             };
             match self.context.queue.change_for_caller(kind, insert).await {
                 Err(FileError::PieceGone | FileError::VotersChanged)
-                    if attempts.next().is_some() =>
+                    if retries.next().is_some() =>
                 {
+                    // Forget what was uploaded, so that the next round sends it again.
                     open.draft.lock().sent = SentParts::default();
                 }
-                named => break named?,
+                result => break result?,
             }
         };
+        // The open handles go on with a new, unchanged draft of the committed version.
         let mut draft = open.draft.lock();
         draft.state.users.path = path;
         draft.rebase(entry.clone(), pieces);
@@ -137,20 +147,27 @@ impl Links {
     }
 }
 
-/// Inserts the entry `own` under its first name, unless an earlier attempt has. `found` is what the name stands for
+/// Inserts the `unnamed` entry under its first name, unless an earlier attempt has. `at_name` is what has that name
 /// now.
 fn insert_once(
     tables: &Tables<'_>,
-    found: Found,
-    own: &Entry,
+    at_name: Found,
+    unnamed: &Entry,
     (parent, name): (FileId, &[u8]),
 ) -> Result<Entry> {
-    match found {
-        Found::Nothing if tables.entries().get(own.id)?.is_none() => {
-            tables.entries().insert_as(own.id, parent, name, own.permissions, b"")
+    match at_name {
+        Found::Nothing if tables.entries().get(unnamed.id)?.is_none() => {
+            let no_symlink_target = b"";
+            tables.entries().insert_as(
+                unnamed.id,
+                parent,
+                name,
+                unnamed.permissions,
+                no_symlink_target,
+            )
         }
         // An earlier attempt was committed after all.
-        Found::Entry(entry) if entry.id == own.id => Ok(entry),
+        Found::Entry(entry) if entry.id == unnamed.id => Ok(entry),
         _ => Err(Errno(libc::EEXIST)),
     }
 }

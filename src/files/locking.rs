@@ -1,16 +1,20 @@
 //! Answers `flock` and `fcntl` lock requests on ordinary files, with locks that hold across the whole cluster.
 //!
 //! A lock is a row of the *tree*, the replicated SQLite database of all ordinary files, so taking or releasing one is a
-//! commit. [`crate::leases`] makes those commits, and frees the locks of a node that dies. A [`Locker`] is one lock
-//! owner on one file, as the kernel identifies it, and a [`Holder`] is the process behind it.
+//! commit. A [`Locker`] is one lock owner on one file, as the kernel identifies it, and a [`Holder`] is the process
+//! behind it. Each node also lists the locks of its own programs locally, in `leases.held()`. The node must keep
+//! renewing a *lease* on its rows. If it stops, the other nodes delete the rows, and its locks are *lost*.
 //!
-//! A lock protects what is done under it (the promise `lock-protects`). As on NFS, taking it shows its holder the
-//! newest version of the file, and releasing it *publishes* (commits) what the holder wrote. Here that extends to all
-//! files that the holder has open. For this, each *draft*, a file's writes that only this node has, lists the locks
-//! under which it was written as its *guards*.
+//! What a program writes stays on its node, in the file's *draft*, until the node *publishes* (commits) that draft. So,
+//! as on NFS, the next holder of a lock finds the work of the previous one only if locking also moves the data:
 //!
-//! Blocking requests queue on two levels. The nodes that wait for an exclusive lock have their order in the tree. On
-//! each node, the requests for the same lock form a line ([`Waiters`]), and only the first of them watches the tree.
+//! 1. [`FileLocks::lock`] commits the row. It then *refreshes* the locked file and the holder's other open files, which
+//!    switches them to their newest versions.
+//! 2. The holder writes. Each draft notes the locks under which it was written, in `edits.guards`.
+//! 3. [`FileLocks::unlock`] publishes those drafts, and only then deletes the row.
+//!
+//! Blocking requests queue on two levels. On each node, the requests for the same lock queue in [`Waiters`], and only
+//! the first of them tries to get it. The nodes that wait for an exclusive lock queue in the tree's `lock_waiters`.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::pin::{Pin, pin};
@@ -41,7 +45,7 @@ use litefs_py_commit::file_api::{self, WAL_INDEX_IN_USE};
 /// For how long a free lock is left to another node that has waited longer. That node may be gone.
 const PRECEDENCE_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// The first waiter looks at the lock at least this often, in case the tree was replaced.
+/// A waiter reads the tree's locks again after this time, even if no new transaction has woken it.
 const WATCH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A program's request for a lock.
@@ -51,7 +55,8 @@ pub struct LockRequest {
     pub holder: Holder,
     pub range: ByteRange,
     pub kind: LockKind,
-    /// Whether the call blocks until it gets the lock. Only such a request takes a place among the waiters.
+    /// Whether the request takes a place in the queues, as that of a blocking call does. For how long a request waits
+    /// is decided separately, by the future `give_up` that comes with it.
     pub waits: bool,
     /// A number that rises with each request of this node, and so orders its waiters.
     pub number: u64,
@@ -60,6 +65,7 @@ pub struct LockRequest {
 }
 
 impl LockRequest {
+    /// Returns the key under which the request is queued.
     fn wanted(&self) -> WantedLock {
         let Locker { file, is_flock, .. } = self.locker;
         let is_exclusive = self.kind == LockKind::Exclusive;
@@ -78,19 +84,19 @@ enum LockOutcome {
     Granted,
     Conflict,
     /// The lock is free, but another node has waited longer.
-    NotYet,
-    /// It is SQLite's lock on a wal-index that another node uses.
+    NotOurTurn,
+    /// SQLite on another node uses this `-shm` file ([`is_mapped_elsewhere`]).
     MappedElsewhere,
 }
 
 /// Turns a failed commit into ENOLCK.
-fn no_lock(error: &FileError) -> FileError {
-    // EAGAIN would tell the program that another one has the lock, and is doing the job.
+fn to_enolck(error: &FileError) -> FileError {
+    // EAGAIN would make the program believe that another program has the lock.
     FileError::refused(libc::ENOLCK, error.to_string())
 }
 
-/// Waits for `work`, unless `give_up` ends first with an error number.
-async fn unless<T>(
+/// Waits for `work`. If `give_up` ends first, this fails with the error number that `give_up` has returned.
+async fn unless_given_up<T>(
     give_up: Pin<&mut impl Future<Output = i32>>,
     work: impl Future<Output = T>,
 ) -> Result<T> {
@@ -100,12 +106,13 @@ async fn unless<T>(
     }
 }
 
-/// Answers the requests of programs for locks. [`crate::leases`] knows who has them.
+/// Answers the requests of programs for locks.
 pub struct FileLocks {
     context: Arc<Context>,
     publisher: Arc<Publisher>,
     cache: Arc<KernelCache>,
     waiters: Waiters,
+    /// Set by [`Self::note_unseen_program`]. The daemon cannot tell which locks such a program works under.
     has_unseen_programs: AtomicBool,
 }
 
@@ -162,8 +169,9 @@ impl FileLocks {
         problems
     }
 
-    /// Runs a `call` for a program's thread, so that each of its changes of the tree fails if the thread has lost a
-    /// lock.
+    /// Runs `call`, the handler of a FUSE request from this thread. Each change of the tree that the handler makes
+    /// fails if the thread works under a lost lock.
+    // RENAME unless_lost -> with_lost_lock_check
     pub async fn unless_lost<T>(&self, thread: u32, call: impl Future<Output = T>) -> T {
         LockCheck { held: Arc::clone(self.context.leases.held()), thread }.during(call).await
     }
@@ -182,16 +190,20 @@ impl FileLocks {
             .read(|tables| tables.locks().held_conflict((locker, range, kind), is_released))
     }
 
-    /// Takes or changes a lock, and then shows its holder the newest versions of its files. While another lock is in
-    /// the way, it waits until `give_up` ends with an error number.
+    /// Takes or changes a lock, and then refreshes the files of its holder.
+    ///
+    /// While another lock is in the way, it waits until `give_up` returns an error number. For a blocking call, that is
+    /// EINTR after a signal. For a non-blocking call, it is EAGAIN, at once or after a short time.
     pub async fn lock(
         &self,
         request: LockRequest,
         give_up: impl Future<Output = i32>,
     ) -> Result<()> {
         let LockRequest { locker, holder, range, kind, thread, .. } = request;
-        let is_new = self.context.leases.held().holder(locker).is_none();
-        if !is_new && !request.waits {
+        let is_first_lock = self.context.leases.held().holder(locker).is_none();
+        // Two machines cannot share a mapped file as memory. A program that is about to rely on that, as LMDB does,
+        // gives itself away by a further, non-blocking lock on the file. Refuse that lock.
+        if !is_first_lock && !request.waits {
             let lock = (locker, range, kind);
             shared_memory::check_lock(
                 &self.context.open_files,
@@ -201,9 +213,10 @@ impl FileLocks {
             )
             .await?;
         }
-        self.take(request, give_up).await?;
-        let shown = async {
-            if is_new {
+        self.prepare_and_acquire(request, give_up).await?;
+        let refreshed = async {
+            if is_first_lock {
+                // For the check above, note whether a program on another node had a shared lock on the file first.
                 shared_memory::note_lock(
                     &self.context.tree,
                     &self.context.open_files,
@@ -212,45 +225,55 @@ impl FileLocks {
                     holder,
                 )?;
             }
-            self.show_newest(locker, holder).await
-        };
-        let shown = shown.await;
-        if shown.is_err() && is_new {
+            self.refresh_files_of(locker, holder).await
+        }
+        .await;
+        // The program is about to get an error, so it would never release the lock.
+        if refreshed.is_err() && is_first_lock {
             self.unlock(|other, _| *other == locker, thread).await?;
         }
-        shown
+        refreshed
     }
 
-    /// Like [`Self::lock`], for an `flock` on a directory, which the kernel has granted earlier without asking the
-    /// daemon. The holder may have read its open files since, so they are not refreshed: a write that is based on such
-    /// a read would pass for a change of the newest version.
+    /// Like [`Self::lock`], for an `flock` on a directory. It updates only the names and attributes that the kernel has
+    /// cached, and refreshes no open file.
+    ///
+    /// The kernel grants such a lock by itself, and the daemon learns of it only later. The holder may have read an old
+    /// version of a file in between. After a refresh, a write that it computed from the old bytes would look like a
+    /// change of the newest version, and the conflict would go unnoticed.
     pub async fn lock_directory(
         &self,
         request: LockRequest,
         give_up: impl Future<Output = i32>,
     ) -> Result<()> {
-        self.take(request, give_up).await?;
+        self.prepare_and_acquire(request, give_up).await?;
         self.cache.until_cache_is_current().await
     }
 
-    /// Takes the lock, without refreshing any file.
-    async fn take(&self, request: LockRequest, give_up: impl Future<Output = i32>) -> Result<()> {
+    /// Does what the caller's earlier locks require, and then runs [`Self::retry_until_granted`]. If a signal ends the
+    /// wait, it gives up this node's place in the tree's queue.
+    async fn prepare_and_acquire(
+        &self,
+        request: LockRequest,
+        give_up: impl Future<Output = i32>,
+    ) -> Result<()> {
         let LockRequest { locker, holder, thread, .. } = request;
-        // A process whose mount has ended cannot release what it had locked there, and would wait for itself.
-        let is_its_own = |other: &Locker, earlier: &Holder| {
-            other.file == locker.file && earlier.is_left_by(&holder)
+        // The same process may have locked this file on an earlier mount, which has ended. It cannot release that lock
+        // through its dead descriptor, and would wait for itself.
+        let is_from_earlier_mount = |other: &Locker, other_holder: &Holder| {
+            other.file == locker.file && other_holder.is_left_by(&holder)
         };
-        self.unlock(is_its_own, thread).await?;
-        let held = self.context.leases.held().holder(locker);
-        // The locker may be giving up an exclusive lock, so the next holder must find what it has written.
+        self.unlock(is_from_earlier_mount, thread).await?;
+        let present_holder = self.context.leases.held().holder(locker);
+        // The locker may be turning an exclusive lock into a shared one. Other readers must then find its writes.
         if request.kind == LockKind::Shared
-            && let Some(held) = held
+            && let Some(present_holder) = present_holder
         {
-            self.publish_under(&[(locker, held)], thread).await?;
+            self.write_back_and_publish(&[(locker, present_holder)], thread).await?;
         }
-        // A locker that has a lock already does not queue, because the first in line may be waiting for that very lock.
-        let request = LockRequest { waits: request.waits && held.is_none(), ..request };
-        if let Err(error) = self.acquire(request, pin!(give_up)).await {
+        // A locker that has a lock already does not queue, because the first waiter may be waiting for that very lock.
+        let request = LockRequest { waits: request.waits && present_holder.is_none(), ..request };
+        if let Err(error) = self.retry_until_granted(request, pin!(give_up)).await {
             if request.waits && error.errno() == libc::EINTR {
                 // The result is not awaited: a place that stays in the queue is skipped after `PRECEDENCE_TIMEOUT`.
                 drop(self.context.queue.submit(ChangeKind::Small, move |tables| {
@@ -273,129 +296,140 @@ impl FileLocks {
             number: 0,
             thread: held.pid,
         };
-        self.acquire(request, pin!(async { libc::EAGAIN })).await
+        let give_up_at_once = pin!(async { libc::EAGAIN });
+        self.retry_until_granted(request, give_up_at_once).await
     }
 
-    /// Tries to commit the lock, and waits between the attempts, until it succeeds or `give_up` ends.
-    async fn acquire(
+    /// Commits [`try_in_transaction`] again and again, until the lock is granted. `give_up` can only end the waits
+    /// between the transactions, so a non-blocking request gets at least one attempt.
+    async fn retry_until_granted(
         &self,
         request: LockRequest,
         mut give_up: Pin<&mut impl Future<Output = i32>>,
     ) -> Result<()> {
         let LockRequest { locker, range, kind, .. } = request;
         let waiter = request.waits.then(|| self.waiters.join(request.wanted(), request.number));
+        // Since when the lock has been free, but left to another node that has waited longer.
         let mut free_since: Option<Instant> = None;
         loop {
             if let Some(waiter) = &waiter {
-                unless(give_up.as_mut(), waiter.until_first()).await?;
+                unless_given_up(give_up.as_mut(), waiter.until_first()).await?;
             }
             let overtakes = free_since.is_some_and(|since| since.elapsed() >= PRECEDENCE_TIMEOUT);
-            let attempt = self
+            let outcome = self
                 .context
                 .leases
-                .change_locks(move |tables| attempt(tables, &request, overtakes))
+                .change_locks(move |tables| try_in_transaction(tables, &request, overtakes))
                 .await;
-            match attempt.map_err(|error| no_lock(&error))? {
+            match outcome.map_err(|error| to_enolck(&error))? {
                 LockOutcome::Granted => return Ok(()),
                 LockOutcome::MappedElsewhere => {
                     let why = "another node has this database open in WAL mode, and it is an ordinary file; use it on one node at a time";
                     return Err(FileError::refused(libc::EAGAIN, why));
                 }
-                LockOutcome::NotYet => {
+                LockOutcome::NotOurTurn => {
                     let since = *free_since.get_or_insert_with(Instant::now);
-                    let left = PRECEDENCE_TIMEOUT.saturating_sub(since.elapsed());
-                    unless(
-                        give_up.as_mut(),
-                        self.context.tree.until_changed(self.context.tree.position(), left),
-                    )
-                    .await?;
+                    let time_left = PRECEDENCE_TIMEOUT.saturating_sub(since.elapsed());
+                    let tree = &self.context.tree;
+                    let next_transaction = tree.until_changed(tree.position(), time_left);
+                    unless_given_up(give_up.as_mut(), next_transaction).await?;
                 }
                 LockOutcome::Conflict => {
                     free_since = None;
-                    // flock(2): a conversion releases the old lock first.
-                    self.unlock(|other, _| locker.is_flock && *other == locker, request.thread)
-                        .await?;
-                    unless(give_up.as_mut(), async {
-                        let mut seen = self.context.tree.position();
-                        while self
-                            .context
-                            .tree
-                            .read(|tables| tables.locks().conflict(locker, range, kind))?
-                            .is_some()
-                        {
-                            self.context.tree.until_changed(seen, WATCH_TIMEOUT).await;
-                            seen = self.context.tree.position();
-                        }
-                        Ok::<_, FileError>(())
-                    })
-                    .await??;
+                    // flock(2): a conversion releases the old lock before it waits for the new one.
+                    if locker.is_flock {
+                        self.unlock(|other, _| *other == locker, request.thread).await?;
+                    }
+                    let conflict_ended = self.until_no_conflict(locker, range, kind);
+                    unless_given_up(give_up.as_mut(), conflict_ended).await??;
                 }
             }
         }
     }
 
-    /// Refreshes the locked file, and the other files that its holder has open.
-    async fn show_newest(&self, locker: Locker, holder: Holder) -> Result<()> {
+    /// Waits until this node's copy of the tree has no lock that conflicts with this one.
+    async fn until_no_conflict(
+        &self,
+        locker: Locker,
+        range: ByteRange,
+        kind: LockKind,
+    ) -> Result<()> {
+        let tree = &self.context.tree;
+        let mut seen_position = tree.position();
+        while tree.read(|tables| tables.locks().conflict(locker, range, kind))?.is_some() {
+            tree.until_changed(seen_position, WATCH_TIMEOUT).await;
+            seen_position = tree.position();
+        }
+        Ok(())
+    }
+
+    /// Switches the locked file, and the other files that its holder has open, to their newest versions.
+    async fn refresh_files_of(&self, locker: Locker, holder: Holder) -> Result<()> {
         self.cache.until_cache_is_current().await?;
         let open_files = self.context.open_files.all();
-        let versions: Vec<_> =
+        let opened_versions: Vec<_> =
             open_files.iter().map(|open| open.draft.lock().state.entry.version).collect();
-        let newest: Vec<_> = self.context.tree.read(|tables| {
+        let newest_entries: Vec<_> = self.context.tree.read(|tables| {
             open_files.iter().map(|open| tables.entries().named(open.instance.file)).collect()
         })?;
-        for ((open, version), newest) in open_files.iter().zip(versions).zip(newest) {
-            let has_handle = holder
+        for ((open, opened_version), newest_entry) in
+            open_files.iter().zip(opened_versions).zip(newest_entries)
+        {
+            // The file through which the lock was requested must be refreshed, or the request fails.
+            let has_locking_handle = holder
                 .handle
                 .is_some_and(|handle| open.draft.lock().state.handles.contains_key(&handle));
-            if has_handle && open.instance.file == locker.file {
+            if has_locking_handle && open.instance.file == locker.file {
                 self.publisher.refresh(open.instance).await?;
                 continue;
             }
-            let is_behind = newest.is_some_and(|entry| entry.version > version)
+            // Any other file is refreshed if the tree has a newer version, or the kernel may have old pages of it.
+            let is_outdated = newest_entry.is_some_and(|entry| entry.version > opened_version)
                 || open.cache.lock().is_behind();
-            if is_behind && is_opened_for(open, &holder, |_| true) {
-                // A file that cannot be refreshed is fenced or overdue, and its own calls say so.
+            if is_outdated && is_opened_for(open, &holder, |_any_opener| true) {
+                // A refresh fails if the file's draft cannot be published. The program learns of that from its calls
+                // on that file, so the lock request need not fail.
                 let _ = self.publisher.refresh(open.instance).await;
             }
         }
         Ok(())
     }
 
-    /// Makes the kernel write back the changed mappings of the locked files, and of the files that their holders have
-    /// open.
-    async fn collect_mappings(&self, held: &[(Locker, Holder)]) -> Result<()> {
+    /// Makes the kernel write the dirty pages of shared mappings into the drafts. It does so for the locked files, and
+    /// for the files that their holders have open.
+    async fn write_back_mappings(&self, locks: &[(Locker, Holder)]) -> Result<()> {
         for open in self.context.open_files.all() {
-            let is_used = |(locker, holder): &(Locker, Holder)| {
+            let concerns_file = |(locker, holder): &(Locker, Holder)| {
                 locker.file == open.instance.file
                     || is_opened_for(&open, holder, |opener| opener.may_map)
             };
             let may_be_mapped = open.draft.lock().state.may_be_mapped();
-            if may_be_mapped && held.iter().any(is_used) {
+            if may_be_mapped && locks.iter().any(concerns_file) {
+                // The kernel writes dirty pages back before it drops them.
                 self.context.notifier.drop_cache(&open).await?;
             }
         }
         Ok(())
     }
 
-    /// Publishes the locked files, and all that was written under these locks.
-    async fn publish_guarded(&self, held: &[(Locker, Holder)], thread: u32) -> Result<()> {
-        let mut guarded = self.context.open_files.all();
-        guarded.retain(|open| {
+    /// Publishes the drafts of the locked files, and all other drafts that were written under these locks.
+    async fn publish_drafts(&self, locks: &[(Locker, Holder)], thread: u32) -> Result<()> {
+        let mut files = self.context.open_files.all();
+        files.retain(|open| {
             let state = &open.draft.lock().state;
-            held.iter().any(|(locker, _)| {
+            locks.iter().any(|(locker, _)| {
                 locker.file == open.instance.file || state.edits.guards.contains(locker)
             })
         });
-        join_all(guarded.iter().map(|open| self.publisher.publish(open, Cause::Call(thread))))
+        join_all(files.iter().map(|open| self.publisher.publish(open, Cause::Call(thread))))
             .await
             .into_iter()
             .collect()
     }
 
-    /// Publishes all that was written under these locks, including through mappings.
-    async fn publish_under(&self, held: &[(Locker, Holder)], thread: u32) -> Result<()> {
-        self.collect_mappings(held).await?;
-        self.publish_guarded(held, thread).await
+    async fn write_back_and_publish(&self, locks: &[(Locker, Holder)], thread: u32) -> Result<()> {
+        self.write_back_mappings(locks).await?;
+        self.publish_drafts(locks, thread).await
     }
 
     /// Releases a range of a locker's `fcntl` locks. If no lock would remain, that is a full [`Self::unlock`].
@@ -403,18 +437,26 @@ impl FileLocks {
         let holder = self.context.leases.held().holder(locker);
         let keeps_some = |tables: &Tables<'_>| tables.locks().has_lock_outside(locker, range);
         let holder = match holder {
+            // If the tree cannot be read now, the transaction below decides.
             Some(holder) if self.context.tree.read(keeps_some).unwrap_or(true) => holder,
             _ => return self.unlock(|other, _| *other == locker, thread).await,
         };
-        self.publish_under(&[(locker, holder)], thread).await?;
-        let release = move |tables: &Tables<'_>| {
+        self.write_back_and_publish(&[(locker, holder)], thread).await?;
+        // The locker's ranges may have changed since the read above, so the transaction checks them again.
+        let release_range = move |tables: &Tables<'_>| {
             let keeps_some = tables.locks().has_lock_outside(locker, range)?;
             if keeps_some {
                 tables.locks().lock(locker, holder.pid, range, LockKind::Unlock)?;
             }
             Ok(LockChange { value: keeps_some, granted: None })
         };
-        if self.context.leases.change_locks(release).await.map_err(|error| no_lock(&error))? {
+        let has_released_range = self
+            .context
+            .leases
+            .change_locks(release_range)
+            .await
+            .map_err(|error| to_enolck(&error))?;
+        if has_released_range {
             return Ok(());
         }
         self.unlock(|other, _| *other == locker, thread).await
@@ -427,17 +469,21 @@ impl FileLocks {
         which: impl Fn(&Locker, &Holder) -> bool,
         thread: u32,
     ) -> Result<()> {
-        let held = self.context.leases.held().holders(&which);
-        let collected = if held.is_empty() { Ok(()) } else { self.collect_mappings(&held).await };
+        let locks = self.context.leases.held().holders(&which);
+        let written_back =
+            if locks.is_empty() { Ok(()) } else { self.write_back_mappings(&locks).await };
+        // This changes only the local list. It also removes lost locks, which `locks` does not include.
         self.context.leases.held().release(which);
-        if held.is_empty() {
+        if locks.is_empty() {
             return Ok(());
         }
-        let published = self.publish_guarded(&held, thread).await;
+        let published = self.publish_drafts(&locks, thread).await;
+        // This is what releases the locks in the cluster. Each renewal of the lease deletes the rows that the local
+        // list no longer has, unless an unpublished draft was written under them.
         if let Err(error) = self.context.leases.renew_lease().await {
             tracing::warn!(%error, "cannot release a lock now; the release is retried");
         }
-        collected.and(published)
+        written_back.and(published)
     }
 }
 
@@ -453,26 +499,27 @@ fn is_mapped_elsewhere(tables: &Tables<'_>, request: &LockRequest) -> Result<boo
         && tables.locks().is_locked_elsewhere(locker.file, range.start)?)
 }
 
-/// Tries to take the lock within a transaction, and otherwise queues this node for it. With `overtakes`, it ignores a
-/// node that has waited longer, but has left the free lock untaken for [`PRECEDENCE_TIMEOUT`].
-fn attempt(
+/// Tries to take the lock within a transaction. If a blocking request for an exclusive lock fails, this node joins the
+/// tree's queue. With `overtakes`, it skips the first node there, which has left the free lock untaken for
+/// [`PRECEDENCE_TIMEOUT`].
+fn try_in_transaction(
     tables: &Tables<'_>,
     request: &LockRequest,
     overtakes: bool,
 ) -> Result<LockChange<LockOutcome>> {
     let LockRequest { locker, holder, range, kind, waits, .. } = *request;
-    // Shared locks do not wait in line.
     let wanted = request.wanted();
-    let joins_line = waits && kind == LockKind::Exclusive;
-    let value = if is_mapped_elsewhere(tables, request)? {
+    // Requests for shared locks do not queue in the tree.
+    let queues = waits && kind == LockKind::Exclusive;
+    let refusal = if is_mapped_elsewhere(tables, request)? {
         LockOutcome::MappedElsewhere
     } else if tables.locks().conflict(locker, range, kind)?.is_some() {
         LockOutcome::Conflict
-    } else if joins_line && !overtakes && tables.lock_waiters().has_earlier(wanted)? {
-        LockOutcome::NotYet
+    } else if queues && !overtakes && tables.lock_waiters().has_earlier(wanted)? {
+        LockOutcome::NotOurTurn
     } else {
         tables.locks().lock(locker, holder.pid, range, kind)?;
-        if joins_line {
+        if queues {
             if overtakes {
                 tables.lock_waiters().overtake(wanted)?;
             } else {
@@ -481,14 +528,15 @@ fn attempt(
         }
         return Ok(LockChange { value: LockOutcome::Granted, granted: Some((locker, holder)) });
     };
-    if joins_line {
+    if queues {
         tables.lock_waiters().join(wanted)?;
     }
-    Ok(LockChange { value, granted: None })
+    Ok(LockChange { value: refusal, granted: None })
 }
 
-/// Whether the holder, one of its children, or a process that it has inherited descriptors from has the file open.
-fn is_opened_for(open: &Arc<OpenFile>, holder: &Holder, counts: impl Fn(&Opener) -> bool) -> bool {
+/// Whether the file was opened by the holder, by an ancestor from which the holder may have inherited the descriptor,
+/// or by a descendant that works under the lock. It considers only the openers that pass `filter`.
+fn is_opened_for(open: &Arc<OpenFile>, holder: &Holder, filter: impl Fn(&Opener) -> bool) -> bool {
     let mut pids: Vec<u32> = open
         .draft
         .lock()
@@ -496,27 +544,31 @@ fn is_opened_for(open: &Arc<OpenFile>, holder: &Holder, counts: impl Fn(&Opener)
         .users
         .openers
         .values()
-        .filter(|opener| counts(opener))
+        .filter(|opener| filter(opener))
         .map(|opener| opener.pid)
         .collect();
-    if pids.is_empty() || pids.contains(&holder.pid) {
-        return !pids.is_empty();
+    if pids.is_empty() {
+        return false;
+    }
+    if pids.contains(&holder.pid) {
+        return true;
     }
     pids.dedup();
-    let ancestors = Lineage::for_thread(holder.pid);
+    let holders_ancestors = Lineage::for_thread(holder.pid);
+    // `acts_for` is true if the process with this lineage descends from the holder.
     pids.into_iter()
-        .any(|pid| ancestors.contains(pid) || holder.acts_for(&Lineage::for_thread(pid)))
+        .any(|pid| holders_ancestors.contains(pid) || holder.acts_for(&Lineage::for_thread(pid)))
 }
 
 /// The requests that wait for one lock, by their numbers, which the kernel gives in the order of their arrival.
-type Line = BTreeMap<u64, Arc<Notify>>;
+type Queue = BTreeMap<u64, Arc<Notify>>;
 
-/// The lines of the requests on this node that wait for the same lock. Only the first request of a line watches the
-/// tree, so that many waiters do not use up the processor.
+/// The queues of the requests on this node, one for each lock. Only the first request of a queue watches the tree, so
+/// that many waiters do not use up the processor.
 #[derive(Default)]
-pub struct Waiters(Mutex<HashMap<WantedLock, Line>>);
+pub struct Waiters(Mutex<HashMap<WantedLock, Queue>>);
 
-/// One request in a line. It leaves the line when this is dropped.
+/// One request in a queue. Dropping it leaves the queue, and wakes the first request that remains.
 pub struct Waiter<'a> {
     waiters: &'a Waiters,
     wanted: WantedLock,
@@ -534,10 +586,10 @@ impl Waiters {
 
 impl Waiter<'_> {
     fn is_first(&self) -> bool {
-        let lines = self.waiters.0.lock();
-        lines
+        let queues = self.waiters.0.lock();
+        queues
             .get(&self.wanted)
-            .and_then(Line::first_key_value)
+            .and_then(Queue::first_key_value)
             .is_none_or(|(first, _)| *first == self.number)
     }
 
@@ -551,13 +603,13 @@ impl Waiter<'_> {
 
 impl Drop for Waiter<'_> {
     fn drop(&mut self) {
-        let mut lines = self.waiters.0.lock();
-        let Some(line) = lines.get_mut(&self.wanted) else { return };
-        line.remove(&self.number);
-        if let Some((_, next)) = line.first_key_value() {
+        let mut queues = self.waiters.0.lock();
+        let Some(queue) = queues.get_mut(&self.wanted) else { return };
+        queue.remove(&self.number);
+        if let Some((_, next)) = queue.first_key_value() {
             next.notify_one();
         } else {
-            lines.remove(&self.wanted);
+            queues.remove(&self.wanted);
         }
     }
 }

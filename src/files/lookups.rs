@@ -13,35 +13,36 @@ use super::tables::{Entry, FileId, PIECE_BYTES, PieceId, ROOT, Tables, join};
 use super::tree::Tree;
 use litefs_py_base::Position;
 
-/// The version of a larger file is not cached, because it has an id for each piece (64 KiB) of the content.
+/// [`Tree::version`] does not cache a larger file, because the result has an id for each piece (64 KiB) of the content.
 const VERSION_BYTES_MAX: u64 = 64 * PIECE_BYTES;
 
 impl Tree {
-    /// Returns the cached result for `key` in the map that `kind` selects, or runs `read` and caches its result.
-    fn remember<K: Ord, V: Clone>(
+    /// Returns the cached result for `key` in the map that `select_map` picks, or runs `read` and caches its result.
+    fn read_cached<K: Ord, V: Clone>(
         &self,
-        kind: fn(&mut CachedLookups) -> &mut BTreeMap<K, V>,
+        select_map: fn(&mut CachedLookups) -> &mut BTreeMap<K, V>,
         key: K,
         read: impl Fn(&Tables<'_>) -> Result<V>,
     ) -> Result<V> {
-        self.lookups.get_or_read(self.revision(), kind, key, || self.read(read))
+        self.lookups.get_or_read(self.revision(), select_map, key, || self.read(read))
     }
 
     /// Returns the entry with this id, even if it was removed a moment ago.
     pub fn entry(&self, id: FileId) -> Result<Option<Entry>> {
-        self.remember(|lookups| &mut lookups.entries, id, |tables| tables.entries().get(id))
+        self.read_cached(|lookups| &mut lookups.entries, id, |tables| tables.entries().get(id))
     }
 
     /// Returns the entry with this id, together with the ids of its pieces.
     pub fn version(&self, id: FileId) -> Result<Option<Version>> {
-        let read = |tables: &Tables<'_>, bytes_max| {
+        let read_if_at_most = |tables: &Tables<'_>, bytes_max| {
             let entry = tables.entries().get(id)?.filter(|entry| entry.size <= bytes_max);
             entry.map(|entry| Ok((entry, tables.entries().pieces(id)?))).transpose()
         };
-        let small = |tables: &Tables<'_>| read(tables, VERSION_BYTES_MAX);
-        match self.remember(|lookups| &mut lookups.versions, id, small)? {
-            None => self.read(|tables| read(tables, u64::MAX)),
-            found => Ok(found),
+        let read_if_small = |tables: &Tables<'_>| read_if_at_most(tables, VERSION_BYTES_MAX);
+        match self.read_cached(|lookups| &mut lookups.versions, id, read_if_small)? {
+            Some(version) => Ok(Some(version)),
+            // The file is missing, or too large for the cache. Read it again, without the limit and the cache.
+            None => self.read(|tables| read_if_at_most(tables, u64::MAX)),
         }
     }
 
@@ -54,15 +55,16 @@ impl Tree {
     pub fn child(&self, parent: FileId, name: &[u8]) -> Result<Option<Entry>> {
         let key = (parent, name.to_vec());
         let revision = self.revision();
-        // For a hard link, the file's cached entry saves counting its links again. It must be of the same revision.
-        let known = |file| {
+        // If the name is a hard link, the query needs the entry of the linked file, which includes a count of all its
+        // links. A cached entry saves that count, but is valid only if the tree has not changed during this call.
+        let cached_entry = |file| {
             let entry = self.entry(file).ok().flatten()?;
             if self.revision() == revision { Some(entry) } else { None }
         };
-        self.remember(
+        self.read_cached(
             |lookups| &mut lookups.children,
             key,
-            |tables| tables.entries().child_of_known(parent, name, known),
+            |tables| tables.entries().child_with_cache(parent, name, cached_entry),
         )
     }
 
@@ -76,7 +78,7 @@ impl Tree {
         if id == ROOT {
             return Ok(Vec::new());
         }
-        self.remember(|lookups| &mut lookups.paths, id, |tables| tables.entries().path(id))
+        self.read_cached(|lookups| &mut lookups.paths, id, |tables| tables.entries().path(id))
     }
 }
 
@@ -86,7 +88,8 @@ impl Tree {
 pub struct Revision {
     /// The position of the stored tree: its transaction number and checksum.
     position: Position,
-    /// A counter of the changes of the [records](crate::records), which the node shows on top of the stored tree.
+    /// Some recent changes are not stored in the tree yet, and are laid over it in memory ([`crate::records`]). This
+    /// counter rises whenever those change.
     generation: u64,
 }
 
@@ -102,7 +105,7 @@ impl Revision {
 }
 
 /// A map of the cache is emptied when it has this many results.
-const RECENT_MAX: usize = 2048;
+const RESULTS_MAX: usize = 2048;
 
 /// A file's entry, and its pieces in the same version.
 pub type Version = (Entry, Vec<PieceId>);
@@ -132,7 +135,7 @@ impl LookupCache {
     pub fn get_or_read<K: Ord, V: Clone>(
         &self,
         now: Revision,
-        kind: fn(&mut CachedLookups) -> &mut BTreeMap<K, V>,
+        select_map: fn(&mut CachedLookups) -> &mut BTreeMap<K, V>,
         key: K,
         read: impl FnOnce() -> Result<V>,
     ) -> Result<V> {
@@ -142,15 +145,16 @@ impl LookupCache {
                 *as_of = Some(now);
                 *answers = CachedLookups::default();
             }
-            if let Some(answer) = kind(answers).get(&key) {
+            if let Some(answer) = select_map(answers).get(&key) {
                 return Ok(answer.clone());
             }
         }
         let answer = read()?;
         let CacheState { as_of, answers } = &mut *self.0.lock();
+        // Another thread may have moved the cache on to another revision meanwhile. This answer may be too old then.
         if *as_of == Some(now) {
-            let answers = kind(answers);
-            if answers.len() >= RECENT_MAX {
+            let answers = select_map(answers);
+            if answers.len() >= RESULTS_MAX {
                 answers.clear();
             }
             answers.insert(key, answer.clone());

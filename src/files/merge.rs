@@ -1,9 +1,12 @@
 //! The three-way merge of a draft into a version of its file that another node committed meanwhile.
 //!
 //! A *draft* is what programs on this node have written to a file since they opened its *base* version. A version is a
-//! list of *pieces* of 64 KiB, each identified by a [`PieceId`]. [`crate::publish`] calls [`Difference::merge`] in the
-//! transaction that commits the draft. It copies the ranges that the draft has written onto the newest version
-//! ("theirs"), and reports whether that version has changed the same bytes. [`Upload`] provides the draft's content.
+//! list of *pieces* of 64 KiB, each identified by a [`PieceId`]. The id [`HOLE`] stands for zeros.
+//!
+//! [`crate::publish`] calls [`Difference::merge`] in the transaction that *publishes* (commits) the draft. It copies
+//! the bytes that the draft has written ("ours") onto the newest version ("theirs"). So ours always win in the result.
+//! It also reports whether theirs differ from the base in those same bytes, and the caller decides what to do about
+//! such a conflict. [`Difference`] says which bytes the draft has written, and [`Upload`] provides their values.
 //!
 //! # Rules
 //!
@@ -22,12 +25,12 @@ use super::tables::{HOLE, PIECE_BYTES, Piece, PieceId, Tables};
 
 /// The content of a draft, of which all but the last few pieces were sent to the cluster ahead of the commit.
 pub struct Upload {
-    /// The id of each piece, or [`LOCAL`] if the cluster does not have it yet.
+    /// The id of each piece, or [`LOCAL`] if only this node has the piece so far.
     pub pieces: Vec<PieceId>,
-    /// The local pieces by their index. The committing transaction stores those that it needs.
+    /// The content of those local pieces, by their index. The committing transaction stores the ones that it needs.
     pub last: BTreeMap<usize, Piece>,
-    /// The version of the set of voters of which a quorum has the draft's new blocks (the files that hold large
-    /// content). It is `None` without new blocks.
+    /// Large content is sent to a quorum of the Raft voters as *blocks*, outside the log. This number identifies the
+    /// set of voters at that time. It is `None` if no block was sent.
     pub voters_number: Option<i64>,
 }
 
@@ -42,8 +45,8 @@ impl Upload {
         self.last.values().map(|piece| piece.bytes().len() as u64).sum()
     }
 
-    /// Returns the id of one piece, and first stores the piece if it is local.
-    fn id(&self, tables: &Tables<'_>, index: usize) -> Result<PieceId> {
+    /// Returns the id of one piece, and first stores the piece if it is local. A piece beyond the end is a hole.
+    fn store_piece(&self, tables: &Tables<'_>, index: usize) -> Result<PieceId> {
         match self.last.get(&index) {
             Some(piece) => tables.pieces().store(piece),
             None => Ok(self.pieces.get(index).copied().filter(|id| *id != LOCAL).unwrap_or(HOLE)),
@@ -53,14 +56,15 @@ impl Upload {
     /// Stores all local pieces, and returns the ids of the whole content.
     pub fn store(&self, tables: &Tables<'_>) -> Result<Vec<PieceId>> {
         self.check_voters(tables)?;
-        (0..self.pieces.len()).map(|index| self.id(tables, index)).collect()
+        (0..self.pieces.len()).map(|index| self.store_piece(tables, index)).collect()
     }
 
     /// Returns the bytes of one piece, padded with zeros to the full size.
-    fn piece(&self, tables: &Tables<'_>, index: usize) -> Result<Vec<u8>> {
+    fn read_piece(&self, tables: &Tables<'_>, index: usize) -> Result<Vec<u8>> {
         match self.last.get(&index) {
             Some(piece) => Ok(padded(piece.bytes().to_vec())),
-            None => tables.pieces().read(self.id(tables, index)?).map(padded),
+            // The piece is not local, so `store_piece` only looks up its id.
+            None => tables.pieces().read(self.store_piece(tables, index)?).map(padded),
         }
     }
 }
@@ -83,6 +87,7 @@ pub struct Difference {
     /// including the end of the file.
     pub cut: Option<u64>,
     pub base_size: u64,
+    /// The size of the file in the draft.
     pub size: u64,
 }
 
@@ -90,6 +95,8 @@ pub struct Difference {
 pub struct Merged {
     pub pieces: Vec<PieceId>,
     pub size: u64,
+    /// `None` if theirs has changed none of the bytes that the draft has written. `Equal` if it has changed some, all
+    /// to the same values as the draft. Otherwise `Different`.
     pub overlap: Overlap,
 }
 
@@ -104,71 +111,94 @@ impl Difference {
         their_size: u64,
     ) -> Result<Merged> {
         upload.check_voters(tables)?;
-        let written_end = self.written.last().map_or(0, |range| range.end);
-        let size = match self.cut {
-            Some(_) => self.size,
-            None if self.size > self.base_size => their_size.max(self.size),
-            None => their_size.max(written_end),
-        };
+        let size = self.merged_size(their_size);
         let id_in = |pieces: &[PieceId], index: usize| pieces.get(index).copied().unwrap_or(HOLE);
+        // Begin with their pieces, and replace each one that the draft has changed.
         let mut merged = Merged { pieces: theirs.to_vec(), size, overlap: Overlap::None };
         merged.pieces.resize(size.div_ceil(PIECE_BYTES) as usize, HOLE);
-        for (index, ranges) in self.by_piece(size.max(their_size)) {
+        // This includes their pieces beyond a truncation, which are dropped, but may have a conflict.
+        for (index, ranges) in self.changed_ranges_by_piece(size.max(their_size)) {
             let their_id = id_in(theirs, index);
             let base_id = self.base.as_ref().map(|base| id_in(base, index));
-            // A covered piece is one that the draft has overwritten completely.
-            let is_covered = ranges.iter().any(|range| range.len() == PIECE_BYTES as usize);
-            // A node of version 0.3 or earlier appends to the last piece in place.
+            let is_overwritten = ranges.iter().any(|range| range.len() == PIECE_BYTES as usize);
+            // The same id normally means the same bytes. But a node of release 0.3 or earlier appends to the last piece
+            // without changing its id. `base_len` is how much of the base lies in this piece or after it.
             let base_len = self.base_size.saturating_sub(index as u64 * PIECE_BYTES);
             let may_have_grown = base_len < PIECE_BYTES && their_size > self.base_size;
             let is_unchanged = base_id == Some(their_id) && (their_id == HOLE || !may_have_grown);
-            // The draft's own piece will do if they have not changed theirs, or if it is covered. A covered piece is
-            // still compared, until a conflict is found.
-            let mut id = None;
-            if !is_unchanged && (!is_covered || merged.overlap != Overlap::Different) {
-                let own = upload.piece(tables, index)?;
-                let mut piece = padded(tables.pieces().read(their_id)?);
-                // If the base is unknown or was deleted, every byte of theirs that is not zero counts as their change.
-                let mut base = match base_id.map(|id| tables.pieces().read(id)) {
-                    None | Some(Err(FileError::PieceGone)) => {
-                        self.base_copies.get(&index).map_or_default(|copy| copy.to_vec())
-                    }
-                    Some(piece) => piece?,
-                };
-                base.truncate(base_len.min(PIECE_BYTES) as usize);
-                let base = padded(base);
-                for at in ranges.into_iter().flatten() {
-                    if piece[at] != base[at] {
-                        let is_equal = piece[at] == own[at];
-                        let overlap = if is_equal { Overlap::Equal } else { Overlap::Different };
-                        merged.overlap = merged.overlap.max(overlap);
-                    }
-                    piece[at] = own[at];
-                }
-                if !is_covered && index < merged.pieces.len() {
-                    piece.truncate((size - index as u64 * PIECE_BYTES) as usize);
-                    id = Some(tables.pieces().store(&Piece::new(piece))?);
+            // Our piece can be used as it is if theirs is unchanged, or if the draft has overwritten all of it. In the
+            // second case, the bytes are compared only to find a conflict, which is needless once one is known.
+            let needs_comparison =
+                !is_unchanged && (!is_overwritten || merged.overlap != Overlap::Different);
+            let mut mixed_id = None;
+            if needs_comparison {
+                let ours = upload.read_piece(tables, index)?;
+                let mut mixed = padded(tables.pieces().read(their_id)?);
+                let base = self.read_base_piece(tables, index, base_id, base_len)?;
+                let overlap = copy_ranges(ranges, &ours, &base, &mut mixed);
+                merged.overlap = merged.overlap.max(overlap);
+                if !is_overwritten && index < merged.pieces.len() {
+                    // The last piece ends with the file.
+                    mixed.truncate((size - index as u64 * PIECE_BYTES) as usize);
+                    mixed_id = Some(tables.pieces().store(&Piece::new(mixed))?);
                 }
             }
-            if let Some(piece) = merged.pieces.get_mut(index) {
-                *piece = id.map_or_else(|| upload.id(tables, index), Ok)?;
+            if let Some(merged_id) = merged.pieces.get_mut(index) {
+                *merged_id = match mixed_id {
+                    Some(id) => id,
+                    None => upload.store_piece(tables, index)?,
+                };
             }
         }
         Ok(merged)
     }
 
-    /// Returns the changed ranges within each piece, by the piece's index, for a file that ends at `end`.
-    fn by_piece(&self, end: u64) -> BTreeMap<usize, Vec<Range<usize>>> {
-        let cut = self.cut.map(|cut| cut..end.next_multiple_of(PIECE_BYTES));
+    /// Returns the size that their version has after the draft's truncations and writes.
+    fn merged_size(&self, their_size: u64) -> u64 {
+        let written_end = self.written.last().map_or(0, |range| range.end);
+        match self.cut {
+            Some(_) => self.size,
+            // The draft has extended the file, perhaps without writing.
+            None if self.size > self.base_size => their_size.max(self.size),
+            None => their_size.max(written_end),
+        }
+    }
+
+    /// Returns the first `len` bytes of a piece of the base, padded with zeros to the full size.
+    ///
+    /// If the piece is unknown or deleted, and the draft has no copy of it, the result is all zeros. Every byte of
+    /// theirs that is not zero then counts as their change.
+    fn read_base_piece(
+        &self,
+        tables: &Tables<'_>,
+        index: usize,
+        id: Option<PieceId>,
+        len: u64,
+    ) -> Result<Vec<u8>> {
+        let mut base = match id.map(|id| tables.pieces().read(id)) {
+            None | Some(Err(FileError::PieceGone)) => {
+                self.base_copies.get(&index).map_or_default(|copy| copy.to_vec())
+            }
+            Some(piece) => piece?,
+        };
+        base.truncate(len.min(PIECE_BYTES) as usize);
+        Ok(padded(base))
+    }
+
+    /// Returns the ranges that the draft has changed, by the index of their piece and relative to its start. A
+    /// truncation counts as a change of everything from `cut` up to the end of the piece in which `end` lies.
+    fn changed_ranges_by_piece(&self, end: u64) -> BTreeMap<usize, Vec<Range<usize>>> {
+        let after_cut = self.cut.map(|cut| cut..end.next_multiple_of(PIECE_BYTES));
         let before_cut =
             |range: &Range<u64>| range.start..range.end.min(self.cut.unwrap_or(u64::MAX));
         let mut pieces = BTreeMap::<_, Vec<_>>::new();
         for range in
-            self.written.iter().map(before_cut).chain(cut).filter(|range| !range.is_empty())
+            self.written.iter().map(before_cut).chain(after_cut).filter(|range| !range.is_empty())
         {
             for index in range.start / PIECE_BYTES..range.end.div_ceil(PIECE_BYTES) {
-                let within =
-                    |at: u64| at.saturating_sub(index * PIECE_BYTES).min(PIECE_BYTES) as usize;
+                let within = |offset: u64| {
+                    offset.saturating_sub(index * PIECE_BYTES).min(PIECE_BYTES) as usize
+                };
                 pieces
                     .entry(index as usize)
                     .or_default()
@@ -177,6 +207,19 @@ impl Difference {
         }
         pieces
     }
+}
+
+/// Copies these ranges of a piece from `ours` into `theirs`. Returns how their changes from `base` overlap with ours.
+fn copy_ranges(ranges: Vec<Range<usize>>, ours: &[u8], base: &[u8], theirs: &mut [u8]) -> Overlap {
+    let mut overlap = Overlap::None;
+    for offset in ranges.into_iter().flatten() {
+        if theirs[offset] != base[offset] {
+            let is_equal = theirs[offset] == ours[offset];
+            overlap = overlap.max(if is_equal { Overlap::Equal } else { Overlap::Different });
+        }
+        theirs[offset] = ours[offset];
+    }
+    overlap
 }
 
 #[cfg(test)]

@@ -5,17 +5,22 @@
 //! tree and commits. The closure may run more than once, and repeats the kernel's checks, because each kernel knows
 //! only its own node's view.
 //!
-//! The SQLite databases of programs are stored outside the tree. A database hides the entry of its path, and those of
-//! its *companions* (`-wal`, `-shm`, `-journal`). It has one name for life, so a rename first turns it into an ordinary
-//! file ([`ToFile`]). A rename also first *publishes* (commits) the file's *drafts*, the writes that only this node
-//! has.
+//! Three things complicate that:
+//!
+//! - The SQLite databases of programs are stored outside the tree. A database hides the entry of its path, and those of
+//!   its *companions* (`-wal`, `-shm`, `-journal`). [`Found`] says which of these a name stands for. A database cannot
+//!   be renamed, so a rename first turns it into an ordinary file ([`ToFile`]).
+//! - The writes to an open file stay on this node, as a *draft*, until they are *published* (committed). A rename
+//!   publishes them first, and the removal of the last name discards them.
+//! - An *application* is a service that the cluster runs on one node at a time. That node has its *grant*, and is the
+//!   *sole writer* of its directory. Changes there fail on all other nodes.
 //!
 //! # Rules
 //!
 //! - **Names change in the newest tree.** A name is changed in the newest tree, and a quorum has the change before the
-//!   call returns. The only exceptions lie in the directory of an application that this node runs: the name of a new
-//!   file ([`crate::creating`]), and write-behind ([`crate::records`]). Without it, two nodes create the same lock
-//!   file, or move two directories into each other.
+//!   call returns. Only a sole writer may answer sooner: for the name of a new file ([`crate::creating`]), and if the
+//!   application is set to write-behind ([`crate::records`]). Without it, two nodes create the same lock file, or move
+//!   two directories into each other.
 
 use std::sync::Arc;
 
@@ -87,10 +92,10 @@ impl Names {
     }
 
     /// Like [`Self::find`], for an answer that a program will see. It also returns the tree's revision from before the
-    /// lookup, for the kernel's cache.
+    /// lookup, by which the caller can tell whether the answer is still current enough for the kernel to cache.
     ///
-    /// It first waits until the tree has caught up with any deletion of a database at this path. An older tree would
-    /// show an empty file in place of the deleted database.
+    /// A database is deleted separately from the empty entry that it hides, and this node's tree may lag. So this first
+    /// waits until the tree has caught up with any deletion at this path, or the name would show as an empty file.
     pub async fn look_up(&self, parent: FileId, name: &[u8]) -> Result<(Found, Revision)> {
         let databases = &self.context.tree.databases;
         loop {
@@ -99,6 +104,7 @@ impl Names {
             databases.visibility().until_tree_shows_deletion(&path).await?;
             let revision = self.context.tree.revision();
             let found = self.find_by_path(&path, parent, name)?;
+            // If any database was deleted meanwhile, the wait above may have missed it.
             if databases.last_deletion() == last_deletion {
                 return Ok((found, revision));
             }
@@ -117,7 +123,8 @@ impl Names {
         Ok(databases)
     }
 
-    /// Returns the name that sorts last in a directory, or an empty name if there is none.
+    /// Returns the name that sorts last in a directory, or an empty name if there is none. It is the `last` for
+    /// [`Self::list`].
     pub fn last_name(&self, directory: FileId) -> Result<Vec<u8>> {
         self.context.tree.read(|tables| tables.entries().last_name(directory))
     }
@@ -140,17 +147,23 @@ impl Names {
             .read(|tables| tables.entries().list(directory, (after, last), count))?;
         let is_full = rows.len() == count as usize;
         let next = if is_full { rows.last().map(|row| row.0.clone()) } else { None };
-        // A socket of this node can have the name of a file that another node has made.
+        // A socket or a pipe exists only on its own node. So another node can make a file of the same name, which then
+        // has two rows here.
         rows.dedup_by(|one, other| one.0 == other.0);
-        let mut shown = Vec::new();
+        let mut visible = Vec::new();
         for row in rows {
-            let main =
-                main_path_of(&row.0).map(|main| self.context.tree.database_at(&join(&path, main)));
-            if main.transpose()?.flatten().is_none() {
-                shown.push(row);
+            // For a name such as `x-wal`, `main_path_of` gives `x`.
+            let is_companion = match main_path_of(&row.0) {
+                Some(main_name) => {
+                    self.context.tree.database_at(&join(&path, main_name))?.is_some()
+                }
+                None => false,
+            };
+            if !is_companion {
+                visible.push(row);
             }
         }
-        Ok((shown, next))
+        Ok((visible, next))
     }
 
     /// Returns the row that each of these names of a directory has now. A hard link gives its own row, not its file's.
@@ -167,7 +180,9 @@ impl Names {
         names: &[&[u8]],
     ) -> Result<Vec<Option<(FileId, u32)>>> {
         let file = |tables: &Tables<'_>, name: &[u8]| {
-            let entry = tables.entries().child(directory, name)?.filter(|it| !it.is_tombstone());
+            // A tombstone is the entry that a deleted database has left behind. It counts as absent.
+            let entry =
+                tables.entries().child(directory, name)?.filter(|entry| !entry.is_tombstone());
             Ok(entry.map(|entry| (entry.id, entry.permissions.mode)))
         };
         self.context.tree.read(|tables| names.iter().map(|name| file(tables, name)).collect())
@@ -187,12 +202,13 @@ impl Names {
 
     /// fsync(2) of a directory. It waits until a quorum has the earlier changes there that this node still has to send.
     pub async fn sync_directory(&self, directory: FileId) -> Result<()> {
-        // A directory without a path was removed, which is no error. Or it never took effect, because its application
-        // moved to another node before the directory was committed.
         match self.context.tree.path(directory) {
+            // The directory is missing because its `mkdir` never took effect: this node answered before the commit,
+            // and then the application moved to another node.
             Err(_) if self.context.tree.own_records.has_lost_file(directory) => {
                 Err(Errno(libc::EIO))
             }
+            // A removed directory has no path either, which is no error. The root's empty path stands in for it.
             path => self.context.committer.commit_before(&path.unwrap_or_default()).await,
         }
     }
@@ -201,18 +217,19 @@ impl Names {
     pub async fn remove(&self, parent: FileId, name: &[u8], expected: ExpectedKind) -> Result<()> {
         let name = name.to_vec();
         let tree = Arc::clone(&self.context.tree);
+        // The closure returns the file's id if this was its last name.
         let remove = move |tables: &Tables<'_>| {
-            let entry = movable(&tree, tables, parent, &name, libc::ENOTEMPTY)?
+            let entry = find_removable(&tree, tables, parent, &name, libc::ENOTEMPTY)?
                 .ok_or(Errno(libc::ENOENT))?;
             remove_entry(tables, &entry, expected).map(|()| last_name_of(&entry))
         };
-        if let Some(removed) = self
+        let removed_file = self
             .context
             .recorder
             .change(ChangeScope::new(&[parent], ChangeKind::Small), remove)
-            .await?
-        {
-            self.forget_drafts(removed);
+            .await?;
+        if let Some(file) = removed_file {
+            self.forget_drafts(file);
         }
         Ok(())
     }
@@ -232,12 +249,49 @@ impl Names {
         how: RenameMode,
         (thread, process): (u32, u32),
     ) -> Result<()> {
+        // Fail early if the caller has lost a file lock that it works under.
         LockCheck::check_current_call()?;
-        // First, prepare both names: publish the drafts of a file that moves, and collect the databases that are moved
-        // or replaced. `companions` are those that must exist as ordinary files afterwards, because the caller moves
-        // one.
+        self.prepare_rename(from, to, how, (thread, process)).await?;
+        // A sole writer lets the kernel cache names for longer, because no other node can change them. If such a name
+        // moves into a directory that other nodes can change, the kernel moves its cache along.
+        let is_from_sole_writer = self.context.tree.is_sole_writer(from.0);
+        let is_to_sole_writer = self.context.tree.is_sole_writer(to.0);
+        let moves_cached_name_out = is_from_sole_writer != is_to_sole_writer
+            && (is_from_sole_writer || matches!(how, RenameMode::Exchange(_)));
+        let parents = [from.0, to.0];
+        let from = Name::new(from.0, from.1);
+        let to = Name::new(to.0, to.1);
+        let tree = Arc::clone(&self.context.tree);
+        let rename = move |tables: &Tables<'_>| rename_in(&tree, tables, &from, &to, how);
+        let replaced_file = self
+            .context
+            .recorder
+            .change(ChangeScope::new(&parents, ChangeKind::Small), rename)
+            .await?;
+        if moves_cached_name_out {
+            // This node holds back later changes of the tree until that cache has expired.
+            self.context.tree.databases.cluster().delay_tree_for_kernel_cache();
+        }
+        if let Some(file) = replaced_file {
+            self.forget_drafts(file);
+        }
+        Ok(())
+    }
+
+    /// Makes sure that the tree has all that a rename concerns. It publishes the drafts of a file that moves, and turns
+    /// each database that is moved or replaced into an ordinary file.
+    async fn prepare_rename(
+        &self,
+        from: (FileId, &[u8]),
+        to: (FileId, &[u8]),
+        how: RenameMode,
+        (thread, process): (u32, u32),
+    ) -> Result<()> {
         let mut databases = Vec::new();
+        // If the caller moves a companion, the conversion has to leave these behind as ordinary files.
         let mut companions: &[&str] = &[];
+        // What has the name `from` always moves. What has the name `to` moves in an exchange, and is otherwise
+        // replaced.
         for ((parent, name), is_moved) in
             [(from, true), (to, matches!(how, RenameMode::Exchange(_)))]
         {
@@ -246,92 +300,87 @@ impl Names {
                 .read(|tables| self.context.tree.check_grant_of_name(tables, parent, name))?;
             match self.find(parent, name)? {
                 Found::Entry(entry) if is_moved => {
-                    // Otherwise other nodes would see the new name with the old content.
+                    // Publish first, or other nodes would see the new name with the old content.
                     for open in self.context.open_files.of_file(entry.id) {
                         self.publisher.publish(&open, Cause::Call(thread)).await?;
                     }
+                    // A directory takes along all databases below it.
                     databases.extend(
                         self.context.tree.databases_below(&self.context.tree.path(entry.id)?)?,
                     );
                 }
-                Found::Database(name) if is_moved => databases.push(name),
+                // The calling process itself may have this database open.
+                Found::Database(database) if is_moved => databases.push(database),
+                // A database's `-pos` file is virtual, and gives way to an ordinary file of that name.
                 Found::Entry(_) | Found::Nothing | Found::Companion(_, POSITION) => {}
-                found @ (Found::Database(_) | Found::Companion(..)) => {
-                    if let (Found::Companion(_, suffix), true) = (&found, is_moved) {
+                // No program at all may have a database open that is replaced, or whose companion is concerned.
+                Found::Database(database) => {
+                    self.to_file.check_unused(&database, IgnoredUsers::Nobody).await?;
+                    databases.push(database);
+                }
+                Found::Companion(database, suffix) => {
+                    if is_moved {
                         companions =
-                            if *suffix == "-journal" { &["-journal"] } else { &["-wal", "-shm"] };
+                            if suffix == "-journal" { &["-journal"] } else { &["-wal", "-shm"] };
                     }
-                    if let Found::Database(name) | Found::Companion(name, _) = found {
-                        self.to_file.check_unused(&name, IgnoredUsers::Nobody).await?;
-                        databases.push(name);
-                    }
+                    self.to_file.check_unused(&database, IgnoredUsers::Nobody).await?;
+                    databases.push(database);
                 }
             }
         }
-        self.to_file
-            .turn_into_files(&databases, IgnoredUsers::Process(process), companions)
-            .await?;
-        // As the sole writer of an application's directory, this node lets the kernel cache more. The kernel moves
-        // what it has cached along with the name, into a directory that other nodes may change. So the node then shows
-        // no later change until that cache has expired.
-        let is_from_own = self.context.tree.is_sole_writer(from.0);
-        let leaves_own_epoch = is_from_own != self.context.tree.is_sole_writer(to.0)
-            && (is_from_own || matches!(how, RenameMode::Exchange(_)));
-        let parents = [from.0, to.0];
-        let from = (from.0, from.1.to_vec());
-        let to = (to.0, to.1.to_vec());
-        let tree = Arc::clone(&self.context.tree);
-        let rename = move |tables: &Tables<'_>| {
-            let entry =
-                movable(&tree, tables, from.0, &from.1, libc::EBUSY)?.ok_or(Errno(libc::ENOENT))?;
-            let other = movable(&tree, tables, to.0, &to.1, libc::ENOTEMPTY)?;
-            let to = Name::new(to.0, &to.1);
-            tree.check_move(tables, &entry, &to)?;
-            let rename = Action::Rename { from: Name::from_entry(&entry), to };
-            match (how, other) {
-                // rename(2): two names of one file both stay.
-                (RenameMode::Replace | RenameMode::Exchange(_), Some(other))
-                    if other.id == entry.id =>
-                {
-                    Ok(None)
-                }
-                (RenameMode::Exchange(request), other) => {
-                    let other = other.ok_or(Errno(libc::ENOENT))?;
-                    tree.check_move(tables, &other, &Name::from_entry(&entry))?;
-                    let stamp = stamp_of(&tree, request);
-                    if !request.is_resent || other.stamp != stamp {
-                        tables.perform(Action::Exchange {
-                            one: Name::from_entry(&entry),
-                            other: Name::from_entry(&other),
-                            stamp,
-                        })?;
-                    }
-                    Ok(None)
-                }
-                (RenameMode::Replace, Some(other)) => {
-                    remove_entry(tables, &other, ExpectedKind::for_entry(&entry))?;
-                    tables.perform(rename).map(|()| last_name_of(&other))
-                }
-                _ => tables.perform(rename).map(|()| None),
-            }
-        };
-        let replaced = self
-            .context
-            .recorder
-            .change(ChangeScope::new(&parents, ChangeKind::Small), rename)
-            .await?;
-        if leaves_own_epoch {
-            self.context.tree.databases.cluster().delay_tree_for_kernel_cache();
-        }
-        if let Some(replaced) = replaced {
-            self.forget_drafts(replaced);
-        }
-        Ok(())
+        self.to_file.turn_into_files(&databases, IgnoredUsers::Process(process), companions).await
     }
 }
 
-/// Returns the number that a request stores in the entry that it changes, so that it finds its work if it is resent.
+/// Renames within a transaction. Returns the id of the replaced file, if that has lost its last name.
+fn rename_in(
+    tree: &Tree,
+    tables: &Tables<'_>,
+    from: &Name,
+    to: &Name,
+    how: RenameMode,
+) -> Result<Option<FileId>> {
+    let source = find_removable(tree, tables, from.parent, &from.name, libc::EBUSY)?
+        .ok_or(Errno(libc::ENOENT))?;
+    let target = find_removable(tree, tables, to.parent, &to.name, libc::ENOTEMPTY)?;
+    // This refuses a move after which a file would have hard links in the directories of two applications.
+    tree.check_move(tables, &source, to)?;
+    let rename = Action::Rename { from: Name::from_entry(&source), to: to.clone() };
+    match (how, target) {
+        // rename(2): two names of one file both stay.
+        (RenameMode::Replace | RenameMode::Exchange(_), Some(target)) if target.id == source.id => {
+            Ok(None)
+        }
+        (RenameMode::Exchange(request), target) => {
+            let target = target.ok_or(Errno(libc::ENOENT))?;
+            tree.check_move(tables, &target, &Name::from_entry(&source))?;
+            // An exchange stamps the entry that it moves to the name `to`.
+            let stamp = stamp_of(tree, request);
+            let is_done_already = request.is_resent && target.stamp == stamp;
+            if !is_done_already {
+                tables.perform(Action::Exchange {
+                    one: Name::from_entry(&source),
+                    other: Name::from_entry(&target),
+                    stamp,
+                })?;
+            }
+            Ok(None)
+        }
+        (RenameMode::Replace, Some(target)) => {
+            remove_entry(tables, &target, ExpectedKind::for_entry(&source))?;
+            tables.perform(rename).map(|()| last_name_of(&target))
+        }
+        // The action fails with EEXIST if the name is taken.
+        (RenameMode::Replace, None) | (RenameMode::NoReplace, _) => {
+            tables.perform(rename).map(|()| None)
+        }
+    }
+}
+
+/// Returns the *stamp* of a request: a number that the request stores in the entry that it changes. If the kernel
+/// resends the request, the stamp shows that the change is made already.
 fn stamp_of(tree: &Tree, request: RequestId) -> i64 {
+    // Each kernel counts its own requests. So the node's id is mixed in, with its lowest bits moved to the top.
     request.number.cast_signed() ^ tree.node().rotate_right(16)
 }
 
@@ -363,14 +412,14 @@ pub fn make_in(
     }
 }
 
-/// Returns the entry of a name that is to be removed or renamed, or `None` if the name is free. It fails with `errno`
-/// if databases lie below the name, and with EBUSY if the name belongs to a database.
-fn movable(
+/// Returns the entry of a name that is to be removed or renamed, or `None` if the name is free. It fails if the name
+/// belongs to a database, or is a directory with databases below it.
+fn find_removable(
     tree: &Tree,
     tables: &Tables<'_>,
     parent: FileId,
     name: &[u8],
-    errno: i32,
+    errno_if_databases_below: i32,
 ) -> Result<Option<Entry>> {
     match find_to_change(tree, tables, parent, name)? {
         Found::Nothing => Ok(None),
@@ -379,7 +428,7 @@ fn movable(
         {
             Ok(Some(entry))
         }
-        Found::Entry(_) => Err(Errno(errno)),
+        Found::Entry(_) => Err(Errno(errno_if_databases_below)),
         Found::Database(_) | Found::Companion(..) => Err(FileError::refused(
             libc::EBUSY,
             "the name belongs to a database; close that, and move or remove its main file alone",

@@ -1,9 +1,18 @@
 //! The table of the ordinary files that are open on this node.
 //!
 //! Another node can commit a new version of a file while programs here still read the old one. So the table is keyed by
-//! *instance*, one open version of a file. Each has an [`OpenFile`] with its *draft*: the opened content, plus the
-//! writes that are not yet *published* (committed to a quorum). A draft that must never be published is *fenced*, and
-//! no new handle gets its instance.
+//! *instance*, one open version of a file: a [`FileInstance`] is the file's id with a small number, which is reused
+//! after the instance is closed. Each open instance has an [`OpenFile`] with its *draft*: the opened content, plus the
+//! writes that are not yet *published* (committed to a quorum).
+//!
+//! 1. At a lookup, [`OpenFiles::instance_of`] picks the instance, from which the mount derives the kernel's inode.
+//! 2. [`OpenFiles::open`] adds a handle to that instance.
+//! 3. [`OpenFiles::close_if_unused`] removes the instance when its handles are closed and its writes are published. Or,
+//!    if SQLite turns the file into a replicated database, [`OpenFiles::hand_over`] passes its handles to that
+//!    database.
+//!
+//! A draft that must never be published, for example because its program has lost a file lock, is *fenced*. Its writes
+//! go to `lost+found`, and no new handle gets its instance.
 //!
 //! # Rules
 //!
@@ -38,25 +47,27 @@ pub(crate) struct InTree {
 pub struct OpenFiles {
     all: Mutex<BTreeMap<FileInstance, Arc<OpenFile>>>,
     directory: Arc<DraftDirectory>,
-    /// The version whose pages the kernel may have cached, for each closed instance. Only the same version may use
-    /// those pages again, or readers would get old content.
+    /// For each closed instance, the version whose pages the kernel may still have cached in that inode. The pages may
+    /// be kept only if the instance is opened again with the same version.
     cached_versions: Mutex<BTreeMap<FileInstance, i64>>,
-    /// The instances whose [`Sharing`] may be other than `Nothing`, so that a write need not check all open files. It
-    /// is locked before `all`.
+    /// The candidates for [`Self::shared_instances`], so that a write need not check all open files. It is locked
+    /// before `all`.
     shared_instances: Mutex<BTreeSet<FileInstance>>,
 }
 
 impl OpenFiles {
-    /// Loads the drafts that the previous daemon left in `directory`. On a new mount their handles are gone. A draft is
-    /// then fenced, because it may be incomplete, unless it was synced to the disk after a failed attempt to publish
-    /// it.
+    /// Loads the drafts that the previous daemon left in `directory`.
     pub(crate) fn load(directory: &Path, start: Start) -> io::Result<Self> {
         let (directory, mut drafts) = Draft::load_all(directory, start)?;
         if start == Start::NewMount {
+            // The handles have ended with the previous mount.
             for draft in &mut drafts {
                 draft.state.handles.clear();
                 draft.state.users.openers.clear();
                 draft.state.users.unreported_handles.clear();
+                // The programs never finished these writes, and a power loss may have dropped some, so they are not
+                // published. The exception is an overdue draft: an attempt to publish it has failed, after which it was
+                // synced to the disk.
                 if !draft.state.stage.is_overdue() {
                     draft.state.stage = draft.state.stage.fenced();
                 }
@@ -88,15 +99,19 @@ impl OpenFiles {
         self.all.lock().range(instances).map(|(_, open)| Arc::clone(open)).collect()
     }
 
-    /// Returns the files that share a lock or memory with programs on another node ([`Sharing`]).
+    /// Returns the open files that may be in use as shared memory with programs on another node ([`Sharing`]). It also
+    /// drops the candidates that are closed or no longer shared.
     pub(crate) fn shared_instances(&self) -> Vec<Arc<OpenFile>> {
         let is_shared =
             |open: &Arc<OpenFile>| open.draft.lock().state.users.sharing != Sharing::Nothing;
         let mut shared_instances = self.shared_instances.lock();
-        let open: Vec<_> =
-            shared_instances.iter().filter_map(|it| self.get(*it).ok()).filter(is_shared).collect();
-        *shared_instances = open.iter().map(|open| open.instance).collect();
-        open
+        let shared: Vec<_> = shared_instances
+            .iter()
+            .filter_map(|instance| self.get(*instance).ok())
+            .filter(is_shared)
+            .collect();
+        *shared_instances = shared.iter().map(|open| open.instance).collect();
+        shared
     }
 
     /// Notes that the instance's [`Sharing`] has changed.
@@ -107,36 +122,33 @@ impl OpenFiles {
     /// Returns the instance that a program gets if it opens the file now, whose newest version is `entry`.
     ///
     /// That is an open instance with unpublished writes, or else one with the newest version, or else an unused number.
-    /// `is_taken` excludes further numbers.
+    /// `is_database` says which numbers are not free, because their inodes stand for a database.
     pub fn instance_of(
         &self,
         entry: &Entry,
-        is_taken: impl Fn(FileInstance) -> bool,
+        is_database: impl Fn(FileInstance) -> bool,
     ) -> Result<FileInstance> {
-        let open = self.of_file(entry.id);
-        let usable = open.iter().filter_map(|open| {
+        let open_instances = self.of_file(entry.id);
+        let usable = open_instances.iter().filter_map(|open| {
             let state = &open.draft.lock().state;
-            let is_newest = state.is_unpublished() || state.entry.version >= entry.version;
-            (is_newest && !state.stage.is_fenced())
+            let is_current = state.is_unpublished() || state.entry.version >= entry.version;
+            (is_current && !state.stage.is_fenced())
                 .then_some((state.is_unpublished(), open.instance))
         });
-        let mut all = (0..=u16::MAX).map(|number| FileInstance { file: entry.id, number });
-        let free = || {
-            all.find(|instance| {
-                !is_taken(*instance) && open.iter().all(|open| open.instance != *instance)
-            })
-        };
-        usable
-            .max()
-            .map(|(_, instance)| instance)
-            .or_else(free)
-            .ok_or(FileError::Errno(libc::ENFILE))
+        // In the order of these pairs, the instances with unpublished writes come last.
+        if let Some((_, instance)) = usable.max() {
+            return Ok(instance);
+        }
+        first_free_instance(entry.id, |instance| {
+            is_database(instance) || open_instances.iter().any(|open| open.instance == instance)
+        })
     }
 
-    /// Adds a handle to an instance, and opens the instance with the version from `find` if it is not open yet.
+    /// Adds a handle to an instance, and opens the instance if it is not open yet.
     ///
-    /// `find` runs while the table is locked. So if the file is becoming a database, either [`Self::hand_over`] gets
-    /// this handle, or `find` sees the database.
+    /// `find` returns the file's newest version. It returns `None` if the cluster no longer has the file, and then only
+    /// an instance that is open already can get the handle. `find` runs while the table is locked. So if the file is
+    /// becoming a database, either [`Self::hand_over`] gets this handle, or `find` sees the database and fails.
     pub(crate) fn open(
         &self,
         instance: FileInstance,
@@ -150,10 +162,10 @@ impl OpenFiles {
         if let Some(InTree { entry, pieces, path }) = find()? {
             newest_path = path;
             all.entry(instance).or_insert_with(|| {
-                let is_cached =
+                let kernel_has_same_version =
                     self.cached_versions.lock().remove(&instance) == Some(entry.version);
                 let open = OpenFile::new(Draft::new(&self.directory, instance, entry, pieces));
-                open.cache.lock().matches_draft = is_cached;
+                open.cache.lock().matches_draft = kernel_has_same_version;
                 Arc::new(open)
             });
         }
@@ -181,6 +193,7 @@ impl OpenFiles {
     pub(crate) fn close_if_unused(&self, instance: FileInstance) {
         let mut all = self.all.lock();
         let Some(open) = all.get(&instance).cloned() else { return };
+        // The writer's lock is held while the draft is written or published.
         let writer = open.writer.try_lock();
         let mut draft = open.draft.lock();
         if writer.is_ok() && draft.state.handles.is_empty() && !draft.state.is_unpublished() {
@@ -192,48 +205,56 @@ impl OpenFiles {
         }
     }
 
-    /// Removes the instance whose inode stands for a database from now on, because its file has become one.
+    /// Gives the inode and the handles of one instance to the database that its file has become. Removes that instance
+    /// from the table, and returns it.
     ///
-    /// That is `preferred`, or else the newest open instance, as long as it is unchanged and not fenced. Fenced handles
-    /// could otherwise write again through the database. Without such an instance, it is an unused number. `take` gets
-    /// the instance with its handles, each with whether it may write.
+    /// The instance is `preferred`, or else the newest open one. It must be unchanged, and not fenced, because fenced
+    /// handles could write again through the database. If there is none, the database gets an unused number, for which
+    /// `is_database` is false. `attach` gets the instance and its handles, each with whether it may write.
     pub fn hand_over(
         &self,
         entry: &Entry,
         preferred: Option<FileInstance>,
-        is_taken: impl Fn(FileInstance) -> bool,
-        take: impl FnOnce(FileInstance, &BTreeMap<u64, bool>) -> Result<()>,
+        is_database: impl Fn(FileInstance) -> bool,
+        attach: impl FnOnce(FileInstance, &BTreeMap<u64, bool>) -> Result<()>,
     ) -> Result<FileInstance> {
         let mut all = self.all.lock();
-        let unchanged =
+        let eligible =
             all.values().filter(|open| open.instance.file == entry.id).filter_map(|open| {
                 let draft = open.draft.lock();
                 (draft.state.change == Change::None && !draft.state.stage.is_fenced())
                     .then_some(draft)
             });
-        let newest = unchanged
+        let chosen = eligible
             .max_by_key(|draft| (Some(draft.instance()) == preferred, draft.state.entry.version));
-        let handed = newest.map(|mut draft| {
+        let detached = chosen.map(|mut draft| {
             draft.discard();
             draft.state.users.openers.clear();
             (draft.instance(), std::mem::take(&mut draft.state.handles))
         });
-        let mut others = (0..=u16::MAX).map(|number| FileInstance { file: entry.id, number });
-        let free = || {
-            Some((
-                others.find(|instance| !is_taken(*instance) && !all.contains_key(instance))?,
-                BTreeMap::new(),
-            ))
+        let is_in_use = |instance| is_database(instance) || all.contains_key(&instance);
+        let (instance, handles) = match detached {
+            Some(detached) => detached,
+            None => (first_free_instance(entry.id, is_in_use)?, BTreeMap::new()),
         };
-        let (instance, handles) = handed.or_else(free).ok_or(FileError::Errno(libc::ENFILE))?;
         all.remove(&instance);
-        take(instance, &handles).map(|()| instance)
+        attach(instance, &handles)?;
+        Ok(instance)
     }
 
     /// Forgets the cached version of an instance whose inode the kernel has dropped.
     pub fn forget(&self, instance: FileInstance) {
         self.cached_versions.lock().remove(&instance);
     }
+}
+
+/// Returns the file's instance with the lowest number that is not in use.
+fn first_free_instance(
+    file: FileId,
+    is_in_use: impl Fn(FileInstance) -> bool,
+) -> Result<FileInstance> {
+    let mut instances = (0..=u16::MAX).map(|number| FileInstance { file, number });
+    instances.find(|instance| !is_in_use(*instance)).ok_or(FileError::Errno(libc::ENFILE))
 }
 
 #[cfg(test)]

@@ -2,9 +2,15 @@
 //!
 //! The *tree* is the replicated SQLite database of all ordinary files. A file consists of *ranges* of 4 MiB, and these
 //! of *pieces* of 64 KiB. A range that is written at once becomes a *block*, an immutable file beside the tree. But
-//! appends and small writes are stored in the tree, as pieces or as *patches* (the differences from another piece), and
-//! trees of format 1 have all content there. A range with too much of that is *loose*, and *packing* makes a block of
-//! it, which keeps the tree small. [`Packer::upgrade`] finishes the upgrade from format 1.
+//! appends and small writes are stored in the tree, as pieces or as *patches* (the differences from another piece). So
+//! a log that grows line by line would end up in the tree completely.
+//!
+//! A range with too much content in the tree is *loose*, and the table `loose_files` lists the files that have one.
+//! [`Packer::pack`] *packs* them: it reads each loose range, sends it to a quorum as a block, and points the file at
+//! that block. The old pieces are then unused, and *expire*: they are deleted a little later.
+//!
+//! Format 1 of the tree, from early releases, had no blocks. Packing converts its files too, and [`Packer::upgrade`]
+//! then shrinks the tree.
 //!
 //! # Rules
 //!
@@ -20,7 +26,7 @@ use super::context::Context;
 use super::error::{FileError, Result};
 use super::open::SentBlock;
 use super::queue::ChangeKind;
-use super::sending::{WINDOW_RANGES, outcome};
+use super::sending::{WINDOW_RANGES, until_sent};
 use super::tables::{
     FileId, HOLE, PIECE_BYTES, PieceId, RANGE_PIECES, Tables, in_block, is_loose, pieces_of_range,
     schema,
@@ -34,6 +40,7 @@ const REBUILD_BYTES_MAX: u64 = 512 << 20;
 
 /// One range of a file, with the block that was made of it.
 struct PackedRange {
+    /// The index of the range in the file.
     range: usize,
     /// The pieces that were read for the block.
     old: Vec<PieceId>,
@@ -48,9 +55,12 @@ fn replace_ranges(tables: &Tables<'_>, file: FileId, packed: &[PackedRange]) -> 
     }
     let mut pieces = tables.entries().pieces(file)?;
     for PackedRange { range, old, block } in packed {
+        // This fails if the Raft voters have changed since the block was sent, because the new quorum may lack it.
         tables.voters().check(block.voters_number)?;
         let indices = pieces_of_range(*range, pieces.len());
         for (index, (piece, old)) in pieces[indices].iter_mut().zip(old).enumerate() {
+            // This returns an id for the present content of `piece` that is based on the block, or `None` if `piece`
+            // is neither `old` nor a patch on `old`.
             if *old != HOLE
                 && let Some(moved) =
                     tables.pieces().moved(*piece, *old, in_block(block.id, index))?
@@ -63,6 +73,18 @@ fn replace_ranges(tables: &Tables<'_>, file: FileId, packed: &[PackedRange]) -> 
     tables.contents().set_pieces(file, &pieces)
 }
 
+/// Reads the pieces of one range, as the `len` bytes of its block.
+fn read_range(tree: &Tree, pieces: &[PieceId], len: u64) -> Result<Content> {
+    let mut bytes = Vec::with_capacity(BLOCK_BYTES as usize);
+    for (pieces_read, id) in (1..).zip(pieces) {
+        bytes.extend(tree.read(|tables| tables.pieces().read(*id))?);
+        // A stored piece may be short, and zeros follow it.
+        bytes.resize(pieces_read * PIECE_BYTES as usize, 0);
+    }
+    bytes.truncate(len as usize);
+    Ok(Content::from_bytes(bytes))
+}
+
 /// Packs loose files, and rebuilds a tree that cannot shrink.
 pub struct Packer {
     context: Arc<Context>,
@@ -73,13 +95,14 @@ impl Packer {
         Self { context: Arc::clone(context) }
     }
 
-    /// Packs the files that are due, if this node leads. A file that fails does not keep the others waiting. Blocks the
-    /// calling thread.
+    /// Packs the files that have been loose for long enough, if this node leads. Blocks the calling thread.
     pub(super) fn pack(&self) -> Result<()> {
         if !self.context.tree.leads() || !self.context.tree.exists() {
             return Ok(());
         }
         block_on(self.store_newest_format())?;
+        // The files of format 1 are not in `loose_files` yet. Each transaction examines some of them, and lists the
+        // loose ones.
         while self.context.tree.read(|tables| tables.loose_files().unexamined_up_to())? > 0 {
             block_on(
                 self.context
@@ -87,25 +110,28 @@ impl Packer {
                     .submit(ChangeKind::Small, |tables| tables.loose_files().examine_old_files()),
             )?;
         }
-        let mut last = 0;
+        let mut previous_file = 0;
         let mut failure = None;
         while let Some(file) =
-            self.context.tree.read(|tables| tables.loose_files().next_due(last))?
+            self.context.tree.read(|tables| tables.loose_files().next_due(previous_file))?
         {
-            last = file;
+            previous_file = file;
             match self.pack_file(file) {
+                // Without a quorum or free space, all other files would fail too.
                 Err(error) if error.is_unavailable() || error.errno() == libc::ENOSPC => {
                     return Err(error);
                 }
-                // The file has changed meanwhile.
+                // If the file or the voters have changed meanwhile, the file stays listed for the next run.
                 Ok(()) | Err(FileError::PieceGone | FileError::VotersChanged) => {}
+                // Any other failure does not hold up the remaining files.
                 Err(error) => failure = Some(error),
             }
         }
         failure.map_or(Ok(()), Err)
     }
 
-    /// Stores the upgrade of an old tree to the newest format. Any transaction does that, so this commits an empty one.
+    /// Upgrades the schema of an old tree to the newest format. Any transaction does that, and `fold` commits an empty
+    /// one.
     async fn store_newest_format(&self) -> Result<()> {
         if self.context.tree.stored_format()? == schema::FORMAT {
             Ok(())
@@ -121,14 +147,12 @@ impl Packer {
             // The hold keeps the pieces from being deleted early if a program replaces them while they are read.
             let _hold = self.context.tree.holds.take();
             // A program may keep changing the file, so each batch begins with its newest pieces.
-            let found = self.context.tree.read(|tables| {
-                tables
-                    .entries()
-                    .named(file)?
-                    .map(|entry| Ok((entry.size, tables.entries().pieces(file)?)))
-                    .transpose()
+            let size_and_pieces = self.context.tree.read(|tables| {
+                let Some(entry) = tables.entries().named(file)? else { return Ok(None) };
+                Ok(Some((entry.size, tables.entries().pieces(file)?)))
             })?;
-            let (size, pieces) = found.unwrap_or_default();
+            // A removed file counts as empty, which ends the loop.
+            let (size, pieces) = size_and_pieces.unwrap_or_default();
             let ranges = pieces.chunks(RANGE_PIECES).enumerate().skip(next_range);
             let batch: Vec<_> =
                 ranges.filter(|(_, range)| is_loose(range)).take(WINDOW_RANGES).collect();
@@ -137,23 +161,17 @@ impl Packer {
             if !self.context.tree.leads() || self.context.tree.is_stopped() {
                 return Err(FileError::stopping());
             }
-            let start = |(range, old): &(usize, &[PieceId])| {
+            // Begin to send all blocks of the batch, and only then wait for each.
+            let mut uploads = Vec::new();
+            for (range, old) in batch {
                 let ids = old.to_vec();
-                let len = BLOCK_BYTES.min(size - *range as u64 * BLOCK_BYTES);
-                let read = move |tree: &Tree| {
-                    let mut bytes = Vec::with_capacity(BLOCK_BYTES as usize);
-                    for (count, id) in (1..).zip(&ids) {
-                        bytes.extend(tree.read(|tables| tables.pieces().read(*id))?);
-                        bytes.resize(count * PIECE_BYTES as usize, 0);
-                    }
-                    bytes.truncate(len as usize);
-                    Ok(Content::from_bytes(bytes))
-                };
-                (*range, old.to_vec(), self.context.sender.start_block(read))
-            };
+                let len = BLOCK_BYTES.min(size - range as u64 * BLOCK_BYTES);
+                let task = self.context.sender.start_block(move |tree| read_range(tree, &ids, len));
+                uploads.push((range, old.to_vec(), task));
+            }
             let mut packed = Vec::new();
-            for (range, old, task) in batch.iter().map(start).collect::<Vec<_>>() {
-                packed.push(PackedRange { range, old, block: block_on(outcome(task))? });
+            for (range, old, task) in uploads {
+                packed.push(PackedRange { range, old, block: block_on(until_sent(task))? });
             }
             let replace = move |tables: &Tables<'_>| replace_ranges(tables, file, &packed);
             block_on(self.context.queue.submit(ChangeKind::Small, replace))?;
@@ -172,23 +190,9 @@ impl Packer {
             return Ok(FilesUpgrade::Done);
         }
         self.store_newest_format().await?;
-        // `None` means that the tree is ready to be rebuilt.
-        let look = |tables: &Tables<'_>| {
-            let files = tables.loose_files().count_old()?;
-            let used_bytes = tables.pages().used_bytes()?;
-            Ok(if files > 0 || tables.loose_files().unexamined_up_to()? > 0 {
-                Some(FilesUpgrade::Packing { files })
-            } else if tables.pages().can_shrink()? {
-                Some(FilesUpgrade::Done)
-            } else if used_bytes.saturating_sub(tables.pieces().unused_bytes()?) > REBUILD_BYTES_MAX
-            {
-                Some(FilesUpgrade::DoneWithoutRebuild)
-            } else {
-                (used_bytes > REBUILD_BYTES_MAX).then_some(FilesUpgrade::Expiring)
-            })
-        };
         let tree = Arc::clone(&self.context.tree);
-        if let Some(progress) = self.context.slow_pool.try_run(move || tree.read(look)).await? {
+        let progress = self.context.slow_pool.try_run(move || tree.read(upgrade_progress)).await?;
+        if let Some(progress) = progress {
             return Ok(progress);
         }
         let rebuild = |tables: &Tables<'_>| {
@@ -196,6 +200,25 @@ impl Packer {
         };
         self.context.queue.submit(ChangeKind::Rebuild, rebuild).await.map(|()| FilesUpgrade::Done)
     }
+}
+
+/// Returns the step that the upgrade from format 1 has reached, or `None` if the tree can be rebuilt now.
+fn upgrade_progress(tables: &Tables<'_>) -> Result<Option<FilesUpgrade>> {
+    let files = tables.loose_files().count_old()?;
+    let used_bytes = tables.pages().used_bytes()?;
+    Ok(if files > 0 || tables.loose_files().unexamined_up_to()? > 0 {
+        Some(FilesUpgrade::Packing { files })
+    } else if tables.pages().can_shrink()? {
+        // The tree was rebuilt already, or never had format 1.
+        Some(FilesUpgrade::Done)
+    } else if used_bytes.saturating_sub(tables.pieces().unused_bytes()?) > REBUILD_BYTES_MAX {
+        // The tree will be too large even after its unused pieces have expired.
+        Some(FilesUpgrade::DoneWithoutRebuild)
+    } else if used_bytes > REBUILD_BYTES_MAX {
+        Some(FilesUpgrade::Expiring)
+    } else {
+        None
+    })
 }
 
 #[cfg(test)]

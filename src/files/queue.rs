@@ -5,15 +5,19 @@
 //! in one transaction, each under a savepoint, so that one failure does not undo the others. A closure runs again if
 //! another node has committed first.
 //!
-//! A transaction can time out before its *verdict*, the Raft log's decision to commit or refuse it. The daemon's own
-//! work then gets an error, and tries again later. A program's call waits for the verdict
-//! ([`CommitQueue::change_for_caller`]).
+//! A transaction can time out before its *verdict*, the Raft log's decision to commit or refuse it. It is then
+//! *undecided*. There are three ways to queue a change, each of which adds to the one before:
+//!
+//! - [`CommitQueue::submit`] reports an undecided transaction as an error. That suits the daemon's own work, which
+//!   tries again later.
+//! - [`CommitQueue::submit_and_fetch`] also fetches content from other nodes, if the closure needs it.
+//! - [`CommitQueue::change_for_caller`] also waits for the verdict, because a program needs a definite answer.
 //!
 //! # Rules
 //!
-//! - **Waiting occupies no thread.** No request occupies a thread while it waits for a lock or a commit, and only the
-//!   first waiter for a lock watches it ([`crate::locking`]). Without it, waiters use up the threads and the processor,
-//!   and the release that they wait for never runs.
+//! - **Waiting occupies no thread.** No request occupies a thread while it waits for a commit. The same holds for the
+//!   waits for file locks in [`crate::locking`]. Without it, waiters use up the threads, and the release that they wait
+//!   for never runs.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -35,12 +39,13 @@ use super::waiting::VerdictWait;
 use litefs_py_base::Txid;
 use litefs_py_commit::Undecided;
 
-/// A transaction with this much content still fits into an entry of the Raft log, and delays no COMMIT for long.
+/// The most content in one transaction. That still fits into an entry of the Raft log, and does not hold up the commits
+/// of the programs' databases for long.
 pub const BATCH_BYTES: u64 = 12 * PIECE_BYTES;
 /// The largest number of changes in one transaction.
 const BATCH_CHANGES: usize = 64;
 
-/// How often a program's change is proposed, if the verdict refuses it each time.
+/// How often a program's change is proposed, if it times out and is then refused each time.
 const ATTEMPTS_MAX: u32 = 2;
 
 /// The free space that a new name needs. It is small, because a new database needs a name even on a nearly full disk.
@@ -89,6 +94,7 @@ enum Answer<T> {
     Undecided(T, Undecided, Txid),
 }
 
+/// The only implementation of [`QueuedWork`].
 struct PendingWork<T, F> {
     work: F,
     /// The result of the last run, or `None` before the first.
@@ -108,6 +114,7 @@ impl<T: Send, F: Fn(&Tables<'_>) -> Result<T> + Send> QueuedWork for PendingWork
             }
             (Some(failure), _) => Answer::Final(Err(failure.duplicate())),
             (None, Some(outcome)) => Answer::Final(outcome),
+            // A committed batch has run each closure, so this does not happen.
             (None, None) => return,
         };
         // The caller may have dropped its receiver.
@@ -118,11 +125,13 @@ impl<T: Send, F: Fn(&Tables<'_>) -> Result<T> + Send> QueuedWork for PendingWork
 /// One item of the queue.
 struct QueuedChange {
     kind: ChangeKind,
-    /// After this time, the change fails together with any batch that the cluster has not committed.
+    /// After this time, the change fails as soon as any batch fails because of the cluster, even if it was not in that
+    /// batch.
     deadline: Instant,
     work: Box<dyn QueuedWork>,
 }
 
+/// Puts a change at the end of the queue, or a change of locks at the front.
 fn insert(waiting: &mut VecDeque<QueuedChange>, change: QueuedChange) {
     if change.kind == ChangeKind::Locks {
         waiting.push_front(change);
@@ -189,7 +198,7 @@ impl CommitQueue {
         })
     }
 
-    /// Puts `work` into the queue. If it runs for a program, it fails once that program has lost a file lock.
+    /// Puts `work` into the queue, and returns a future for the answer.
     fn enqueue<T, F>(
         &self,
         kind: ChangeKind,
@@ -200,9 +209,13 @@ impl CommitQueue {
         F: Fn(&Tables<'_>) -> Result<T> + Send + 'static,
     {
         let (answer, answered) = oneshot::channel();
-        let check = LockCheck::for_current_call();
+        // While this task answers a program's call, it has a check whether that program has lost a file lock. Such a
+        // program must change nothing. The check runs now, and again in the transaction, because the queue may be slow.
+        let lock_check = LockCheck::for_current_call();
         let work = move |tables: &Tables<'_>| {
-            check.iter().try_for_each(|check| check.in_transaction(tables))?;
+            if let Some(lock_check) = &lock_check {
+                lock_check.in_transaction(tables)?;
+            }
             work(tables)
         };
         let work = Box::new(PendingWork { work, outcome: None, answer });
@@ -213,31 +226,36 @@ impl CommitQueue {
             insert(waiting, change);
         }
         self.0.arrived.notify_one();
+        // If the queue is closed, the change is dropped without an answer.
         async { answered.await.unwrap_or_else(|_| Answer::Final(Err(FileError::stopping()))) }
     }
 
-    /// Like [`Self::submit`], but if `work` fails because this node lacks a block of a large file, this fetches the
-    /// block and runs `work` again.
+    /// Like [`Self::submit`], for `work` that reads content. Large files are stored in *blocks* outside the tree, which
+    /// this node may lack. If `work` fails for that reason, this fetches the block and runs `work` again.
+    // RENAME change -> submit_and_fetch
     pub async fn change<T: Send + 'static>(
         &self,
         kind: ChangeKind,
         work: impl Fn(&Tables<'_>) -> Result<T> + Send + 'static,
     ) -> Result<T> {
+        // The mutex only makes the closure `Sync`, so that each round can share it.
         let work = Arc::new(Mutex::new(work));
         let mut fetched = Vec::new();
         loop {
             let work = Arc::clone(&work);
             match self.submit(kind, move |tables| work.lock()(tables)).await {
+                // This returns the error, unless it is about a missing block that was not fetched before.
                 Err(error) => self.0.tree.fetch_missing(error, &mut fetched).await?,
                 done => return done,
             }
         }
     }
 
-    /// Like [`Self::change`], for the change that a program has asked for.
+    /// Like [`Self::submit_and_fetch`], for the change that a program has asked for.
     ///
-    /// It waits for the verdict, because the program takes an error to mean that nothing has changed. It proposes only
-    /// after a quorum has just answered, because the kernel may keep a directory locked during that wait.
+    /// It waits for the verdict, because the program takes an error to mean that nothing has changed. The kernel may
+    /// keep a directory locked during that wait. So this first confirms that a quorum answers, and fails at once in an
+    /// outage.
     pub async fn change_for_caller<T: Send + 'static>(
         &self,
         kind: ChangeKind,
@@ -247,7 +265,7 @@ impl CommitQueue {
         let wait = VerdictWait::in_directory(tree);
         let work = Arc::new(Mutex::new(work));
         let mut fetched = Vec::new();
-        let mut attempts = 1..ATTEMPTS_MAX;
+        let mut retries = 1..ATTEMPTS_MAX;
         loop {
             tree.check_writable()?;
             tree.databases.cluster().confirm_quorum().await?;
@@ -259,7 +277,7 @@ impl CommitQueue {
                     if wait.is_committed(undecided, txid).await? {
                         return Ok(value);
                     }
-                    if attempts.next().is_none() {
+                    if retries.next().is_none() {
                         let why = "the cluster has not committed the change; try again";
                         return Err(FileError::refused(libc::EIO, why));
                     }
@@ -268,8 +286,8 @@ impl CommitQueue {
         }
     }
 
-    /// *Folds* the [records](crate::records) that this node shows on top of the tree into the stored tree. Every
-    /// transaction does that, so this commits an empty one.
+    /// Commits a transaction that has no change of its own. Each transaction also stores the [records](crate::records),
+    /// the recent changes that this node has so far only laid over the tree in memory. That is called *folding* them.
     pub async fn fold(&self) -> Result<()> {
         self.submit(ChangeKind::Small, |_| Ok(())).await
     }
@@ -298,22 +316,23 @@ impl Shared {
         let reserve_bytes = batch.iter().map(|change| change.kind.reserve_bytes()).max();
         let batch = RefCell::new(batch);
         let run_all = |tables: &Tables<'_>| {
-            let mut has_succeeded = false;
+            let mut has_any_succeeded = false;
             for change in &mut *batch.borrow_mut() {
-                has_succeeded |= if change.kind == ChangeKind::Rebuild {
+                has_any_succeeded |= if change.kind == ChangeKind::Rebuild {
                     change.work.run(tables)
                 } else {
                     tables.transaction().under_savepoint(|| change.work.run(tables))?
                 };
             }
-            if has_succeeded { Ok(()) } else { Err(FileError::Errno(libc::ECANCELED)) }
+            // If all have failed, there is nothing to commit. ECANCELED serves only to abort the transaction.
+            if has_any_succeeded { Ok(()) } else { Err(FileError::Errno(libc::ECANCELED)) }
         };
         let committed = self.tree.commit(reserve_bytes.unwrap_or(0), &run_all);
         let mut batch = batch.into_inner();
         let failure = match committed {
-            // ECANCELED means that all closures have failed, each with its own error.
+            // Each caller gets the result of its own closure.
             Ok(()) | Err(FileError::Errno(libc::ECANCELED)) => None,
-            // There may be room for some of them, and a removal needs none.
+            // Commit the changes one by one, because there may be room for some of them. A removal needs none.
             Err(error) if error.errno() == libc::ENOSPC && batch.len() > 1 => {
                 return batch.into_iter().for_each(|change| self.commit(vec![change]));
             }

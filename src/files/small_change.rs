@@ -1,9 +1,11 @@
 //! Describes a small change of a file compactly, so that it can be committed in one step, without an upload.
 //!
-//! A *draft* holds the writes to an open file that only this node has. Its content is a list of *pieces* of 64 KiB.
-//! When it is committed, [`crate::publish`] first tries to make a [`SmallChange`] of it: the pieces that differ from
-//! the opened version, each either whole or as a *patch*, its differences from the old piece. That fits into one
-//! [record](crate::records) or one transaction. Larger changes are uploaded as *blocks* of 4 MiB instead.
+//! A *draft* holds the writes to an open file that only this node has. Its content is a list of *pieces* of 64 KiB, and
+//! it begins with those of the opened version, its *base*. When it is committed, [`crate::publish`] first tries to make
+//! a [`SmallChange`] of it: the pieces that differ from the base, each either whole or as a *patch*, its differences
+//! from the old piece. That fits into one entry of the Raft log. Larger changes are uploaded as *blocks* of 4 MiB.
+//!
+//! A change is small if it has only a few pieces, or if it is *sparse*: many pieces, with few written bytes in each.
 
 use std::collections::BTreeMap;
 
@@ -18,9 +20,9 @@ use super::tree::Tree;
 
 /// A small change has at most this many changed pieces.
 const PIECES_MAX: usize = 256;
-/// A change of more pieces than fit into this size must be sparse, because blocks suit whole pieces better.
+/// A change whose pieces have up to this size is always small. A larger one must be sparse.
 const WHOLE_BYTES_MAX: usize = 256 << 10;
-/// A small change has at most this many bytes in all.
+/// A sparse change has at most this many bytes in all.
 const BYTES_MAX: usize = 1 << 20;
 
 /// A smaller piece is stored whole, because a patch would save little.
@@ -36,17 +38,17 @@ enum ChangedPiece {
 /// The pieces in which a draft differs from the version that it began with, each with its index.
 pub struct SmallChange(Vec<(usize, ChangedPiece)>);
 
-/// Whether programs have written so little of the pieces that they have touched, at most a quarter, that patches suit
-/// the draft better than blocks.
+/// Whether the draft is sparse: programs have written at most a quarter of the pieces that they have touched, and stay
+/// within the limits of a small change. Patches then suit it better than blocks.
 pub fn is_sparse(draft: &mut Draft) -> bool {
-    let copied = draft.pieces.iter().filter(|id| **id == LOCAL).count();
-    let touched = copied + draft.overwrites.indices().len();
-    let written =
-        draft.written().map(|all| all.iter().map(|range| range.end - range.start).sum::<u64>());
-    touched <= PIECES_MAX
-        && written.is_ok_and(|bytes| {
-            bytes <= BYTES_MAX as u64 && bytes * 4 <= touched as u64 * PIECE_BYTES
-        })
+    // A write either copies its piece, which makes it `LOCAL`, or is kept as an overwrite on top of the old piece.
+    let copied_pieces = draft.pieces.iter().filter(|id| **id == LOCAL).count();
+    let touched_pieces = copied_pieces + draft.overwrites.indices().len();
+    let Ok(written) = draft.written() else { return false };
+    let written_bytes: u64 = written.iter().map(|range| range.end - range.start).sum();
+    touched_pieces <= PIECES_MAX
+        && written_bytes <= BYTES_MAX as u64
+        && written_bytes * 4 <= touched_pieces as u64 * PIECE_BYTES
 }
 
 impl SmallChange {
@@ -57,31 +59,31 @@ impl SmallChange {
         if !draft.sent.is_empty() {
             return Ok(None);
         }
+        // Collect the base's id for the index of each changed piece. A piece with overwrites keeps its id, so comparing
+        // the ids does not find it. One piece more than the limit is enough to exceed it.
         let base_at = |index: usize| base.get(index).copied().unwrap_or(HOLE);
         let replaced = differences(base, &draft.pieces).filter(|index| *index < draft.pieces.len());
-        let differing: BTreeMap<_, _> = replaced
+        let changed: BTreeMap<_, _> = replaced
             .take(PIECES_MAX + 1)
             .chain(draft.overwrites.indices())
             .map(|index| (index, base_at(index)))
             .collect();
-        let may_be_whole = differing.len() * PIECE_BYTES as usize <= WHOLE_BYTES_MAX;
-        if differing.len() > PIECES_MAX || !(may_be_whole || is_sparse(draft)) {
+        let has_few_pieces = changed.len() * PIECE_BYTES as usize <= WHOLE_BYTES_MAX;
+        if changed.len() > PIECES_MAX || !(has_few_pieces || is_sparse(draft)) {
             return Ok(None);
         }
         let mut change = Self(Vec::new());
-        for (index, base) in differing {
+        for (index, base_id) in changed {
             let piece = if draft.pieces[index] == HOLE {
                 ChangedPiece::Hole
             } else {
-                ChangedPiece::new(
-                    tree,
-                    base,
-                    draft.read(tree, index as u64 * PIECE_BYTES, PIECE_BYTES)?,
-                )
+                let bytes = draft.read(tree, index as u64 * PIECE_BYTES, PIECE_BYTES)?;
+                ChangedPiece::new(tree, base_id, bytes)
             };
             change.0.push((index, piece));
         }
-        let is_small = may_be_whole || change.bytes() <= BYTES_MAX;
+        // A sparse change can still turn out too large, if many of its pieces could not become patches.
+        let is_small = has_few_pieces || change.bytes() <= BYTES_MAX;
         Ok(is_small.then_some(change))
     }
 
@@ -103,7 +105,7 @@ impl SmallChange {
     ///
     /// `pieces` are the file's present ids in the transaction. They can differ from those that the draft began with,
     /// because the leader may have moved the same content into blocks.
-    pub fn with_ids(
+    pub fn assign_ids(
         &self,
         tables: &Tables<'_>,
         pieces: &mut [PieceId],
@@ -120,6 +122,7 @@ impl SmallChange {
                     NewPiece::Whole { id: *id, bytes: bytes.clone() }
                 }
                 ChangedPiece::Patch(patch) => {
+                    // The id of a patch encodes facts about the piece that it is based on, which is the present `*id`.
                     *id = patch_id(tables.next_number()?, *id, patch.bytes());
                     NewPiece::Patch { id: *id, patch: patch.clone() }
                 }
@@ -131,18 +134,18 @@ impl SmallChange {
 }
 
 impl ChangedPiece {
-    /// Returns `bytes` as a patch on the piece `base` if that saves more than half, and otherwise whole.
+    /// Returns `bytes` as a patch on the piece `base` if that saves more than half, and otherwise whole. It is also
+    /// whole if `base` consists of so many patches already that reading it would become slow.
     fn new(tree: &Tree, base: PieceId, bytes: Vec<u8>) -> Self {
-        let may_patch = bytes.len() >= PATCHED_BYTES_MIN;
         // If the base cannot be read, the piece is stored whole.
-        let old = may_patch.then(|| tree.read(|tables| tables.pieces().read(base)).ok()).flatten();
-        match old.map(|old| Patch::between(&old, &bytes)) {
-            Some(patch)
-                if patch.bytes() * 2 < bytes.len() && can_be_patched(base, patch.bytes()) =>
-            {
-                Self::Patch(patch)
+        if bytes.len() >= PATCHED_BYTES_MIN
+            && let Ok(old) = tree.read(|tables| tables.pieces().read(base))
+        {
+            let patch = Patch::between(&old, &bytes);
+            if patch.bytes() * 2 < bytes.len() && can_be_patched(base, patch.bytes()) {
+                return Self::Patch(patch);
             }
-            _ => Self::Whole(bytes.into()),
         }
+        Self::Whole(bytes.into())
     }
 }

@@ -4,8 +4,9 @@
 //! changes exist on one node before the tree has them, and are loaded here after a restart:
 //!
 //! - A *draft* holds the writes to an open file, until it is *published* (committed as the file's next version).
-//! - A *record* describes a change in the directory of an application that this node runs. The node shows it on top of
-//!   the tree, until a transaction *folds* it into the stored tree.
+//! - A *record* describes a change in the directory of an *application*, a service that the cluster runs on one node at
+//!   a time. Records reach the Raft log in *batches*. Each node lays them over its tree in memory, until a transaction
+//!   *folds* them, which means that it stores them in the tree.
 
 use std::fmt;
 use std::fs;
@@ -52,7 +53,7 @@ use super::xattrs::ExtendedAttributes;
 use litefs_py_base::durable;
 use litefs_py_blocks::Blocks;
 use litefs_py_commit::AllDatabases;
-use litefs_py_logic::cluster::State;
+use litefs_py_logic::cluster::{Marks, State};
 
 /// The durations that tests shorten.
 #[derive(Clone, Copy)]
@@ -82,31 +83,51 @@ impl Default for Timing {
 ///
 /// # Invariants
 ///
-/// - It has no lock, and no state that changes. All of that is in its parts.
-/// - A part gets the shared [`Context`], and any other parts that it uses, when it is built. So it holds only earlier
-///   ones. No part can reach `Files`, and the databases call back into parts through weak references.
-/// - A background job keeps it alive only during one round.
+/// - `Files` itself has no lock, and no state that changes. All of that is in its parts.
+/// - There are no reference cycles. A part gets the shared [`Context`], and any other parts that it uses, when it is
+///   built, so it holds only parts that were built earlier. No part can reach `Files`, and the databases call back into
+///   parts through weak references.
+/// - A background job holds a strong reference to `Files` only during one round.
 pub struct Files {
+    /// The tree, and the services that all parts use.
     pub(super) context: Arc<Context>,
+    /// The table of the open files, with their drafts.
     pub open_files: Arc<OpenFiles>,
+    /// Invalidates the kernel's cache.
     pub notifier: Arc<Notifier>,
+    /// Decides how long the kernel may cache an answer.
     pub cache: Arc<KernelCache>,
+    /// Fetches the *blocks* that this node lacks. These hold the content of large files, outside the tree.
     pub fetcher: Fetcher,
+    /// Publishes a draft.
     pub publisher: Arc<Publisher>,
+    /// Answers `flock` and `fcntl` lock requests.
     pub locks: FileLocks,
+    /// Publishes the drafts of files that stay open.
     pub writeback: Arc<Writeback>,
+    /// Answers `sync` and `syncfs`.
     pub syncer: Arc<Syncer>,
+    /// Turns a replicated SQLite database into an ordinary file, or deletes it.
     pub to_file: Arc<ToFile>,
+    /// Turns an ordinary file into a replicated database.
     pub to_database: Arc<ToDatabase>,
+    /// Maintains the entry that each database has in the tree.
     pub database_entries: DatabaseEntries,
+    /// Answers the calls on open files, such as `read`, `write` and `fsync`.
     pub content: Arc<FileContent>,
+    /// Looks up, lists, makes, removes and renames names.
     pub names: Names,
+    /// Creates and opens a file before a quorum has its name.
     pub creator: Creator,
+    /// Makes hard links.
     pub links: Links,
     pub attributes: Attributes,
     pub xattrs: ExtendedAttributes,
+    /// Hands an application's files over from one of its runs (an *epoch*) to the next, as in a failover.
     pub epochs: Arc<Epochs>,
+    /// Keeps content from being deleted while an open file, the backup or a new voter needs it.
     pub retention: Retention,
+    /// Moves large content from the tree into blocks.
     pub packer: Packer,
     /// The threads on which the mount reads directory listings and `/proc`.
     pub listing_pool: Pool,
@@ -123,6 +144,7 @@ fn make_private_directory(directory: &Path) -> io::Result<()> {
     fs::set_permissions(directory, fs::Permissions::from_mode(0o700))
 }
 
+/// Empties the directory for the temporary copies that are made when a file becomes a database, or the reverse.
 fn empty_scratch(tree: &Tree) -> io::Result<()> {
     // Best effort: the previous daemon may have ended while it converted a file.
     let _ = fs::remove_dir_all(tree.scratch());
@@ -142,13 +164,16 @@ impl Files {
     ) -> io::Result<Arc<Self>> {
         make_private_directory(&directory)?;
         let runtime = databases.cluster().runtime().clone();
+        // Load what the previous daemon has left.
         let open_files = Arc::new(OpenFiles::load(&directory, start)?);
         old_formats::remove_leftovers(&directory);
         let own_records = OwnRecords::load(&directory)?;
         let pending = databases.cluster().pending();
-        // A reboot destroys the database transactions that had returned before a quorum had them. The records that
-        // followed those must not take effect either.
+        // A reboot destroys an application's database transactions that had returned before a quorum had them. This
+        // daemon has then not inherited them. The records that followed them must not take effect either, so `strand`
+        // holds them back.
         own_records.strand(|epoch| start == Start::NewMount && !pending.has_inherited(epoch));
+        // Build the shared services.
         let tree = Arc::new(Tree::new(databases, blocks, directory, expiry, defaults, own_records));
         empty_scratch(&tree)?;
         let queue = Arc::new(CommitQueue::start(Arc::clone(&tree))?);
@@ -157,6 +182,7 @@ impl Files {
         let notifier = Arc::new(Notifier::new(Pool::new(&runtime)));
         let sender = Arc::new(Sender::new(&tree, &queue));
         let leases = Arc::new(Leases::load(&tree, &queue, &open_files, lease, start));
+        // A program that has lost a file lock must not commit to a database either.
         let held = Arc::clone(leases.held());
         tree.databases.cluster().set_lost_lock_check(Box::new(move |pid| held.check(pid).is_err()));
         let context = Arc::new(Context {
@@ -170,6 +196,7 @@ impl Files {
             queue,
             tree,
         });
+        // Build the parts that answer calls.
         let cache = Arc::new(KernelCache::new(&context));
         let publisher = Arc::new(Publisher::new(&context));
         let locks = FileLocks::new(&context, &publisher, &cache);
@@ -214,20 +241,25 @@ impl Files {
         futures::executor::block_on(self.context.queue.fold())
     }
 
-    /// Like [`Self::fold`], in one attempt that does not wait for other changes.
+    /// Like [`Self::fold`], in one attempt that does not wait for other changes. If another transaction comes first, it
+    /// returns without having folded.
     pub fn fold_now(&self) -> Result<()> {
         self.context.tree.fold_now()
     }
 
-    /// Takes the cluster's state from `state`, and returns it with the index of the first Raft entry whose records the
-    /// stored tree may lack. That is `None` if the tree has all. Blocks the calling thread.
-    pub fn first_unfolded(&self, state: impl Fn() -> Arc<State>) -> (Arc<State>, Option<u64>) {
-        // The marks, which say how far the tree has the records, are read first, so that they are not newer than the
-        // state.
-        let is_needed = state().batches().next().is_some();
-        let marks =
-            is_needed.then(|| self.context.tree.stored_marks().ok()).flatten().unwrap_or_default();
-        let state = state();
+    /// Returns the Raft state machine's state, with the index of the first log entry whose batch of records the stored
+    /// tree may lack. That is `None` if the tree has all. `read_state` returns the present state. Blocks the calling
+    /// thread.
+    pub fn first_unfolded(&self, read_state: impl Fn() -> Arc<State>) -> (Arc<State>, Option<u64>) {
+        // The tree's marks say up to which record it has folded. If they cannot be read, no batch counts as folded.
+        let has_batches = read_state().batches().next().is_some();
+        let marks = if has_batches {
+            self.context.tree.stored_marks().unwrap_or_default()
+        } else {
+            Marks::default()
+        };
+        // Read the state again, so that it is at least as new as the marks.
+        let state = read_state();
         let index = marks.first_unfolded(state.batches());
         (state, index)
     }
@@ -237,8 +269,8 @@ impl Files {
         self.context.tree.sleep(time).await;
     }
 
-    /// Repeats a `close` or an `fsync` while the cluster is unavailable. What it has not published is published later,
-    /// so an error would mislead the program.
+    /// Repeats a `close` or an `fsync` while the cluster is unavailable. The writeback would publish the draft later in
+    /// any case, so an error would wrongly tell the program that its writes are lost.
     pub async fn until_decided<F>(&self, call: impl Fn() -> F) -> Result<()>
     where
         F: Future<Output = Result<()>>,
@@ -246,8 +278,9 @@ impl Files {
         VerdictWait::on_file(&self.context.tree).repeat(call).await
     }
 
-    /// Waits for a change of this name, entry or listing that another node has announced, so that a program does not
-    /// find the old state after that change has returned.
+    /// A node *announces* a change to the others before it answers its caller. This waits until such a change of this
+    /// name, entry or listing has arrived here, so that a program does not find the old state after the change has
+    /// returned.
     pub async fn await_announced(&self, subject: Subject<'_>) {
         if let Some((change, timeout)) = self.context.tree.announced(subject) {
             self.context.tree.databases.announced_changes().until_shown(change, timeout).await;
@@ -262,7 +295,7 @@ impl Files {
         }
     }
 
-    /// Sets how large the tree may grow, going by the disks of the other nodes.
+    /// Sets how large the tree may grow, so that it still fits on the disks of the other nodes.
     pub fn set_size_limit(&self, limit: Option<SizeLimit>) {
         *self.context.tree.size_limit.lock() = limit;
     }

@@ -1,17 +1,29 @@
 //! The content of an open file as programs on this node see it: the version that they opened, and their writes since.
 //!
-//! A [`Draft`] lasts until it is *published*, that is, committed as the file's next version in the *tree*, the
-//! replicated SQLite database of all ordinary files. It is then *rebased*: replaced by a new draft of that version.
+//! Committing each write would be too slow. So the writes collect in a [`Draft`], until [`crate::publish`] *publishes*
+//! it, that is, commits it as the file's next version in the *tree*, the replicated SQLite database of all ordinary
+//! files. The content is a list of *pieces* of 64 KiB, and the id of each says where its bytes are:
 //!
-//! The content is a list of *pieces* of 64 KiB. Each piece is a [`HOLE`], the id of content that the cluster has (in
-//! the tree, or in a *block* of a large file), or [`LOCAL`]. A write copies its pieces into the draft's [`Spool`], a
-//! sparse file in the data directory, and makes them local. Only a small write into a large file skips that copy, and
-//! is kept as an *overwrite* on top of the cluster's piece. The draft also lists the written ranges, because only those
-//! are merged into a version that another node has committed meanwhile.
+//! | Id | The bytes are |
+//! |---|---|
+//! | [`HOLE`] (0) | Zeros |
+//! | [`LOCAL`] (-1) | In the draft's [`Spool`], a sparse file in the node's data directory |
+//! | Above `HOLE` | In the cluster: in the tree, or in a *block*, a file beside the tree with 4 MiB of a large file |
 //!
-//! A draft survives a restart of the daemon. Each change is in the spool before it is answered, and the kernel repeats
-//! what a killed daemon had not answered. An unchanged draft has only a *slot* in a shared file ([`Slots`]). A spool is
-//! synced only when the draft cannot be published, which makes it *overdue* ([`Stage`]).
+//! # Life cycle
+//!
+//! 1. [`Draft::new`] begins with the pieces of the opened version, the *base*.
+//! 2. [`Draft::write`] copies the pieces that it touches into the spool, and changes them there. Only a small write
+//!    into a large file skips the copy: its bytes are kept as an *overwrite* on top of the cluster's piece. The draft
+//!    also lists the written ranges, because only those are merged into a version that another node commits meanwhile.
+//! 3. After the commit, [`Draft::rebase`] or [`Draft::advance`] starts a new draft, with the new version as its base.
+//!
+//! Two things can go wrong ([`Stage`]). If the commit fails, the draft is *overdue*, and is tried again. If it must not
+//! be published, for example because its program has lost a file lock, it is *fenced*, and goes to `lost+found`.
+//!
+//! A draft survives a restart of the daemon ([`Draft::load_all`]), because each write is in the spool before it is
+//! answered. An unchanged draft needs no spool, and is saved in a *slot* of a file that all drafts share ([`Slots`]).
+//! A draft survives a power loss only if its spool was synced, which happens when it cannot be published.
 
 use std::borrow::Cow;
 use std::cmp::Reverse;
@@ -25,7 +37,7 @@ use std::time::Instant;
 use super::edits::{Overwrites, UnreadChanges, by_piece, joined, take_changes};
 use super::sent::SentParts;
 use super::slots::{SlotContent, Slots};
-use super::spool::{PIECES_A_PAGE, RANGES_MAX, Spool};
+use super::spool::{IDS_PER_PAGE, RANGES_MAX, Spool};
 use super::stage::{Failure, Stage};
 use super::state::{Change, DraftState};
 use super::stored::{decode, encode};
@@ -60,7 +72,8 @@ pub struct SplitAppend {
     pub at: Instant,
 }
 
-/// Says for which writer the file locks were last noted in a draft, so that its next write need not look them up again.
+/// Caches the lookup of the file locks that a writing thread holds. While the thread and the generation stay the same,
+/// `state.edits.guards` has those locks already.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct NotedLocks {
     pub thread: u32,
@@ -70,20 +83,20 @@ pub struct NotedLocks {
 
 /// One open version of a file, with the writes that programs on this node have made to it.
 pub struct Draft {
-    /// The part that is saved for the next daemon, besides the content.
+    /// The metadata, which is saved for the next daemon. `state.entry` has the present size, and the base's version.
     pub(crate) state: DraftState,
     /// The present content, with one id for each piece.
     pub(crate) pieces: Vec<PieceId>,
     /// The pieces of the version that the draft began with, its *base*. `None` means that only the previous daemon knew
     /// them.
     pub(crate) base: Option<Vec<PieceId>>,
-    /// Copies of the base's pieces that the cluster is about to delete, by their index. A merge compares the newest
-    /// version with them.
+    /// Copies of the base's pieces that the cluster is about to delete, by their index. A merge needs them to tell what
+    /// another node has changed.
     pub(crate) base_copies: BTreeMap<usize, Arc<[u8]>>,
     pub(crate) overwrites: Overwrites,
-    /// What merges have taken over from other nodes, and the programs have not read since.
+    /// The bytes of other nodes that merges have put into the content, and that no program has read since.
     pub(crate) unread_changes: UnreadChanges,
-    /// The parts that were uploaded ahead of the commit.
+    /// What was uploaded ahead of the commit, and how much is left. Each change has to update this.
     pub(crate) sent: SentParts,
     /// When it was first changed. It is `None` if it is unchanged, or was changed under the previous daemon.
     pub(crate) changed_at: Option<Instant>,
@@ -93,18 +106,19 @@ pub struct Draft {
     /// The threads that have changed it. 0 stands for unknown ones, such as those under the previous daemon.
     pub(crate) writers: BTreeSet<u32>,
     directory: Arc<DraftDirectory>,
+    /// Identifies this draft among the versions of the file that are open on this node.
     instance: FileInstance,
     /// It rises with each rebase, so that the next daemon can tell the newest spool or slot of the instance.
     serial: u64,
-    /// A draft has a slot until it is changed, and a spool from then on. If the disk has room for neither, programs can
-    /// still read.
+    /// A draft has a slot until it is changed, and a spool from then on. If the disk is full, it may have neither, and
+    /// can still be read.
     slot: Option<u64>,
     spool: Option<Spool>,
 }
 
 impl Draft {
-    /// Returns an unchanged draft of the version with this entry and these pieces. It gets a random stamp, by which a
-    /// retried commit recognises the version that this draft has made.
+    /// Returns an unchanged draft of the version with this entry and these pieces. The draft gets a random stamp, which
+    /// its commit stores in the tree. A retried commit finds out from that stamp that the first attempt has succeeded.
     pub fn new(
         directory: &Arc<DraftDirectory>,
         instance: FileInstance,
@@ -136,62 +150,97 @@ impl Draft {
         }
     }
 
-    /// Loads the drafts that the previous daemon left in the directory `path`.
+    /// Loads the drafts that the previous daemon left in the directory `path`. `start` says whether this daemon takes
+    /// over the previous one's mount, or makes a new one, as after a reboot.
     pub fn load_all(path: &Path, start: Start) -> io::Result<(Arc<DraftDirectory>, Vec<Self>)> {
-        let (slots, saved) = Slots::load(path, start)?;
+        let (slots, saved_slots) = Slots::load(path, start)?;
         let directory = Arc::new(DraftDirectory { path: path.to_owned(), slots });
-        let load = |instance, serial, state: DraftState, pieces: Vec<_>| Self {
-            base: (state.change == Change::None && !pieces.contains(&LOCAL))
-                .then(|| pieces.clone()),
-            writers: state.is_unpublished().then_some(0).into_iter().collect(),
-            state,
-            serial,
-            ..Self::new(&directory, instance, Entry::default(), pieces)
-        };
         let mut drafts = Vec::new();
-        for (instance, serial, mut spool) in Spool::open_all(path)? {
-            // After a power loss, a spool that was reused (see `advance`) may have the state of a draft that was
-            // published long ago. The version in its file name reveals that.
-            let is_stale = |state: &DraftState| {
-                start == Start::NewMount
-                    && !state.stage.is_overdue()
-                    && spool.version().is_some_and(|version| version != state.entry.version)
-            };
-            if let Some(state) = decode(&spool.state()?).filter(|state| !is_stale(state)) {
-                spool.forget_version(instance, serial)?;
-                let pieces = spool.pieces(state.entry.size)?;
-                if state.change == Change::None && !pieces.contains(&LOCAL) {
-                    // A reused spool may still have the content of the previous draft.
-                    spool.truncate(0)?;
-                }
-                let mut written = spool.ranges(state.edits.ranges)?;
-                // The last range of a full spool also covers bytes that were not written.
-                if state.edits.ranges < RANGES_MAX {
-                    written.push(state.edits.last_range.clone());
-                }
-                let overwrites = Overwrites::among(written, &pieces);
-                let draft = load(instance, serial, state, pieces);
-                drafts.push(Self { spool: Some(spool), overwrites, ..draft });
-            } else {
-                spool.remove();
+        for (instance, serial, spool) in Spool::open_all(path)? {
+            drafts.extend(Self::from_spool(&directory, instance, serial, spool, start)?);
+        }
+        for (slot, SlotContent { file, number, serial, state, pieces, .. }) in saved_slots {
+            if let Some(state) = decode(&state) {
+                let instance = FileInstance { file, number };
+                let draft = Self::from_saved(&directory, instance, serial, state, pieces);
+                drafts.push(Self { slot: Some(slot), ..draft });
             }
         }
-        for (slot, SlotContent { file, number, serial, state, pieces, .. }) in saved {
-            let instance = FileInstance { file, number };
-            let draft = |state| Self { slot: Some(slot), ..load(instance, serial, state, pieces) };
-            drafts.extend(decode(&state).map(draft));
-        }
-        // The previous daemon may have ended before it removed what a later spool or slot has replaced. A spool always
-        // wins over a slot, because publishing a draft twice does no harm.
+        // The previous daemon may have ended between saving a new draft and removing the old one. Keep one draft of
+        // each instance: a spool before a slot, and then the highest serial. Preferring even an older spool is safe,
+        // because publishing a draft twice does no harm.
         drafts.sort_by_key(|draft| (draft.instance, draft.spool.is_none(), Reverse(draft.serial)));
-        drafts.dedup_by(|earlier, later| {
-            let is_replaced = earlier.instance == later.instance;
-            if is_replaced {
-                earlier.discard();
+        drafts.dedup_by(|candidate, kept| {
+            let is_duplicate = candidate.instance == kept.instance;
+            if is_duplicate {
+                candidate.discard();
             }
-            is_replaced
+            is_duplicate
         });
         Ok((directory, drafts))
+    }
+
+    /// Loads the draft in a spool of the previous daemon. If the spool has no valid one, this removes the spool and
+    /// returns `None`.
+    fn from_spool(
+        directory: &Arc<DraftDirectory>,
+        instance: FileInstance,
+        serial: u64,
+        mut spool: Spool,
+        start: Start,
+    ) -> io::Result<Option<Self>> {
+        // `advance` reuses a spool without syncing it, and puts the new base's version into its file name. After a
+        // power loss, the name may be newer than the state inside, which is then that of a draft that was published
+        // long ago. The spool of an overdue draft was synced, and can be trusted.
+        let is_published_already = |state: &DraftState| {
+            start == Start::NewMount
+                && !state.stage.is_overdue()
+                && spool.version().is_some_and(|version| version != state.entry.version)
+        };
+        let Some(state) = decode(&spool.state()?).filter(|state| !is_published_already(state))
+        else {
+            spool.remove();
+            return Ok(None);
+        };
+        spool.remove_version_from_name(instance, serial)?;
+        let pieces = spool.pieces(state.entry.size)?;
+        if state.change == Change::None && !pieces.contains(&LOCAL) {
+            // A reused spool may still have the content of the previous draft.
+            spool.truncate(0)?;
+        }
+        // The overwrites are not saved, and are derived from the written ranges. If the spool's list of ranges is full,
+        // the last range also covers bytes that were never written (see `mark_written`), so it is left out.
+        let mut written = spool.ranges(state.edits.ranges)?;
+        if state.edits.ranges < RANGES_MAX {
+            written.push(state.edits.last_range.clone());
+        }
+        let overwrites = Overwrites::from_written_ranges(written, &pieces);
+        let draft = Self::from_saved(directory, instance, serial, state, pieces);
+        Ok(Some(Self { spool: Some(spool), overwrites, ..draft }))
+    }
+
+    /// Builds a draft from what the previous daemon has saved, without a slot or a spool.
+    fn from_saved(
+        directory: &Arc<DraftDirectory>,
+        instance: FileInstance,
+        serial: u64,
+        state: DraftState,
+        pieces: Vec<PieceId>,
+    ) -> Self {
+        // The base is not saved. It is known only if the draft still has exactly the base's pieces.
+        let equals_base = state.change == Change::None && !pieces.contains(&LOCAL);
+        let unknown_thread = 0;
+        Self {
+            base: equals_base.then(|| pieces.clone()),
+            writers: if state.is_unpublished() {
+                BTreeSet::from([unknown_thread])
+            } else {
+                BTreeSet::new()
+            },
+            state,
+            serial,
+            ..Self::new(directory, instance, Entry::default(), pieces)
+        }
     }
 
     pub fn instance(&self) -> FileInstance {
@@ -199,9 +248,12 @@ impl Draft {
     }
 
     /// Returns all pieces that the draft refers to: those of its content, its base, its upload and its unread changes.
-    pub fn named_pieces(&self) -> impl Iterator<Item = PieceId> {
-        let own = self.pieces.iter().chain(self.base.iter().flatten());
-        own.chain(self.sent.pieces.values()).copied().chain(self.unread_changes.pieces())
+    pub fn referenced_pieces(&self) -> impl Iterator<Item = PieceId> {
+        let content_and_base = self.pieces.iter().chain(self.base.iter().flatten());
+        content_and_base
+            .chain(self.sent.pieces.values())
+            .copied()
+            .chain(self.unread_changes.pieces())
     }
 
     /// Starts a new draft from this version, for the same programs. Returns the old draft, which can still be read.
@@ -211,10 +263,11 @@ impl Draft {
     }
 
     /// Like [`Self::rebase`], for a version with exactly the content of this draft. The new draft of a large file
-    /// reuses the spool, because a new spool would need the ids of all pieces.
+    /// reuses the spool, which saves writing the ids of all pieces into a new one. A spool that was synced is not
+    /// reused, so that its removal is synced too.
     pub fn advance(&mut self, entry: Entry, pieces: Vec<PieceId>) {
         let mut new = self.successor(entry, pieces);
-        if new.pieces.len() > PIECES_A_PAGE
+        if new.pieces.len() > IDS_PER_PAGE
             && new.pieces.len() == self.pieces.len()
             && let Some(spool) = self.spool.as_mut().filter(|spool| !spool.is_durable())
         {
@@ -226,13 +279,13 @@ impl Draft {
         self.replace_with(new);
     }
 
-    /// Rewrites the previous draft's spool, which has the pieces `earlier`, for this draft. After each step, the spool
+    /// Rewrites the previous draft's spool, which has the ids `old_pieces`, for this draft. After each step, the spool
     /// describes the same content as before, so the daemon may be killed in between.
-    fn move_into(&self, spool: &mut Spool, earlier: &[PieceId]) -> io::Result<()> {
-        spool.change_pieces(earlier, &self.pieces)?;
+    fn move_into(&self, spool: &mut Spool, old_pieces: &[PieceId]) -> io::Result<()> {
+        spool.change_pieces(old_pieces, &self.pieces)?;
         spool.write_state(&encode(&self.state)?)?;
         spool.truncate(0)?;
-        spool.name_version(self.instance, self.serial, self.state.entry.version)
+        spool.add_version_to_name(self.instance, self.serial, self.state.entry.version)
     }
 
     /// Returns a new draft of this version, which takes over the handles and all else that outlasts a rebase.
@@ -241,6 +294,8 @@ impl Draft {
         new.serial = self.serial + 1;
         new.state.handles = std::mem::take(&mut self.state.handles);
         new.state.users = std::mem::take(&mut self.state.users);
+        // `rewrites` says that a handle was opened with `O_TRUNC`, and that its writes depend on no earlier version.
+        // That ends for a handle that can also read (`may_map`), because it can read the new base.
         for opener in new.state.users.openers.values_mut() {
             opener.rewrites &= !opener.may_map;
         }
@@ -259,14 +314,15 @@ impl Draft {
         old
     }
 
-    /// Switches to the ids that the base has since the leader *packed* it, which moves the same content into blocks.
-    /// The old pieces would expire while the draft still uses them.
+    /// Switches to `packed`, the new ids of the base's pieces. In the background, the leader *packs* large files: it
+    /// moves their content into blocks, without changing their version. The old pieces are deleted soon afterwards.
     pub fn follow_packing(&mut self, packed: Vec<PieceId>) -> io::Result<()> {
         if self.base.as_ref() == Some(&packed) {
             return Ok(());
         }
-        for (own, packed) in self.pieces.iter_mut().zip(&packed).filter(|(own, _)| **own > HOLE) {
-            *own = *packed;
+        // The draft's pieces that are in the cluster are those that it still shares with the base.
+        for (id, packed_id) in self.pieces.iter_mut().zip(&packed).filter(|(id, _)| **id > HOLE) {
+            *id = *packed_id;
         }
         self.base = Some(packed);
         if let Some(spool) = &self.spool {
@@ -278,7 +334,8 @@ impl Draft {
         Ok(())
     }
 
-    /// Whether reading these bytes may need a block.
+    /// Whether reading these bytes may need a block. A patch, a piece that is stored as its differences from another
+    /// piece, may be based on a block.
     pub fn reads_blocks(&self, offset: u64, len: u64) -> bool {
         let mut indices = offset / PIECE_BYTES..offset.saturating_add(len).div_ceil(PIECE_BYTES);
         indices.end = indices.end.min(self.pieces.len() as u64);
@@ -302,11 +359,12 @@ impl Draft {
     }
 
     /// Returns the spool, and creates it if the draft has none yet.
-    fn spool(&mut self) -> io::Result<&mut Spool> {
+    fn ensure_spool(&mut self) -> io::Result<&mut Spool> {
         let spool = if let Some(spool) = self.spool.take() {
             spool
         } else {
             let spool = Spool::create(&self.directory.path, self.instance, self.serial)?;
+            // A new spool has no ids yet, so this writes all of them.
             spool.change_pieces(&[], &self.pieces)?;
             spool.write_state(&encode(&self.state)?)?;
             self.clear_slot();
@@ -323,12 +381,14 @@ impl Draft {
             let serial = self.serial;
             let state = state.clone();
             let pieces = self.pieces.clone();
+            // `has_blocks` is always true, and remains only as a part of the stored format.
             let content = SlotContent { file, number, serial, has_blocks: true, state, pieces };
-            if self.directory.slots.write(&mut self.slot, &content)? {
+            let has_fitted = self.directory.slots.write(&mut self.slot, &content)?;
+            if has_fitted {
                 return Ok(());
             }
         }
-        self.spool()?.write_state(&state)
+        self.ensure_spool()?.write_state(&state)
     }
 
     /// Saves a change of the state that only the next daemon needs. A failure is only logged.
@@ -358,14 +418,14 @@ impl Draft {
 
     pub fn sync(&mut self) -> io::Result<()> {
         self.save()?;
-        self.spool()?.sync()
+        self.ensure_spool()?.sync()
     }
 
     /// Returns the ranges that programs have written, sorted and joined.
     pub fn written(&mut self) -> io::Result<Vec<Range<u64>>> {
         let count = self.state.edits.ranges;
         let last = self.state.edits.last_range.clone();
-        let mut ranges = self.spool()?.ranges(count)?;
+        let mut ranges = self.ensure_spool()?.ranges(count)?;
         ranges.push(last);
         Ok(joined(ranges))
     }
@@ -375,18 +435,22 @@ impl Draft {
         self.state.edits.ranges > RANGES_MAX / 2
     }
 
-    /// Adds a range to the written ones. The last range is kept in the state, where adjacent writes extend it.
+    /// Adds a range to the written ones. The latest range is kept in the state, where adjacent writes extend it. It
+    /// moves to the spool's list when a write comes that does not touch it.
     fn mark_written(&mut self, range: Range<u64>) -> io::Result<()> {
         let count = self.state.edits.ranges;
         let last = self.state.edits.last_range.clone();
+        let touches_last = range.start <= last.end && last.start <= range.end;
+        // If the list is full, the last range is widened in any case, and then covers bytes that were not written. A
+        // scattered draft is published long before that, unless it is overdue. And an overdue draft is never merged
+        // into a version that came after its first change, so the extra bytes cannot undo another node's write.
+        let is_list_full = count == RANGES_MAX;
         self.state.edits.last_range = if last.is_empty() {
             range
-        } else if count == RANGES_MAX || (range.start <= last.end && last.start <= range.end) {
-            // A full spool widens the last range, which then covers unwritten bytes. That happens only while the draft
-            // is overdue. Such a draft is never merged into versions that came later, because it must not replace them.
+        } else if is_list_full || touches_last {
             last.start.min(range.start)..last.end.max(range.end)
         } else {
-            self.spool()?.write_range(count, &last)?;
+            self.ensure_spool()?.write_range(count, &last)?;
             self.state.edits.ranges += 1;
             range
         };
@@ -396,33 +460,36 @@ impl Draft {
     /// Reads `len` bytes, or fewer at the end of the file.
     pub fn read(&self, tree: &Tree, offset: u64, len: u64) -> Result<Vec<u8>> {
         let mut bytes = vec![0; len.min(self.state.entry.size.saturating_sub(offset)) as usize];
-        let mut rest = bytes.as_mut_slice();
-        let mut at = offset;
-        while !rest.is_empty() {
-            let index = (at / PIECE_BYTES) as usize;
-            let within = (at % PIECE_BYTES) as usize;
+        let mut unfilled = bytes.as_mut_slice();
+        let mut position = offset;
+        while !unfilled.is_empty() {
+            let index = (position / PIECE_BYTES) as usize;
+            let offset_in_piece = (position % PIECE_BYTES) as usize;
             let id = self.pieces.get(index).copied().unwrap_or(HOLE);
-            // The spool gives several pieces in one call.
+            // Each round reads from one piece, or from a run of local pieces, which lie next to each other in the
+            // spool.
             let following =
-                self.pieces.iter().skip(index + 1).take(rest.len() / PIECE_BYTES as usize);
-            let count = 1 + following.take_while(|next| id == LOCAL && **next == LOCAL).count();
-            let (part, after) =
-                rest.split_at_mut(rest.len().min(count * PIECE_BYTES as usize - within));
+                self.pieces.iter().skip(index + 1).take(unfilled.len() / PIECE_BYTES as usize);
+            let piece_count =
+                1 + following.take_while(|next| id == LOCAL && **next == LOCAL).count();
+            let part_len = unfilled.len().min(piece_count * PIECE_BYTES as usize - offset_in_piece);
+            let (part, rest) = unfilled.split_at_mut(part_len);
             match id {
                 HOLE => {}
-                LOCAL => self.spool.as_ref().ok_or(FileError::PieceGone)?.read(at, part)?,
+                LOCAL => self.spool.as_ref().ok_or(FileError::PieceGone)?.read(position, part)?,
                 id => {
+                    // A stored piece may be short. Zeros follow its bytes.
                     let piece = tree.read(|tables| tables.pieces().read(id))?;
-                    let stored =
-                        piece.get(within..piece.len().min(within + part.len())).unwrap_or_default();
+                    let stored_end = piece.len().min(offset_in_piece + part.len());
+                    let stored = piece.get(offset_in_piece..stored_end).unwrap_or_default();
                     part[..stored.len()].copy_from_slice(stored);
                     if let Some(spool) = &self.spool {
-                        self.overwrites.apply_to(part, at, spool)?;
+                        self.overwrites.apply_to(part, position, spool)?;
                     }
                 }
             }
-            at += part.len() as u64;
-            rest = after;
+            position += part.len() as u64;
+            unfilled = rest;
         }
         Ok(bytes)
     }
@@ -455,7 +522,7 @@ impl Draft {
     pub fn store_copies(&mut self, copies: &[(usize, &[u8])]) -> Result<()> {
         check_reserve(&self.directory.path, FREE_BYTES_MIN)?;
         for (index, bytes) in copies {
-            // The last piece may be longer than the version of this draft.
+            // The cluster's last piece may have bytes beyond the end of the base, which must not be copied.
             let offset = *index as u64 * PIECE_BYTES;
             let len = self.state.base_size.saturating_sub(offset).min(bytes.len() as u64);
             let mut bytes = Cow::from(&bytes[..len as usize]);
@@ -464,18 +531,21 @@ impl Draft {
             {
                 self.overwrites.apply_to(bytes.to_mut(), offset, spool)?;
             }
-            self.spool()?.write(offset, &bytes)?;
+            self.ensure_spool()?.write(offset, &bytes)?;
         }
-        // After a power loss an overdue draft is published, and must not have zeros in place of these bytes.
+        // After a power loss, an overdue draft is still published. So the copies must be on the disk before the ids
+        // below refer to them, or the file would get zeros in their place.
         if self.state.stage.is_overdue() && copies.iter().any(|(_, bytes)| !bytes.is_empty()) {
-            self.spool()?.sync()?;
+            self.ensure_spool()?.sync()?;
         }
-        let unchanged = copies.iter().filter(|(index, _)| !self.overwrites.has(*index));
-        self.sent.unsent_bytes += unchanged.count() as u64 * PIECE_BYTES;
+        // A local piece has to be uploaded. One with overwrites was counted at its first overwrite.
+        let uncounted = copies.iter().filter(|(index, _)| !self.overwrites.has(*index));
+        self.sent.unsent_bytes += uncounted.count() as u64 * PIECE_BYTES;
         Ok(copies.iter().try_for_each(|(index, _)| self.set_piece(*index, LOCAL))?)
     }
 
-    /// Puts zeros in place of pieces that nobody has any more, and fences the draft, which can only go to `lost+found`.
+    /// Puts zeros in place of pieces that neither the cluster nor this node has any more. Their overwrites stay. The
+    /// draft is fenced, because such content may only go to `lost+found`.
     pub fn give_up_pieces(&mut self, indices: &[usize]) -> io::Result<()> {
         self.state.stage = self.state.stage.fenced();
         self.sync()?;
@@ -485,7 +555,7 @@ impl Draft {
     }
 
     fn set_piece(&mut self, index: usize, id: PieceId) -> io::Result<()> {
-        self.spool()?.write_pieces(index, &[id])?;
+        self.ensure_spool()?.write_pieces(index, &[id])?;
         self.pieces[index] = id;
         self.overwrites.remove(index);
         Ok(())
@@ -493,7 +563,8 @@ impl Draft {
 
     /// Prepares a piece for a change: makes it local, and forgets any upload of its old content.
     fn edit_piece(&mut self, tree: &Tree, index: usize) -> Result<()> {
-        if self.sent.forget(index) {
+        let was_uploaded = self.sent.forget(index);
+        if was_uploaded {
             self.sent.unsent_bytes += PIECE_BYTES;
         }
         self.make_local(tree, index)
@@ -502,17 +573,20 @@ impl Draft {
     /// Writes bytes at an offset.
     pub fn write(&mut self, tree: &Tree, offset: u64, bytes: &[u8]) -> Result<()> {
         let range = offset..offset + bytes.len() as u64;
-        self.check_not_unread(tree, &range)?;
-        self.put_in_place(tree, offset, bytes)?;
+        self.refuse_if_unread_changes(tree, &range)?;
+        self.overwrite_or_copy(tree, offset, bytes)?;
         self.mark_written(range)?;
-        self.changed(tree, Change::Rewritten)
+        self.finish_edit(tree, Change::Rewritten)
     }
 
-    /// Fails if a merge has changed these bytes since the programs could read them, because the write may be computed
-    /// from the old ones. Writes under a file lock (a *guard*) are exempt: a lock shows its holder the newest version.
-    fn check_not_unread(&self, tree: &Tree, range: &Range<u64>) -> Result<()> {
+    /// Fails if a merge has put another node's bytes into this range, and no program has read them since. The write may
+    /// be computed from the old bytes, and would undo the other node's change.
+    ///
+    /// Writes under a file lock are exempt, because taking the lock has switched the file to its newest version.
+    fn refuse_if_unread_changes(&self, tree: &Tree, range: &Range<u64>) -> Result<()> {
         let read = |id| tree.read(|tables| tables.pieces().read(id));
-        if self.state.edits.guards.is_empty() && self.unread_changes.touches(range, read)? {
+        let is_under_lock = !self.state.edits.guards.is_empty();
+        if !is_under_lock && self.unread_changes.touches(range, read)? {
             let why = "another node has changed these bytes since the program read them; open the file again, or use a lock";
             return Err(FileError::refused(libc::EIO, why));
         }
@@ -535,42 +609,50 @@ impl Draft {
         let changes = take_changes(&mut bytes, pages, &earlier);
         let (Some(first), Some(last)) = (changes.first(), changes.last()) else { return Ok(None) };
         let start = offset + first.start as u64;
-        self.put_in_place(tree, start, &bytes[first.start..last.end])?;
+        self.overwrite_or_copy(tree, start, &bytes[first.start..last.end])?;
         for range in changes {
             self.mark_written(offset + range.start as u64..offset + range.end as u64)?;
         }
-        self.changed(tree, Change::Rewritten).map(|()| Some(start))
+        self.finish_edit(tree, Change::Rewritten).map(|()| Some(start))
     }
 
-    /// Appends bytes, unless this FUSE `request` was carried out before. Returns the offset at which the bytes begin.
+    /// Appends bytes, and returns the offset at which they begin. `request` is the number of the FUSE request. The
+    /// kernel resends an unanswered request after a restart of the daemon, and that must not append twice.
     pub fn append(&mut self, tree: &Tree, request: u64, bytes: &[u8]) -> Result<u64> {
         if self.state.last_append != request {
             let start = self.state.entry.size;
-            self.put(tree, start, bytes)?;
+            self.copy_and_write(tree, start, bytes)?;
             self.mark_written(start..self.state.entry.size)?;
             self.state.last_append = request;
             let only_appends = matches!(self.state.change, Change::None | Change::Appended);
-            self.changed(tree, if only_appends { Change::Appended } else { Change::Rewritten })?;
+            self.finish_edit(
+                tree,
+                if only_appends { Change::Appended } else { Change::Rewritten },
+            )?;
         }
         Ok(self.state.entry.size.saturating_sub(bytes.len() as u64))
     }
 
-    /// Like [`Self::put`], but a small write into a large file becomes an overwrite, and copies no piece. The pieces of
-    /// a small file are copied, so that all of it can go to `lost+found` however late that is.
-    fn put_in_place(&mut self, tree: &Tree, offset: u64, bytes: &[u8]) -> Result<()> {
+    /// Stores a small write into a large file as an overwrite, and passes any other write to [`Self::copy_and_write`].
+    ///
+    /// An overwrite depends on the cluster's piece, which may be deleted before a delayed draft reaches `lost+found`.
+    /// Copying is cheap for a small file, so that risk is not taken there.
+    fn overwrite_or_copy(&mut self, tree: &Tree, offset: u64, bytes: &[u8]) -> Result<()> {
         let range = offset..offset.saturating_add(bytes.len() as u64);
-        let is_small = |(index, part): (usize, Range<u64>)| {
+        let can_take_overwrite = |(index, part): (usize, Range<u64>)| {
             self.pieces[index] > HOLE && self.overwrites.has_room(index, &part)
         };
         let size = self.state.entry.size;
         let is_overwrite = size > BLOCK_BYTES
             && range.end <= size
             && !range.is_empty()
+            // The draft is neither overdue nor fenced, and its file has a name.
             && self.state.stage == Stage::Live
+            // The next daemon derives the overwrites from the written ranges, so their list must not fill up.
             && !self.is_scattered()
-            && by_piece(range.clone()).all(is_small);
+            && by_piece(range.clone()).all(can_take_overwrite);
         if !is_overwrite {
-            return self.put(tree, offset, bytes);
+            return self.copy_and_write(tree, offset, bytes);
         }
         check_reserve(&self.directory.path, FREE_BYTES_MIN)?;
         for (index, _) in by_piece(range.clone()).filter(|(index, _)| !self.overwrites.has(*index))
@@ -578,9 +660,10 @@ impl Draft {
             // A write into a piece that cannot be read has to fail now, because it could never be published.
             tree.read(|tables| tables.pieces().read(self.pieces[index]))?;
         }
-        self.spool()?.write(offset, bytes)?;
+        self.ensure_spool()?.write(offset, bytes)?;
         for (index, part) in by_piece(range) {
-            if self.sent.forget(index) || !self.overwrites.has(index) {
+            let was_uploaded = self.sent.forget(index);
+            if was_uploaded || !self.overwrites.has(index) {
                 self.sent.unsent_bytes += PIECE_BYTES;
             }
             self.overwrites.add(index, part);
@@ -589,21 +672,21 @@ impl Draft {
     }
 
     /// Copies the touched pieces into the spool and writes the bytes there. After a failure the size is as before.
-    fn put(&mut self, tree: &Tree, offset: u64, bytes: &[u8]) -> Result<()> {
-        let size = self.state.entry.size;
+    fn copy_and_write(&mut self, tree: &Tree, offset: u64, bytes: &[u8]) -> Result<()> {
+        let old_size = self.state.entry.size;
         let end = offset.saturating_add(bytes.len() as u64);
-        self.resize(size.max(end))?;
+        self.resize(old_size.max(end))?;
         let mut touched = offset / PIECE_BYTES..end.div_ceil(PIECE_BYTES);
-        let done = touched.try_for_each(|index| self.edit_piece(tree, index as usize));
-        let done = done.and_then(|()| Ok(self.spool()?.write(offset, bytes)?));
-        if done.is_err() {
-            self.resize(size)?;
+        let copied = touched.try_for_each(|index| self.edit_piece(tree, index as usize));
+        let written = copied.and_then(|()| Ok(self.ensure_spool()?.write(offset, bytes)?));
+        if written.is_err() {
+            self.resize(old_size)?;
         } else {
-            self.sent
-                .filled
-                .extend((offset / BLOCK_BYTES..end / BLOCK_BYTES).map(|at| at as usize));
+            // Note each 4 MiB range whose last byte this write has reached, so that its upload can begin early.
+            let filled_ranges = offset / BLOCK_BYTES..end / BLOCK_BYTES;
+            self.sent.filled.extend(filled_ranges.map(|range| range as usize));
         }
-        done
+        written
     }
 
     /// Sets the size of the file. `change` is [`Change::Emptied`] for `O_TRUNC`, and otherwise [`Change::Rewritten`].
@@ -612,64 +695,70 @@ impl Draft {
         if change == Change::Emptied {
             self.unread_changes.clear();
         } else if shrinks {
-            self.check_not_unread(tree, &(size..self.state.entry.size))?;
+            self.refuse_if_unread_changes(tree, &(size..self.state.entry.size))?;
         }
+        // A piece that is cut in the middle becomes local, so that it can be shortened in the spool.
         if shrinks && !size.is_multiple_of(PIECE_BYTES) {
             self.edit_piece(tree, (size / PIECE_BYTES) as usize)?;
         }
         self.resize(size)?;
+        // `cut` is the smallest size that the file has had. From there on, a merge keeps nothing of another node's
+        // version.
         if shrinks || size == 0 {
             self.state.edits.cut = Some(self.state.edits.cut.map_or(size, |cut| cut.min(size)));
         }
-        self.changed(tree, change)
+        self.finish_edit(tree, change)
     }
 
     /// Fills a range with zeros, up to the end of the file. Whole pieces become holes.
     pub fn punch_hole(&mut self, tree: &Tree, range: Range<u64>) -> Result<()> {
-        self.check_not_unread(tree, &range)?;
-        let mut at = range.start;
+        self.refuse_if_unread_changes(tree, &range)?;
+        let mut position = range.start;
         let end = range.end.min(self.state.entry.size);
         let zeros = vec![0; PIECE_BYTES as usize];
-        while at < end {
-            let index = (at / PIECE_BYTES) as usize;
-            let len = (PIECE_BYTES - at % PIECE_BYTES).min(end - at);
-            // A piece that is made local again must find zeros in the spool.
-            if self.pieces[index] == LOCAL
-                || self.overwrites.has(index)
-                || (len < PIECE_BYTES && self.pieces[index] != HOLE)
-            {
-                self.put(tree, at, &zeros[..len as usize])?;
+        while position < end {
+            let index = (position / PIECE_BYTES) as usize;
+            let len = (PIECE_BYTES - position % PIECE_BYTES).min(end - position);
+            // Bytes in the spool are zeroed even if their piece becomes a hole. A later write makes the piece local
+            // again without clearing it, and the old bytes would reappear.
+            let has_bytes_in_spool = self.pieces[index] == LOCAL || self.overwrites.has(index);
+            let is_partly_zeroed = len < PIECE_BYTES && self.pieces[index] != HOLE;
+            if has_bytes_in_spool || is_partly_zeroed {
+                self.copy_and_write(tree, position, &zeros[..len as usize])?;
             }
             if len == PIECE_BYTES {
                 self.sent.forget(index);
                 self.set_piece(index, HOLE)?;
             }
-            at += len;
+            position += len;
         }
         self.mark_written(range.start.min(end)..end)?;
-        self.changed(tree, Change::Rewritten)
+        self.finish_edit(tree, Change::Rewritten)
     }
 
+    /// Sets the size, and drops the pieces beyond it or adds holes.
     fn resize(&mut self, size: u64) -> Result<()> {
         check_size(size)?;
-        let old = self.pieces.len();
-        let new = size.div_ceil(PIECE_BYTES) as usize;
+        let old_count = self.pieces.len();
+        let new_count = size.div_ceil(PIECE_BYTES) as usize;
         if size < self.state.entry.size {
-            self.spool()?.truncate(size)?;
-            self.sent.forget_from(new);
-            self.overwrites.remove_from(new);
+            self.ensure_spool()?.truncate(size)?;
+            self.sent.forget_from(new_count);
+            self.overwrites.remove_from(new_count);
         }
-        self.spool()?.write_pieces(old, &vec![HOLE; new.saturating_sub(old)])?;
-        self.pieces.resize(new, HOLE);
+        self.ensure_spool()?
+            .write_pieces(old_count, &vec![HOLE; new_count.saturating_sub(old_count)])?;
+        self.pieces.resize(new_count, HOLE);
         self.state.entry.size = size;
         Ok(())
     }
 
     /// Ends each edit: sets the kind of change and the times, and saves the state.
-    fn changed(&mut self, tree: &Tree, change: Change) -> Result<()> {
+    fn finish_edit(&mut self, tree: &Tree, change: Change) -> Result<()> {
         let now_ns = now_ns();
         let state = &mut self.state;
         if state.change == Change::None {
+            // This is the first edit. In a conflict, it matters whether another node's version came before or after it.
             let newest = tree.entry(self.instance.file).ok().flatten();
             state.edits.seen_version = newest.map_or(state.entry.version, |entry| entry.version);
             state.edits.first_ns = now_ns;

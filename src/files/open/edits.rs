@@ -2,11 +2,13 @@
 //!
 //! A *draft* is an open file with the writes that only this node has so far. Its content is a list of *pieces* of
 //! 64 KiB, and its written bytes are in its *spool*, a local file. If another node commits a version meanwhile, only
-//! the changed bytes are merged into that, so that neither writer undoes the other. The draft uses these helpers for
-//! it:
+//! the changed bytes are merged into that version, so that neither writer undoes the other.
+//!
+//! This file has three independent helpers of the draft:
 //!
 //! - [`joined`] and [`take_changes`] compute the ranges that local programs have written.
-//! - [`Overwrites`] lists the small writes into pieces that the draft has not copied into its spool.
+//! - [`Overwrites`] lists the small writes into large files. A write normally copies its whole piece from the cluster
+//!   into the spool first. An *overwrite* skips that, and its bytes are laid over the cluster's piece at each read.
 //! - [`UnreadChanges`] lists what a merge has brought in from other nodes, and local programs have not read yet.
 
 use std::collections::BTreeMap;
@@ -18,17 +20,18 @@ use crate::error::{FileError, Result};
 use crate::tables::{HOLE, PIECE_BYTES, PieceId};
 
 /// A page of a mapping with more changed places than this counts as changed from the first of them to the last.
-const RUNS_A_PAGE_MAX: usize = 32;
+const RUNS_PER_PAGE_MAX: usize = 32;
 const PAGE_BYTES: usize = 4096;
 
 /// Sorts ranges, and joins those that overlap or touch.
 pub fn joined(mut ranges: Vec<Range<u64>>) -> Vec<Range<u64>> {
     ranges.retain(|range| !range.is_empty());
     ranges.sort_unstable_by_key(|range| range.start);
-    ranges.dedup_by(|next, earlier| {
-        let touches = next.start <= earlier.end;
+    // `dedup_by` drops `next` if the closure returns true, so the closure first extends the range that stays.
+    ranges.dedup_by(|next, kept| {
+        let touches = next.start <= kept.end;
         if touches {
-            earlier.end = earlier.end.max(next.end);
+            kept.end = kept.end.max(next.end);
         }
         touches
     });
@@ -38,41 +41,47 @@ pub fn joined(mut ranges: Vec<Range<u64>>) -> Vec<Range<u64>> {
 /// Finds what a program has changed in the whole pages that the kernel has `written` back from a mapping. It copies
 /// those bytes into `current`, the draft's content of the same pages, and returns their ranges.
 ///
-/// `earlier` are older versions of these bytes that the kernel may still have had. A byte that equals one of them is
-/// only outdated, and no change.
+/// A merge may have changed the draft after the kernel read these pages. They then differ from `current` even where the
+/// program has stored nothing. So `earlier` has the same pages from before each such merge, and a byte that equals one
+/// of those does not count as changed.
 pub fn take_changes(current: &mut [u8], written: &[u8], earlier: &[Vec<u8>]) -> Vec<Range<usize>> {
-    let mut all = Vec::new();
+    let mut changes = Vec::new();
     for start in (0..current.len()).step_by(PAGE_BYTES) {
         let page = start..current.len().min(start + PAGE_BYTES);
         if current[page.clone()] == written[page.clone()] {
             continue;
         }
+        // The runs of consecutive changed bytes in this page.
         let mut runs: Vec<Range<usize>> = Vec::new();
-        for at in page {
-            let byte = written[at];
-            if byte == current[at]
-                || earlier.iter().any(|old| byte == old.get(at).copied().unwrap_or(0))
-            {
+        for offset in page {
+            let byte = written[offset];
+            // An earlier version may be shorter, and the kernel has zeros beyond its end.
+            let had_byte = |version: &Vec<u8>| byte == version.get(offset).copied().unwrap_or(0);
+            if byte == current[offset] || earlier.iter().any(had_byte) {
                 continue;
             }
-            current[at] = byte;
+            current[offset] = byte;
             match runs.last_mut() {
-                Some(run) if run.end == at => run.end += 1,
-                _ => runs.push(at..at + 1),
+                Some(run) if run.end == offset => run.end += 1,
+                _ => runs.push(offset..offset + 1),
             }
         }
         match runs.as_slice() {
-            [first, .., last] if runs.len() > RUNS_A_PAGE_MAX => all.push(first.start..last.end),
-            _ => all.extend(runs),
+            [first, .., last] if runs.len() > RUNS_PER_PAGE_MAX => {
+                changes.push(first.start..last.end);
+            }
+            _ => changes.extend(runs),
         }
     }
-    all
+    changes
 }
 
-/// A piece is copied into the spool instead when it would have more overwritten bytes or more writes than this, or when
-/// this many pieces have overwrites.
+// Beyond any of these three limits, a write copies its piece into the spool, and does not become an overwrite.
+/// How many bytes of one piece may be overwritten.
 const OVERWRITTEN_BYTES_MAX: u64 = PIECE_BYTES / 4;
-const OVERWRITES_A_PIECE_MAX: usize = 16;
+/// How many overwrites one piece may have.
+const OVERWRITES_PER_PIECE_MAX: usize = 16;
+/// How many pieces of a draft may have overwrites.
 const OVERWRITTEN_PIECES_MAX: usize = 256;
 
 /// The small writes into pieces that a draft has not copied: their ranges in the file, by the index of their piece.
@@ -92,14 +101,18 @@ pub fn by_piece(range: Range<u64>) -> impl Iterator<Item = (usize, Range<u64>)> 
 
 impl Overwrites {
     /// Derives the overwrites of a draft that the previous daemon has left, from its written ranges and its pieces.
-    pub fn among(written: Vec<Range<u64>>, pieces: &[PieceId]) -> Self {
-        let mut all = Self::default();
-        for (index, part) in written.into_iter().filter(|it| !it.is_empty()).flat_map(by_piece) {
-            if pieces.get(index).is_some_and(|id| *id > HOLE) {
-                all.add(index, part);
+    pub fn from_written_ranges(written: Vec<Range<u64>>, pieces: &[PieceId]) -> Self {
+        let mut overwrites = Self::default();
+        for (index, part) in
+            written.into_iter().filter(|range| !range.is_empty()).flat_map(by_piece)
+        {
+            // The id of a piece that was copied into the spool is below `HOLE`.
+            let is_in_cluster = pieces.get(index).is_some_and(|id| *id > HOLE);
+            if is_in_cluster {
+                overwrites.add(index, part);
             }
         }
-        all
+        overwrites
     }
 
     /// Whether the piece can take this further overwrite within the limits.
@@ -107,7 +120,7 @@ impl Overwrites {
         let earlier = self.0.get(&index).map_or(&[][..], Vec::as_slice);
         let bytes: u64 = earlier.iter().chain([part]).map(|range| range.end - range.start).sum();
         bytes <= OVERWRITTEN_BYTES_MAX
-            && earlier.len() < OVERWRITES_A_PIECE_MAX
+            && earlier.len() < OVERWRITES_PER_PIECE_MAX
             && self.0.len() < OVERWRITTEN_PIECES_MAX
     }
 
@@ -132,25 +145,27 @@ impl Overwrites {
         self.0.split_off(&first);
     }
 
-    /// Reads the overwritten bytes from the spool into `bytes`, which lie within one piece, at this offset of the file.
+    /// Lays the overwrites over `bytes`, which were read from one piece of the cluster, at this `offset` of the file.
     pub fn apply_to(&self, bytes: &mut [u8], offset: u64, spool: &Spool) -> io::Result<()> {
         let end = offset + bytes.len() as u64;
         for range in self.0.get(&((offset / PIECE_BYTES) as usize)).into_iter().flatten() {
-            let [from, to] = [range.start, range.end].map(|at| at.clamp(offset, end));
-            spool.read(from, &mut bytes[(from - offset) as usize..(to - offset) as usize])?;
+            let [part_start, part_end] =
+                [range.start, range.end].map(|bound| bound.clamp(offset, end));
+            let part = (part_start - offset) as usize..(part_end - offset) as usize;
+            spool.read(part_start, &mut bytes[part])?;
         }
         Ok(())
     }
 }
 
 /// Of a piece that keeps changing, only this many changes are kept: the first ones, and the last one.
-const CHANGES_A_PIECE_MAX: usize = 8;
+const CHANGES_PER_PIECE_MAX: usize = 8;
 
 /// The changes of other nodes that a merge has put into a draft, and that its programs have not read since. For the
 /// index of each such piece, it has the piece's ids before and after each change.
 ///
-/// The draft has the newest version after a merge, but its programs still compute from what they read before. So they
-/// must not overwrite these bytes.
+/// The draft has the newest version after a merge, but its programs still compute from what they read before. So the
+/// draft refuses a write that [`Self::touches`] these changes, until the pieces are read again.
 #[derive(Default)]
 pub struct UnreadChanges(BTreeMap<usize, Vec<(PieceId, PieceId)>>);
 
@@ -166,7 +181,7 @@ impl UnreadChanges {
             let [before, after] = [before, after].map(|ids| *ids.get(index).unwrap_or(&HOLE));
             if before != after {
                 let changes = self.0.entry(index).or_default();
-                changes.truncate(CHANGES_A_PIECE_MAX - 1);
+                changes.truncate(CHANGES_PER_PIECE_MAX - 1);
                 changes.push((before, after));
             }
         }
@@ -177,6 +192,7 @@ impl UnreadChanges {
         self.0.extract_if(indices(range), |_, _| true).for_each(drop);
     }
 
+    /// Returns the ids of all pieces that [`Self::touches`] may have to read.
     pub fn pieces(&self) -> impl Iterator<Item = PieceId> {
         self.0.values().flatten().flat_map(|(before, after)| [*before, *after])
     }
@@ -185,8 +201,9 @@ impl UnreadChanges {
         self.0.clear();
     }
 
-    /// Whether one of the changes lies in this range. `read` returns the bytes of a piece. A change whose pieces the
-    /// cluster has deleted is minutes old, and is ignored.
+    /// Whether another node has changed a byte in this range. It compares the bytes of each piece before and after the
+    /// change, which `read` returns. If the cluster has deleted one of the two, the change is minutes old, and is
+    /// ignored.
     pub fn touches(
         &self,
         range: &Range<u64>,
@@ -194,13 +211,16 @@ impl UnreadChanges {
     ) -> Result<bool> {
         for (index, changes) in self.0.range(indices(range)) {
             let start = *index as u64 * PIECE_BYTES;
-            let within = |at: u64| at.saturating_sub(start).min(PIECE_BYTES) as usize;
-            for (before, after) in changes {
-                let (before, after) = match read(*before).and_then(|it| Ok((it, read(*after)?))) {
+            let within = |offset: u64| offset.saturating_sub(start).min(PIECE_BYTES) as usize;
+            for (old_id, new_id) in changes {
+                let both = read(*old_id).and_then(|old| Ok((old, read(*new_id)?)));
+                let (old, new) = match both {
                     Err(FileError::PieceGone) => continue,
                     both => both?,
                 };
-                let differs = |at| before.get(at).unwrap_or(&0) != after.get(at).unwrap_or(&0);
+                // Zeros follow the stored bytes of a piece.
+                let differs =
+                    |offset| old.get(offset).unwrap_or(&0) != new.get(offset).unwrap_or(&0);
                 if (within(range.start)..within(range.end)).any(differs) {
                     return Ok(true);
                 }

@@ -36,6 +36,7 @@ pub type WriterGuard<'a> = tokio::sync::MutexGuard<'a, ()>;
 
 /// One version of a file that is open on this node, shared by all its handles.
 pub struct OpenFile {
+    /// The file's id, with a number that tells its open versions apart. The kernel has a separate inode for each.
     pub instance: FileInstance,
     /// The writer's lock. It is held while the content is changed or published, which may take long, and is taken
     /// before `draft`.
@@ -45,27 +46,34 @@ pub struct OpenFile {
     pub(super) appends: Mutex<AppendHabit>,
 }
 
-/// Tracks whether a program syncs after each append.
+/// Tracks whether a program calls `fsync` after each append. If so, the append itself already waits for the commit.
 #[derive(Default)]
 pub(super) struct AppendHabit {
     /// The number of appends since the last `fsync`.
     pub since_sync: u64,
-    /// Its last `fsync` followed exactly one append.
+    /// Whether exactly one append came between the last two calls of `fsync`.
     pub syncs_each: bool,
 }
 
-/// Tracks whether the kernel may have cached other bytes than the draft has.
+/// Tracks whether the kernel's page cache may have other bytes than the draft.
+///
+/// The two agree as long as all changes come from the kernel's own writes. But the daemon also changes the draft
+/// itself, for example when it merges it with another node's version, and then has to invalidate the cache
+/// ([`crate::kernel`]).
 #[derive(Default)]
 pub(super) struct KernelView {
-    /// How often the draft has changed other than by a write of the kernel.
+    /// How often the daemon itself has changed the draft.
     pub changes: u64,
     /// How many of these changes the kernel's cache was invalidated for.
     pub invalidated: u64,
     /// An invalidation is scheduled, and has not begun yet.
     pub is_scheduled: bool,
-    /// The drafts from before those changes, if the file may be mapped.
+    /// The drafts from before the changes that are not invalidated yet. A mapping may still have their bytes, which
+    /// must not be taken for a program's changes when the kernel writes them back. It is empty unless the file may be
+    /// mapped.
     pub earlier: Vec<Draft>,
-    /// The kernel has dropped what it had cached before the file was opened, or that was of the same version.
+    /// Whether no pages of another version remain from an earlier use of the same inode. Either the kernel has dropped
+    /// them while opening the file, or the inode was last used for this same version.
     pub matches_draft: bool,
     /// A write has failed, so a mapping may have bytes that the draft lacks.
     pub has_failed_write: bool,
@@ -103,11 +111,12 @@ impl OpenFile {
         open
     }
 
-    /// Visits each piece that a read, a write or a merge may still need.
+    /// Visits the id of each piece (64 KiB of content) that a read, a write or a merge may still need, so that the
+    /// cluster does not delete it.
     pub(super) fn for_each_piece(&self, mut visit: impl FnMut(PieceId)) {
         let draft = self.draft.lock();
-        draft.named_pieces().for_each(&mut visit);
-        self.cache.lock().earlier.iter().flat_map(Draft::named_pieces).for_each(visit);
+        draft.referenced_pieces().for_each(&mut visit);
+        self.cache.lock().earlier.iter().flat_map(Draft::referenced_pieces).for_each(visit);
     }
 }
 

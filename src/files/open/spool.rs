@@ -6,14 +6,17 @@
 //!
 //! | Offset | Content |
 //! |---|---|
-//! | 0 | The length of the encoded state (4 bytes, big-endian), and that state |
-//! | 512 KiB | The written ranges, 16 bytes each |
-//! | 1 MiB | The id of each piece, 8 bytes each |
-//! | After the ids of the largest possible file | The bytes that only this node has, at their offsets in the file |
+//! | 0 | The length of the *state* (4 bytes, big-endian), and the state: the draft's encoded metadata |
+//! | 512 KiB | The byte ranges that programs have written, each as its start and end (16 bytes) |
+//! | 1 MiB | The id of each piece (8 bytes), which says whether the cluster or this spool has its bytes |
+//! | After the ids of the largest possible file | The content that only this node has, at its offsets in the file |
 //!
-//! Its name is `draft2-FILE-INSTANCE-SERIAL`, where the instance tells the open versions of one file apart. After a
-//! commit, the next draft gets a spool with a higher serial number, whose state is written last. Or it reuses the
-//! spool, whose name then ends with `-VERSION`, the version of the file that this draft began with.
+//! Its name is `draft2-FILE-INSTANCE-SERIAL`. `FILE` is the file's id, and `INSTANCE` tells its open versions apart.
+//!
+//! After each commit, the open file gets a new draft with the next `SERIAL`. That draft normally creates a new spool,
+//! and writes the state last, so a spool without a state is incomplete. The draft of a large file reuses the old spool
+//! instead, and adds `-VERSION` to the name, the version of the file that it begins with. After a power loss, a state
+//! with another version than the name is thereby known to be left over from an earlier draft.
 
 use std::fs::{self, File};
 use std::io;
@@ -36,7 +39,7 @@ const PIECES_OFFSET: u64 = 1 << 20;
 pub const RANGES_MAX: usize = (PIECES_OFFSET - RANGES_OFFSET) as usize / 16;
 
 /// How many ids of pieces fit into one page (4 KiB) of the spool.
-pub const PIECES_A_PAGE: usize = 512;
+pub const IDS_PER_PAGE: usize = 512;
 
 fn name_of(FileInstance { file, number }: FileInstance, serial: u64) -> String {
     format!("{PREFIX}{file}-{number}-{serial}")
@@ -48,7 +51,7 @@ pub struct Spool {
     path: PathBuf,
     /// The size of the largest file for whose piece ids it has room. That is less in spools of old releases.
     file_bytes_max: u64,
-    /// This daemon has synced it, or an earlier one may have.
+    /// Whether the file may survive a power loss: this daemon has synced it, or has found it at its start.
     is_durable: bool,
 }
 
@@ -62,39 +65,38 @@ impl Spool {
 
     /// Opens the spools in a directory. Each comes with its instance and its serial number.
     pub fn open_all(directory: &Path) -> io::Result<Vec<(FileInstance, u64, Self)>> {
-        let parse = |name: &str| {
-            let mut kinds = [(PREFIX, FILE_BYTES_MAX), SMALL_SPOOL].into_iter();
-            let (_, file_bytes_max) = kinds.find(|(prefix, _)| name.starts_with(prefix))?;
-            let mut parts = name.split('-').skip(1);
+        let parse_name = |name: &str| {
+            // A spool of an old release has another prefix, and room for fewer ids.
+            let mut formats = [(PREFIX, FILE_BYTES_MAX), SMALL_SPOOL].into_iter();
+            let (_, file_bytes_max) = formats.find(|(prefix, _)| name.starts_with(prefix))?;
+            let mut numbers = name.split('-').skip(1);
             let instance = FileInstance {
-                file: parts.next()?.parse().ok()?,
-                number: parts.next()?.parse().ok()?,
+                file: numbers.next()?.parse().ok()?,
+                number: numbers.next()?.parse().ok()?,
             };
-            Some((instance, parts.next()?.parse().ok()?, file_bytes_max))
+            let serial = numbers.next()?.parse().ok()?;
+            Some((instance, serial, file_bytes_max))
         };
-        let mut found = Vec::new();
+        let mut spools = Vec::new();
         for entry in fs::read_dir(directory)? {
             let path = entry?.path();
-            let name = path.file_name().and_then(|name| parse(name.to_str()?));
-            if let Some((instance, serial, file_bytes_max)) = name {
+            let parsed = path.file_name().and_then(|name| parse_name(name.to_str()?));
+            if let Some((instance, serial, file_bytes_max)) = parsed {
                 let file = File::options().read(true).write(true).open(&path)?;
-                found.push((
-                    instance,
-                    serial,
-                    Self { file, path, file_bytes_max, is_durable: true },
-                ));
+                let spool = Self { file, path, file_bytes_max, is_durable: true };
+                spools.push((instance, serial, spool));
             }
         }
-        Ok(found)
+        Ok(spools)
     }
 
-    /// Returns the version at the end of the name, or `None` if the spool was not reused.
+    /// Returns the `VERSION` in the name `draft2-FILE-INSTANCE-SERIAL-VERSION`, or `None` if the name has none.
     pub fn version(&self) -> Option<i64> {
         self.path.file_name()?.to_str()?.split('-').nth(4)?.parse().ok()
     }
 
     /// Renames a reused spool for its new draft, which began with this `version`.
-    pub fn name_version(
+    pub fn add_version_to_name(
         &mut self,
         instance: FileInstance,
         serial: u64,
@@ -103,14 +105,24 @@ impl Spool {
         self.rename(&format!("{}-{version}", name_of(instance, serial)))
     }
 
-    /// Removes the version from the name. A killed daemon may have left that of the previous draft there.
-    pub fn forget_version(&mut self, instance: FileInstance, serial: u64) -> io::Result<()> {
-        self.version().map_or(Ok(()), |_| self.rename(&name_of(instance, serial)))
+    /// Removes the version from the name, if it has one. A daemon that was killed while it reused the spool may have
+    /// left the previous draft's version there, which would later make a valid state look left over.
+    pub fn remove_version_from_name(
+        &mut self,
+        instance: FileInstance,
+        serial: u64,
+    ) -> io::Result<()> {
+        if self.version().is_some() {
+            self.rename(&name_of(instance, serial))?;
+        }
+        Ok(())
     }
 
     fn rename(&mut self, name: &str) -> io::Result<()> {
         let path = self.path.with_file_name(name);
-        fs::rename(&self.path, &path).map(|()| self.path = path)
+        fs::rename(&self.path, &path)?;
+        self.path = path;
+        Ok(())
     }
 
     pub fn is_durable(&self) -> bool {
@@ -118,6 +130,7 @@ impl Spool {
     }
 
     pub fn write_state(&self, state: &[u8]) -> io::Result<()> {
+        // The state lists the open handles, so it grows with their number.
         if state.len() as u64 + 4 > RANGES_OFFSET {
             return Err(io::Error::other("the file is open too many times"));
         }
@@ -128,15 +141,18 @@ impl Spool {
     pub fn state(&self) -> io::Result<Vec<u8>> {
         let mut len = [0; 4];
         read_or_zeros(&self.file, &mut len, 0)?;
+        // The limit keeps a damaged length from causing a huge allocation.
         let mut state = vec![0; PIECES_OFFSET.min(u32::from_be_bytes(len).into()) as usize];
         read_or_zeros(&self.file, &mut state, 4).map(|()| state)
     }
 
+    /// Stores a written range at this index of the list.
     pub fn write_range(&self, index: usize, range: &Range<u64>) -> io::Result<()> {
         let bytes = to_bytes(&[range.start.cast_signed(), range.end.cast_signed()]);
         self.file.write_all_at(&bytes, RANGES_OFFSET + index as u64 * 16)
     }
 
+    /// Reads the first `count` written ranges. The count is a part of the state.
     pub fn ranges(&self, count: usize) -> io::Result<Vec<Range<u64>>> {
         let mut bytes = vec![0; count.min(RANGES_MAX) * 16];
         read_or_zeros(&self.file, &mut bytes, RANGES_OFFSET)?;
@@ -144,6 +160,7 @@ impl Spool {
         Ok(from_bytes(&bytes).as_chunks().0.iter().map(range).collect())
     }
 
+    /// Stores the ids of the pieces from the index `first` on.
     pub fn write_pieces(&self, first: usize, pieces: &[PieceId]) -> io::Result<()> {
         if (first + pieces.len()) as u64 > self.file_bytes_max / PIECE_BYTES {
             return Err(io::Error::from_raw_os_error(libc::EFBIG));
@@ -151,13 +168,14 @@ impl Spool {
         self.file.write_all_at(&to_bytes(pieces), PIECES_OFFSET + first as u64 * 8)
     }
 
-    /// Writes only those pages of ids in which `pieces` differ from `earlier`, the ids that the spool has. Beyond the
-    /// end of `earlier`, the spool reads as holes.
-    pub fn change_pieces(&self, earlier: &[PieceId], pieces: &[PieceId]) -> io::Result<()> {
-        let mut earlier = earlier.chunks(PIECES_A_PAGE);
-        for (first, page) in (0..).step_by(PIECES_A_PAGE).zip(pieces.chunks(PIECES_A_PAGE)) {
-            if page != earlier.next().unwrap_or(&[HOLE; PIECES_A_PAGE][..page.len()]) {
-                self.write_pieces(first, page)?;
+    /// Replaces the ids `old`, which the spool has now, by `new`. It writes only the pages that differ. A page that was
+    /// never written reads as zeros, and zero is the id [`HOLE`].
+    pub fn change_pieces(&self, old: &[PieceId], new: &[PieceId]) -> io::Result<()> {
+        let mut old_pages = old.chunks(IDS_PER_PAGE);
+        for (first, new_page) in (0..).step_by(IDS_PER_PAGE).zip(new.chunks(IDS_PER_PAGE)) {
+            let old_page = old_pages.next().unwrap_or(&[HOLE; IDS_PER_PAGE][..new_page.len()]);
+            if new_page != old_page {
+                self.write_pieces(first, new_page)?;
             }
         }
         Ok(())
@@ -173,6 +191,7 @@ impl Spool {
         PIECES_OFFSET + self.file_bytes_max / PIECE_BYTES * 8
     }
 
+    /// Writes content. Here and in the next two methods, offsets and sizes are those of the program's file.
     pub fn write(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
         self.file.write_all_at(bytes, self.content_offset() + offset)
     }

@@ -2,8 +2,10 @@
 //!
 //! [`DraftState`] says which version was opened, which handles use it, and how they have changed it. The node needs
 //! that when it *publishes* the draft (commits it as the file's next version), to resolve conflicts with other nodes.
-//! It is saved with each change ([`super::stored`]), so that a restarted daemon can go on with the same handles. After
-//! a commit the draft is *rebased*, which replaces it by a new one that keeps the handles and the [`Users`].
+//! The version that loses a conflict is stored in the directory `lost+found`.
+//!
+//! The state is saved with each change ([`super::stored`]), so that a restarted daemon can go on with the same handles.
+//! After a commit, a new draft takes over the handles and the [`Users`], and begins with empty [`Edits`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -31,38 +33,41 @@ pub enum Change {
 #[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
 pub struct Opener {
     pub pid: u32,
-    /// It can change the file through a mapping.
+    /// The handle is open for reading and writing, as a shared, writable mapping requires.
     pub may_map: bool,
-    /// It has opened the file with `O_TRUNC`, and cannot have read a version since. This is not saved, so the next
-    /// daemon takes its writes for changes in place.
+    /// The handle was opened with `O_TRUNC`, and cannot have read any committed version since. So what it writes
+    /// depends on no earlier content. This is not saved, and is false after a restart of the daemon.
     #[serde(skip)]
     pub rewrites: bool,
 }
 
-/// Whether local programs that can map the file share it with programs on another node, which had it first. They must
-/// not use it as shared memory then ([`crate::shared_memory`]).
+/// Detects a file that programs on two nodes use as shared memory, which two machines cannot provide.
+///
+/// Such programs, like LMDB, each take a shared lock on the file and then map it. The node that had the lock first may
+/// go on. On the other node, this state advances, and [`crate::shared_memory`] refuses what would corrupt the data.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Sharing {
+    /// No local program has joined another node's lock.
     #[default]
     Nothing,
-    /// These lock owners have joined a shared lock that the other node holds.
+    /// These local lock owners can map the file, and have *joined*: they took a shared lock that another node had too.
     Lock(BTreeSet<Locker>),
-    /// One of them has also changed the file through a mapping.
+    /// One of them has also changed the file through a mapping. This state is final.
     Memory,
 }
 
 impl Sharing {
-    /// Notes the first lock of a lock owner, and whether it `has_joined` another node's. Returns whether `self`
-    /// changed.
+    /// Notes that a lock owner has got its first lock on the file. It is listed if it `has_joined` another node's lock,
+    /// and otherwise taken off the list. Returns whether `self` has changed.
     pub fn note_lock(&mut self, locker: Locker, has_joined: bool) -> bool {
         let mut lockers = match self {
             Self::Nothing => BTreeSet::new(),
             Self::Lock(lockers) => std::mem::take(lockers),
             Self::Memory => return false,
         };
-        let is_new = if has_joined { lockers.insert(locker) } else { lockers.remove(&locker) };
+        let has_changed = if has_joined { lockers.insert(locker) } else { lockers.remove(&locker) };
         *self = if lockers.is_empty() { Self::Nothing } else { Self::Lock(lockers) };
-        is_new
+        has_changed
     }
 }
 
@@ -79,11 +84,13 @@ pub enum Origin {
 /// All that is known of a draft, besides its content.
 #[derive(Debug, Clone, Default)]
 pub struct DraftState {
-    /// The file's entry. Its version is the one that was opened, and its size, time and stamp are the draft's own.
+    /// The file's name and attributes. `entry.version` is the version that was opened, while the size and the
+    /// modification time include the draft's writes. `entry.stamp` is a random number that identifies this draft.
     pub entry: Entry,
     /// The size of the version that was opened.
     pub base_size: u64,
     pub change: Change,
+    /// Whether the draft can be published as usual, is waiting for a retry, or must not be published.
     pub stage: Stage,
     pub origin: Origin,
     /// The open FUSE handles, each with whether it may write.
@@ -92,11 +99,11 @@ pub struct DraftState {
     pub last_append: u64,
     pub users: Users,
     pub edits: Edits,
-    /// The permissions that are published with the content. `entry` has them too.
+    /// The permissions to publish with the content, if a program has changed them. They then equal `entry.permissions`.
     pub new_permissions: Option<Permissions>,
 }
 
-/// What is known of the programs that use the draft. It stays when the draft is rebased.
+/// What is known of the programs that use the draft. The next draft takes it over after a commit.
 #[derive(Debug, Clone, Default)]
 pub struct Users {
     /// The process behind each handle.
@@ -127,7 +134,8 @@ pub struct Edits {
 }
 
 impl DraftState {
-    /// Whether the draft has changes that still have to reach the cluster.
+    /// Whether the draft has changes that still have to reach the cluster, as the file's next version or in
+    /// `lost+found`.
     pub fn is_unpublished(&self) -> bool {
         self.change != Change::None && self.stage.is_kept()
     }
@@ -146,18 +154,26 @@ impl DraftState {
     }
 
     /// Classifies the changes for the conflict policy in [`crate::choice`].
+    ///
+    /// The main question is whether the new content may be computed from an old version (`InPlace`), or depends on none
+    /// (`Rewritten`). Only content that depends on none may replace bytes that another node has changed meanwhile.
     pub fn write_pattern(&self) -> WritePattern {
-        let rewrites = |handle| self.users.openers.get(handle).is_some_and(|it| it.rewrites);
+        if self.users.sharing == Sharing::Memory {
+            return WritePattern::SharedMemory;
+        }
+        let rewrites =
+            |handle| self.users.openers.get(handle).is_some_and(|opener| opener.rewrites);
         let mut writers = self.handles.iter().filter(|(_, writes)| **writes);
-        let is_opened_anew = self.has_writer() && writers.all(|(handle, _)| rewrites(handle));
-        // A program that reads a file, empties it and writes it back changes it in place.
-        let may_have_read_old =
+        let all_writers_rewrite = self.has_writer() && writers.all(|(handle, _)| rewrites(handle));
+        // A program may read the file, truncate it to zero and write it back. That counts as a change in place if a
+        // writer can read (`may_be_mapped`), and the opened version was already outdated at the first change.
+        let may_have_read_outdated =
             self.may_be_mapped() && self.edits.seen_version > self.entry.version;
+        let was_cut_to_zero = self.edits.cut == Some(0);
         match self.change {
-            _ if self.users.sharing == Sharing::Memory => WritePattern::SharedMemory,
             Change::Emptied => WritePattern::Emptied,
             Change::Appended => WritePattern::Appended,
-            _ if is_opened_anew || (self.edits.cut == Some(0) && !may_have_read_old) => {
+            _ if all_writers_rewrite || (was_cut_to_zero && !may_have_read_outdated) => {
                 WritePattern::Rewritten
             }
             _ => WritePattern::InPlace,
@@ -173,7 +189,9 @@ impl DraftState {
     /// Changes the attributes in `entry`, and updates `new_permissions` if that is set.
     pub fn set_attributes(&mut self, new: NewAttributes) {
         new.apply_to(&mut self.entry);
-        self.new_permissions = self.new_permissions.and(Some(self.entry.permissions));
+        if self.new_permissions.is_some() {
+            self.new_permissions = Some(self.entry.permissions);
+        }
     }
 }
 

@@ -1,13 +1,17 @@
-//! Lets calls wait until a quorum has this node's records, and gives those records to the queue that sends them.
+//! Lets calls wait until a quorum has this node's records, and gives those records to the code that sends them.
 //!
-//! A *record* describes one change of the files in the directory of an application that this node runs. The node shows
-//! it at once, and it reaches the Raft log later, in a *batch*. If the node's right to run the application (its
-//! *epoch*) ends before that, the record is *lost*, and its content goes to `lost+found`. *Folding* moves records into
-//! the stored *tree*, the replicated SQLite database of all ordinary files.
+//! An *application* is a service that the cluster runs on one node at a time, for a period called an *epoch*. No other
+//! node can write its directory then. So its node describes each change of the files there as a small *record*, and
+//! shows it to local programs at once. A record then ends in one of two ways:
 //!
-//! Each application has one queue in the crate `commit`, for its records and its *pending commits* (the transactions of
-//! its databases that have returned before a quorum had them). That queue decides when they are sent, retries them, and
-//! syncs them to this node's disk while no quorum answers. It reaches the records through [`RecordStore`].
+//! - It is *committed*: it reaches the Raft log, in a *batch* of records or within a transaction of the *tree*, the
+//!   replicated SQLite database of all ordinary files. Storing records in the tree is called *folding* them.
+//! - It is *lost*, because its epoch has ended first. The next fold stores its content in `lost+found`.
+//!
+//! The sending is not done here. Each application has a *send queue* in the crate `commit`, reached through
+//! `cluster.pending()`. That queue keeps the records in order with the application's *pending commits*, the
+//! transactions of its databases that have returned before a quorum had them. It decides when to send, and retries.
+//! [`Committer`] asks it to send and waits for the result, and the queue calls back through [`RecordStore`].
 
 use std::io;
 use std::sync::Arc;
@@ -24,12 +28,13 @@ use crate::tree::{Tree, VERDICT_TIMEOUT};
 use litefs_py_commit::{AnnouncedBatch, RecordStore};
 use litefs_py_logic::pending::UncommittedRecords;
 
-/// The link between the records of this node and the queues of their applications.
+/// The link between the records of this node and the send queues of their applications.
 pub struct Committer {
     tree: Arc<Tree>,
+    /// The queue for transactions of the tree, which is used here only to fold.
     queue: Arc<CommitQueue>,
-    /// The generation (a counter of new records) at the last sync for a queue. Unchanged records are not synced again,
-    /// so that a long outage does not wear the disk.
+    /// The generation (a counter of new records) at the last [`RecordStore::sync_to_disk`]. Unchanged records are not
+    /// synced again, so that a long outage does not wear the disk.
     synced_generation: Mutex<Option<u64>>,
 }
 
@@ -39,7 +44,7 @@ fn lost_error() -> FileError {
 }
 
 impl Committer {
-    /// Also registers the committer with the applications' queues, which keep a weak reference.
+    /// Also registers the committer with the send queues, which keep a weak reference.
     pub fn new(tree: &Arc<Tree>, queue: &Arc<CommitQueue>) -> Arc<Self> {
         let committer = Arc::new(Self {
             tree: Arc::clone(tree),
@@ -50,30 +55,38 @@ impl Committer {
         committer
     }
 
-    /// Sends the records that the previous daemon has left.
+    /// Asks the send queues to send all uncommitted records. At the start, those are the ones of the previous daemon.
+    // RENAME send_inherited -> send_all_soon
     pub fn send_inherited(&self) {
         for records in self.uncommitted() {
             self.commit_soon(&records.writer);
         }
     }
 
-    /// Sends the *stranded* records once their epoch has ended. These followed a pending commit that a reboot has
-    /// destroyed, and must not take effect. The log then refuses them, and they are lost. Call it periodically.
+    /// Disposes of *stranded* records. Call it periodically.
+    ///
+    /// A record is stranded if it followed a pending commit that a reboot has destroyed. It must not take effect
+    /// without that commit, so it is held back until its epoch has ended. It is then passed to the send queue like any
+    /// other record, and ends as lost.
     pub fn send_stranded(&self) {
         let pending = self.tree.databases.cluster().pending();
-        if self.tree.own_records.release_stranded(|epoch| pending.has_ended(epoch)) {
+        let has_released_any =
+            self.tree.own_records.release_stranded(|epoch| pending.has_ended(epoch));
+        if has_released_any {
             self.send_inherited();
         }
     }
 
     /// Syncs the records to this node's disk, so that they survive a power loss while they cannot be committed.
+    // RENAME keep -> sync_journal
     pub fn keep(&self) -> io::Result<()> {
         self.tree.own_records.sync().inspect_err(|error| {
             tracing::warn!(%error, "changes of files that only this node has cannot be synced to its disk");
         })
     }
 
-    /// Makes sure that the records of this writer are sent in time, although no call waits for them.
+    /// Makes sure that the records of this writer (a directory in one epoch) are sent in time, although no call waits
+    /// for them.
     pub fn commit_soon(&self, writer: &SoleWriter) {
         self.tree.databases.cluster().pending().send_records_soon(writer.epoch);
     }
@@ -85,7 +98,7 @@ impl Committer {
     }
 
     pub fn uncommitted_of(&self, writer: &SoleWriter) -> Option<Uncommitted> {
-        self.uncommitted().into_iter().find(|it| it.writer == *writer)
+        self.uncommitted().into_iter().find(|uncommitted| uncommitted.writer == *writer)
     }
 
     /// Returns the age of the oldest uncommitted record whose call may have returned, or `None` if there is none.
@@ -96,38 +109,46 @@ impl Committer {
     /// Waits until a quorum has the records of this writer up to this number. It fails with EIO if they are lost. After
     /// any other error, they may still be committed.
     pub async fn commit_up_to(&self, writer: &SoleWriter, number: i64) -> Result<()> {
-        if let Some(own) = self.uncommitted_of(writer)
-            && own.records.first().is_some_and(|first| first.number <= number)
+        if let Some(uncommitted) = self.uncommitted_of(writer)
+            && uncommitted.records.first().is_some_and(|first| first.number <= number)
         {
-            self.commit(&[UncommittedRecords { last_number: number, ..own.summary() }]).await?;
+            self.send_and_wait(&[UncommittedRecords {
+                last_number: number,
+                ..uncommitted.summary()
+            }])
+            .await?;
         }
         if self.tree.own_records.has_lost(writer, number) { Err(lost_error()) } else { Ok(()) }
     }
 
-    /// Returns when each of these records is committed or lost.
-    async fn commit(&self, records: &[UncommittedRecords]) -> Result<()> {
-        if self.tree.databases.cluster().commit_records(records).await? {
+    /// Sends these records now, and returns when each is committed or lost.
+    async fn send_and_wait(&self, records: &[UncommittedRecords]) -> Result<()> {
+        let are_decided = self.tree.databases.cluster().commit_records(records).await?;
+        if are_decided {
             return Ok(());
         }
-        // The application's queue has failed to fold them. Another attempt gets the cause for the caller, such as a
-        // full disk.
+        // The send queue has tried to fold them, and reports only that this has failed. Folding here either succeeds,
+        // or gives the caller the cause, such as a full disk.
         self.queue.fold().await
     }
 
     /// Returns when all records so far are committed or lost.
     pub async fn commit_all(&self) -> Result<()> {
         let all: Vec<_> = self.uncommitted().iter().map(Uncommitted::summary).collect();
-        self.commit(&all).await
+        self.send_and_wait(&all).await
     }
 
-    /// Waits until a quorum has all records and pending commits that came before a sync of this path, so that what is
-    /// synced does not outlive another process's earlier change. It fails if some were lost, and the application has
-    /// moved to another node.
+    /// Prepares an `fsync` of this path: waits until a quorum has the earlier records and pending commits of the
+    /// application that owns it. Otherwise the synced data could survive a crash that an earlier change does not.
+    ///
+    /// It fails if some of those were lost, and this node may no longer write at the path.
     pub async fn commit_before(&self, path: &[u8]) -> Result<()> {
         let cluster = self.tree.databases.cluster();
-        self.commit(&cluster.pending().records_before(path)).await?;
-        let is_committed = cluster.commit_pending(path, VERDICT_TIMEOUT).await?;
-        let has_loss = !is_committed || self.tree.own_records.has_loss_at(path);
+        self.send_and_wait(&cluster.pending().records_before(path)).await?;
+        let are_commits_accepted = cluster.commit_pending(path, VERDICT_TIMEOUT).await?;
+        let has_loss = !are_commits_accepted || self.tree.own_records.has_loss_at(path);
+        // The daemon remembers a loss until it ends. But if the application runs here again, its new processes must
+        // still be able to sync.
         if has_loss && self.tree.check_grant(path).is_err() {
             return Err(lost_error());
         }
@@ -138,13 +159,18 @@ impl Committer {
 impl RecordStore for Committer {
     fn uncommitted(&self) -> Vec<(String, UncommittedRecords)> {
         let all = Committer::uncommitted(self);
-        all.iter().map(|own| (own.writer.directory.clone(), own.summary())).collect()
+        all.iter().map(|records| (records.writer.directory.clone(), records.summary())).collect()
     }
 
+    /// Makes a batch of the epoch's uncommitted records. It also begins to *announce* the batch: it tells the other
+    /// nodes which names and entries will change, so that their readers wait for the batch.
     fn announce_batch(&self, epoch: u64) -> Option<AnnouncedBatch> {
-        let own = Committer::uncommitted(self).into_iter().find(|it| it.writer.epoch == epoch)?;
-        let batch = own.batch();
-        let announced = self.tree.databases.announced_changes().announce_batch(&batch, own.keys());
+        let records = Committer::uncommitted(self)
+            .into_iter()
+            .find(|records| records.writer.epoch == epoch)?;
+        let batch = records.batch();
+        let announced =
+            self.tree.databases.announced_changes().announce_batch(&batch, records.keys());
         Some(AnnouncedBatch { batch, announced: Box::pin(announced) })
     }
 
@@ -152,12 +178,16 @@ impl RecordStore for Committer {
         Box::pin(async move { self.queue.fold().await.is_ok() })
     }
 
+    /// The send queue calls this while no quorum answers.
     fn sync_to_disk(&self) {
         let mut synced = self.synced_generation.lock();
         let generation = Some(self.tree.own_records.generation());
         // A failure is logged, and the next call tries again.
-        if *synced != generation && Committer::keep(self).is_ok() {
-            *synced = generation;
+        if *synced != generation {
+            let has_synced = Committer::keep(self).is_ok();
+            if has_synced {
+                *synced = generation;
+            }
         }
     }
 }

@@ -1,13 +1,19 @@
 //! The end of a record's life: it is folded into the tree, or it is lost.
 //!
-//! A *record* describes one change of the files in an application's directory. Committed records arrive in *batches* of
-//! the Raft log, and the cluster's replicated state keeps them. Each node shows them in an *overlay* on top of the
-//! *tree*, the replicated SQLite database of all ordinary files. Any transaction of the tree *folds* them: it stores
-//! their effect, and *marks* that say up to which record the tree has them. [`FoldTimer`] makes such a transaction if
-//! no other one comes, and then lets the state drop the batches.
+//! A *record* describes one change of the files in the directory of an application, a service that the cluster runs on
+//! one node at a time. That node logs records because they are cheaper than transactions of the *tree*, the replicated
+//! SQLite database of all ordinary files. Normally a record goes through these steps:
 //!
-//! A record belongs to one *epoch*, the period in which its node has the right to run the application.
-//! [`set_aside_lost`] handles the records that missed the end of their epoch.
+//! 1. It is committed to the Raft log in a *batch*, which the Raft state machine (the cluster's state) keeps. Each node
+//!    lays the batches over its tree in memory.
+//! 2. The next transaction of the tree *folds* the records, which means that it stores their effect. It also stores
+//!    *marks*: for each node and directory, the number of the last record that the tree has.
+//! 3. A further entry of the log tells the state machine to drop the batch.
+//!
+//! [`FoldTimer`] brings about steps 2 and 3.
+//!
+//! A record belongs to one *epoch*, the period in which its node has the right to run the application. If that ends
+//! before step 1, the record is *lost*, and [`set_aside_lost`] saves its content.
 //!
 //! # Rules
 //!
@@ -32,7 +38,8 @@ use crate::tree::{Tree, VERDICT_TIMEOUT};
 
 pub const FOLD_PERIOD: Duration = Duration::from_millis(500);
 
-/// The node that has made a batch folds it, because it has the overlay already. The leader steps in after this time.
+/// A batch is normally folded by the node that has made it, which has its changes in memory already. The leader steps
+/// in after this time.
 const LEADER_DELAY: Duration = Duration::from_secs(1);
 
 /// The oldest batch in the cluster's state.
@@ -52,9 +59,9 @@ impl FoldTimer {
     /// Runs one round. Call it every [`FOLD_PERIOD`]. Blocks the calling thread.
     pub fn fold_if_due(&mut self, tree: &Tree, queue: &CommitQueue) -> Result<()> {
         let cluster = tree.databases.cluster();
-        let shown = tree.position();
-        let batches = cluster.unfolded_batches(shown.txid);
+        let batches = cluster.unfolded_batches(tree.position().txid);
         let (Some(first), Some(last)) = (batches.first(), batches.last()) else { return Ok(()) };
+        // The timer starts again whenever another batch becomes the oldest.
         let since = match self.0 {
             Some(oldest) if oldest.index == first.index => oldest.since,
             _ => Instant::now(),
@@ -69,31 +76,44 @@ impl FoldTimer {
             return Ok(());
         }
         block_on(queue.fold())?;
-        // Only the stored tree can say what the state may drop. Otherwise a record could be in neither.
-        let unfolded = tree.stored_marks()?.first_unfolded(batches.iter());
-        let index = unfolded.map_or(last.index, |index| index - 1);
-        Ok(block_on(tree.databases.own_proposals().commit_folded(index, VERDICT_TIMEOUT))?)
+        // Let the state drop the batches that the stored tree really has, according to its marks. Dropping any other
+        // batch would lose its records.
+        let last_folded_index = match tree.stored_marks()?.first_unfolded(batches.iter()) {
+            Some(first_unfolded_index) => first_unfolded_index - 1,
+            None => last.index,
+        };
+        let proposals = tree.databases.own_proposals();
+        Ok(block_on(proposals.commit_folded(last_folded_index, VERDICT_TIMEOUT))?)
     }
 }
 
-/// Stores in `lost+found` the last version of each file that the `lost` records have written, and marks them as done.
-/// Returns the ids of the entries that they would have made. `owner` owns `lost+found`.
+/// Stores in `lost+found` the last version of each file that the `lost` records have written. Returns the ids of the
+/// entries that they would have made. `owner` owns the directories in `lost+found`.
 ///
-/// Only content whose call has returned early (write-behind) is stored. Any other content is still in its open file.
+/// This concerns only records with [`Durability::Behind`], whose `close` has returned without waiting for a quorum. For
+/// any other record, the open file still has the content, and saves it by itself.
 pub fn set_aside_lost(
     tables: &Tables<'_>,
     lost: &Uncommitted,
     owner: Permissions,
 ) -> Result<BTreeSet<FileId>> {
     let mut made = BTreeSet::new();
+    // The last change of each file so far, and the ids of all its pieces (64 KiB each) after that change.
     let mut versions = BTreeMap::<FileId, (NewContent, Vec<PieceId>)>::new();
-    for own in &lost.records {
-        for action in Record::decode_all(&own.bytes)?.into_iter().flat_map(|record| record.actions)
-        {
+    for record in &lost.records {
+        let actions =
+            Record::decode_all(&record.bytes)?.into_iter().flat_map(|decoded| decoded.actions);
+        for action in actions {
             match action {
-                Action::Make { id, .. } => _ = made.insert(id),
-                Action::Remove { last_of: Some(id), .. } => _ = versions.remove(&id),
-                Action::Content(content) if own.promise == Durability::Behind => {
+                Action::Make { id, .. } => {
+                    made.insert(id);
+                }
+                // The program has removed the file's last name, so its content need not be saved.
+                Action::Remove { last_of: Some(id), .. } => {
+                    versions.remove(&id);
+                }
+                // A record has only the changed pieces, so each is applied on top of the file's previous version.
+                Action::Content(content) if record.promise == Durability::Behind => {
                     let id = content.entry.id;
                     let previous = match versions.remove(&id) {
                         Some((_, pieces)) => pieces,
@@ -113,6 +133,7 @@ pub fn set_aside_lost(
             "an application has moved before a file was replicated; the file is set aside"
         );
     }
+    // With the mark at the last of them, the records count as done. They are never replayed, and their node drops them.
     tables.marks().raise(tables.node(), &lost.writer.directory, lost.last_number())?;
     Ok(made)
 }

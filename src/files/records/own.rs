@@ -1,24 +1,29 @@
 //! Keeps the records that this node has made, in memory and in a journal, until the stored tree has them.
 //!
-//! A *record* describes one change of the files in the directory of an application that this node runs. It belongs to a
-//! [`SoleWriter`]: that directory in one *epoch*, the period in which the node has the right to run the application.
-//! Records have rising numbers, reach the Raft log in *batches*, and are later *folded* into the *tree*, the replicated
-//! SQLite database of all ordinary files. Those that are uncommitted when their epoch ends are *lost*.
+//! An *application* is a service that the cluster runs on one node at a time, for a period called an *epoch*. That node
+//! describes each change of the files in the application's directory as a *record*, with a rising number. A
+//! [`SoleWriter`] names the directory and the epoch. [`OwnRecords`] follows each record through these steps:
 //!
-//! [`OwnRecords`] has the records and remembers losses, [`Uncommitted`] is a selection of them for a batch, and
-//! [`Journal`] is their file.
+//! 1. [`OwnRecords::add`] appends it to the [`Journal`], a local file.
+//! 2. [`OwnRecords::records_after`] selects it to be sent to the Raft log, in a *batch* ([`Uncommitted::batch`]).
+//! 3. A later transaction *folds* it into the *tree*, the replicated SQLite database of all ordinary files.
+//!    [`OwnRecords::drop_folded`] then forgets it.
+//!
+//! Two things can go wrong. A record that is uncommitted when its epoch ends is *lost*: it never takes effect, and
+//! [`OwnRecords::note_loss`] remembers that. And a reboot can *strand* records (see the last rule), which are then held
+//! back until their epoch ends, and so become lost too.
 //!
 //! # Rules
 //!
 //! - **The journal comes first.** A record is in its node's journal before its call is answered. Without it, a killed
 //!   daemon forgets a rename, while the application goes on.
-//! - **Batches leave no gap.** A batch has all records that its node does not know to be committed, and a reader skips
-//!   the numbers that it has passed. Without it, one batch dies with a leader, and the next one renames an empty file
-//!   over a good one.
-//! - **A reboot strands the records after a pending commit.** A *pending commit* is a database transaction that has
-//!   returned before a quorum had it. After a reboot, the records that followed one are neither shown nor sent. Their
-//!   content goes to `lost+found`. Without it, the journal of records survives a power cut that the WAL does not, and a
-//!   file outlives the row before it.
+//! - **Batches leave no gap.** A batch has all records that its node does not know to be committed, even if an earlier
+//!   batch had them. A node that applies it skips the records that it has already. Without it, one batch dies with a
+//!   leader, and the next one renames an empty file over a good one.
+//! - **A reboot strands the records after a pending commit.** A *pending commit* is a transaction of one of the
+//!   application's databases that has returned before a quorum had it. A reboot destroys it, while the journal may
+//!   survive. The records that followed it are then neither visible to programs nor sent, and their content goes to
+//!   `lost+found`. Without it, the change of a file takes effect although the transaction before it is gone.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fs::{self, File};
@@ -56,13 +61,14 @@ impl Uncommitted {
         self.records.iter().map(|record| record.bytes.len()).sum()
     }
 
-    /// Returns for how long the oldest record has waited. `None` means that all of them may wait for a later record.
+    /// Returns the age of the oldest record that has to be sent by itself, or `None` if there is none. A record with
+    /// [`Durability::Later`] does not count, because it can wait for the next one.
     pub fn age(&self) -> Option<Duration> {
         let oldest = self.records.iter().find(|record| record.promise != Durability::Later);
         oldest.map(|record| record.made_at.elapsed())
     }
 
-    /// Returns what the application's queue needs for deciding when the records are sent.
+    /// Returns the facts by which the crate `commit` decides when to send the records.
     pub fn summary(&self) -> UncommittedRecords {
         UncommittedRecords {
             epoch: self.writer.epoch,
@@ -77,7 +83,8 @@ impl Uncommitted {
         self.records.iter().any(|record| record.promise == Durability::Behind)
     }
 
-    /// Returns the keys of the names and entries that the records change, which are announced to the other nodes.
+    /// Returns the keys that stand for the changed names and entries. The other nodes are told these ahead of the
+    /// batch, so that their readers wait for it.
     pub fn keys(&self) -> Vec<u64> {
         let keys = self.records.iter().flat_map(|record| &record.keys);
         keys.copied().collect::<BTreeSet<_>>().into_iter().collect()
@@ -111,14 +118,14 @@ struct State {
     journal: Journal,
     /// The last loss in each directory.
     losses: BTreeMap<String, Loss>,
-    /// The number from which the records of a writer are neither shown nor sent.
+    /// The number of the first stranded record of each writer. All later ones are stranded too.
     stranded: BTreeMap<SoleWriter, i64>,
 }
 
 /// The records of this node that the stored tree does not have yet.
 ///
-/// A record stays here after its batch is committed, because this node may not show that batch yet. The lock is never
-/// held while the tree is read, so a COMMIT can ask at any time.
+/// A record stays here after its batch is committed, because this node may not have applied that batch yet. The mutex
+/// is never held while the tree is read, so a database's COMMIT can ask for the records without a long wait.
 pub struct OwnRecords {
     state: Mutex<State>,
     generation: AtomicU64,
@@ -137,13 +144,17 @@ impl OwnRecords {
         Ok(Self { state: Mutex::new(state), generation: AtomicU64::new(0) })
     }
 
-    /// Strands the records that follow a pending commit, in each epoch whose pending commits a reboot has destroyed.
+    /// Strands the records that follow a pending commit. `has_lost_commits` says whether a reboot has destroyed the
+    /// pending commits of an epoch.
     pub fn strand(&self, has_lost_commits: impl Fn(u64) -> bool) {
         let State { by_writer, stranded, .. } = &mut *self.state.lock();
-        for (writer, records) in by_writer.iter().filter(|(it, _)| has_lost_commits(it.epoch)) {
+        for (writer, records) in
+            by_writer.iter().filter(|(writer, _)| has_lost_commits(writer.epoch))
+        {
             cov_mark::hit!(records_follow_a_lost_commit);
-            let first = records.iter().find(|record| record.follows_commit);
-            stranded.extend(first.map(|first| (writer.clone(), first.number)));
+            if let Some(first) = records.iter().find(|record| record.follows_commit) {
+                stranded.insert(writer.clone(), first.number);
+            }
         }
     }
 
@@ -175,14 +186,18 @@ impl OwnRecords {
 
     /// Returns the records after the number that `last_number` gives for their directory, without stranded ones.
     /// Earlier epochs of a directory come first.
+    // RENAME after -> records_after
     pub fn after(&self, last_number: impl Fn(&str) -> i64) -> Vec<Uncommitted> {
         let state = self.state.lock();
         let of_writer = |(writer, records): (&SoleWriter, &VecDeque<Arc<OwnRecord>>)| {
             let last = last_number(&writer.directory);
             let first = records.partition_point(|record| record.number <= last);
-            let end = state.stranded.get(writer).copied().unwrap_or(i64::MAX);
-            let records: Vec<_> =
-                records.range(first..).take_while(|record| record.number < end).cloned().collect();
+            let first_stranded = state.stranded.get(writer).copied().unwrap_or(i64::MAX);
+            let records: Vec<_> = records
+                .range(first..)
+                .take_while(|record| record.number < first_stranded)
+                .cloned()
+                .collect();
             (!records.is_empty()).then(|| Uncommitted { writer: writer.clone(), records })
         };
         state.by_writer.iter().filter_map(of_writer).collect()
@@ -196,6 +211,7 @@ impl OwnRecords {
             records.drain(..records.partition_point(|record| record.number <= mark));
             !records.is_empty()
         });
+        // If shortening the journal fails, the next daemon loads these records again, and drops them then.
         let shortened = if journal.bytes() > 0 && by_writer.is_empty() {
             journal.clear()
         } else if journal.bytes() > JOURNAL_BYTES_MAX {
@@ -211,7 +227,8 @@ impl OwnRecords {
     /// Makes the records survive a power loss. They need that when they cannot be committed, because their programs may
     /// have ignored the error.
     pub fn sync(&self) -> io::Result<()> {
-        let sync = self.state.lock().journal.sync_later()?;
+        // The mutex is released before the slow part.
+        let sync = self.state.lock().journal.prepare_sync()?;
         sync()
     }
 
@@ -221,8 +238,11 @@ impl OwnRecords {
         let SoleWriter { directory, epoch } = lost.writer.clone();
         let mut loss = Loss { epoch, first_number, files };
         let mut state = self.state.lock();
-        // A call that was under way can add a record after the first ones were set aside.
-        if let Some(mut earlier) = state.losses.remove(&directory).filter(|it| it.epoch == epoch) {
+        // This replaces the directory's previous loss. But one epoch can lose records twice, because a call that was
+        // under way can add one after the first loss. The two losses are then combined.
+        if let Some(mut earlier) =
+            state.losses.remove(&directory).filter(|earlier| earlier.epoch == epoch)
+        {
             loss.first_number = earlier.first_number.min(first_number);
             loss.files.append(&mut earlier.files);
         }
@@ -233,7 +253,8 @@ impl OwnRecords {
         !self.state.lock().losses.is_empty()
     }
 
-    /// Whether this record may have been lost.
+    /// Whether this record may have been lost. Only the last loss of a directory is known. If that is of a later epoch,
+    /// the record's fate is unknown, and it counts as lost.
     pub fn has_lost(&self, writer: &SoleWriter, number: i64) -> bool {
         let state = self.state.lock();
         state.losses.get(&writer.directory).is_some_and(|loss| {
@@ -241,11 +262,12 @@ impl OwnRecords {
         })
     }
 
+    /// Whether a lost record would have made this entry.
     pub fn has_lost_file(&self, file: FileId) -> bool {
         self.state.lock().losses.values().any(|loss| loss.files.contains(&file))
     }
 
-    /// Whether records were lost in the directory of an application that has this path.
+    /// Whether this path lies in a directory in which records were lost.
     pub fn has_loss_at(&self, path: &[u8]) -> bool {
         self.state.lock().losses.keys().any(|directory| is_within(path, directory.as_bytes()))
     }
@@ -278,20 +300,17 @@ fn crc_of(previous: u32, body: &[u8]) -> u32 {
 
 /// Returns the record at the start of `bytes`, the length of its frame and its CRC. `None` means that no valid frame
 /// is there.
-fn take_frame(bytes: &[u8], previous_crc: u32) -> Option<(OwnRecord, usize, u32)> {
+fn decode_frame(bytes: &[u8], previous_crc: u32) -> Option<(OwnRecord, usize, u32)> {
     let (len, rest) = bytes.split_first_chunk()?;
-    let (crc, rest) = rest.split_first_chunk()?;
+    let (stored_crc, rest) = rest.split_first_chunk()?;
     let body = rest.get(..u32::from_le_bytes(*len) as usize)?;
-    let found = crc_of(previous_crc, body);
-    if found.to_le_bytes() != *crc {
+    let crc = crc_of(previous_crc, body);
+    if crc.to_le_bytes() != *stored_crc {
         return None;
     }
-    let (record, more) = postcard::take_from_bytes(body).ok()?;
-    Some((
-        OwnRecord { follows_commit: !more.is_empty(), ..record },
-        HEADER_BYTES + body.len(),
-        found,
-    ))
+    let (record, extra_byte) = postcard::take_from_bytes(body).ok()?;
+    let record = OwnRecord { follows_commit: !extra_byte.is_empty(), ..record };
+    Some((record, HEADER_BYTES + body.len(), crc))
 }
 
 impl Journal {
@@ -305,7 +324,7 @@ impl Journal {
         let mut journal = Self { file, path, bytes: 0, last_crc: 0 };
         let mut records = Vec::new();
         while let Some((record, len, crc)) =
-            take_frame(&content[journal.bytes as usize..], journal.last_crc)
+            decode_frame(&content[journal.bytes as usize..], journal.last_crc)
         {
             records.push(record);
             journal.bytes += len as u64;
@@ -319,9 +338,12 @@ impl Journal {
     }
 
     pub fn append(&mut self, record: &OwnRecord) -> io::Result<()> {
+        // The record is encoded behind room for the header, which is filled in below.
         let mut frame = postcard::serialize_with_flavor(record, vec![0; HEADER_BYTES])
             .map_err(io::Error::other)?;
-        frame.extend(record.follows_commit.then_some(1));
+        if record.follows_commit {
+            frame.push(1);
+        }
         let (header, body) = frame.split_at_mut(HEADER_BYTES);
         let crc = crc_of(self.last_crc, body);
         header[..4].copy_from_slice(&(body.len() as u32).to_le_bytes());
@@ -352,7 +374,7 @@ impl Journal {
     }
 
     /// Returns a function that makes the present content survive a power loss, and needs no lock.
-    pub fn sync_later(&self) -> io::Result<impl FnOnce() -> io::Result<()> + use<>> {
+    pub fn prepare_sync(&self) -> io::Result<impl FnOnce() -> io::Result<()> + use<>> {
         let file = self.file.try_clone()?;
         let path = self.path.clone();
         Ok(move || file.sync_data().and_then(|()| durable::sync_parent(&path)))

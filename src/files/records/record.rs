@@ -1,7 +1,10 @@
 //! The types of a *record*: the description of one call's change of the files in an application's directory.
 //!
-//! The node that runs an application is the sole writer of its directory, for a period called an *epoch*. It replicates
-//! each change as a [`Record`], which every node replays on its *tree*, the SQLite database of all ordinary files.
+//! An *application* is a service that the cluster runs on one node at a time, for a period called an *epoch*. That node
+//! is the sole writer of the application's directory. It replicates each change there as a [`Record`], which every node
+//! replays on its *tree*, the SQLite database of all ordinary files. A record that has not reached the Raft log when
+//! its epoch ends is *lost*, and never takes effect.
+//!
 //! [`OwnRecord`] wraps a record with what only its author needs: its [`SoleWriter`] and its [`Durability`].
 
 use std::io;
@@ -27,7 +30,8 @@ impl Record {
         postcard::to_vec(self).map(Bytes::from).map_err(io::Error::other)
     }
 
-    /// Decodes records that follow each other, as they do in a batch.
+    /// Decodes records that follow each other, as they do in an entry of the Raft log. Bytes that cannot be decoded are
+    /// taken to come from a later release.
     pub fn decode_all(mut bytes: &[u8]) -> Result<Vec<Self>> {
         let mut records = Vec::new();
         while !bytes.is_empty() {
@@ -45,8 +49,9 @@ impl Record {
 
     /// Applies the record of the node `author`, as of the record's time.
     ///
-    /// That node has checked it, and nobody else changes its directory. If it does not fit the tree all the same, it
-    /// fails on all nodes, and is skipped, so that it does not keep them from reading the tree.
+    /// The author has run the same actions successfully, and nobody else changes its directory, so they should succeed
+    /// here. If they are refused all the same, that happens on all nodes alike. The record is then skipped, so that it
+    /// does not keep them from reading the tree. A local failure, such as one of the disk, is returned.
     pub fn replay(&self, tables: &Tables<'_>, author: i64) -> Result<()> {
         let tables = tables.as_of(author, self.time_ns);
         let mut applied = Ok(());
@@ -78,11 +83,11 @@ pub struct SoleWriter {
 pub enum Durability {
     /// Before its call returns.
     Awaited,
-    /// Within 100 ms, while its call returns at once (write-behind). Nothing else has its content, which goes to
-    /// `lost+found` if the record is lost.
+    /// Within 100 ms, while its call returns at once (write-behind). The record is then the only copy of what was
+    /// written, so its content goes to `lost+found` if it is lost.
     Behind,
-    /// With the next record. This is for the name of a new file, whose content is committed soon in any case. A sync
-    /// commits the record at once, so a synced name is never lost.
+    /// Together with the next record. This is for the name of a new file, whose content follows soon in any case. An
+    /// `fsync` commits the record at once, so a synced name is never lost.
     Later,
 }
 
@@ -91,14 +96,16 @@ pub enum Durability {
 pub struct OwnRecord {
     pub writer: SoleWriter,
     pub number: i64,
+    /// When the record has to reach a quorum.
     pub promise: Durability,
     /// The encoded [`Record`].
     pub bytes: Bytes,
-    /// The keys of the names and entries that it changes. They are announced, so that other nodes do not show the old
-    /// state.
+    /// The keys that stand for the names and entries that it changes. The other nodes are told these ahead of the
+    /// record, so that their readers wait for it.
     #[serde(skip)]
     pub keys: Vec<u64>,
-    /// A database transaction that returned before this record was made had not reached a quorum at that time.
+    /// Whether the record follows a transaction of one of the application's databases that had returned, but had not
+    /// reached a quorum. If a reboot destroys that transaction, the record must not take effect either.
     #[serde(skip)]
     pub follows_commit: bool,
     #[serde(skip, default = "Instant::now")]

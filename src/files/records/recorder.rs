@@ -1,21 +1,28 @@
 //! Replicates a change of the files as a record where that is possible, and as a transaction of the tree elsewhere.
 //!
-//! The *tree* is the replicated SQLite database of all ordinary files. A *record* is a small description of a change,
-//! which needs no transaction of the tree. Only a [`SoleWriter`] can make one: the node that runs the application which
-//! owns the directory, during one period of that right (an *epoch*). With *write-behind*, a setting of the application,
-//! the call returns before a quorum has its record.
+//! The *tree* is the replicated SQLite database of all ordinary files, and a transaction of it is expensive. But an
+//! *application* is a service that the cluster runs on one node at a time, for a period called an *epoch*. That node is
+//! the [`SoleWriter`] of the application's directory. It can log a change there as a *record*, a small description that
+//! each node replays. [`Recorder::change`] goes through these steps:
 //!
-//! Ids, versions and the numbers of records all come from one counter in the tree. A record cannot raise that counter,
-//! so the [`Recorder`] takes them from [`Reservations`], ranges that an earlier transaction has allocated.
+//! 1. [`Recorder::writer_of`] finds out whether this node is the sole writer of all that the change concerns.
+//! 2. [`Recorder::reserve`] makes sure that numbers are available. Ids, versions and the numbers of records all come
+//!    from one counter in the tree. Only a transaction can raise that counter, so one reserves a range in advance.
+//! 3. [`Recorder::try_to_record`] runs the change locally and makes its record. Programs on this node see it at once.
+//! 4. The call waits until a quorum has the record. With *write-behind*, a setting of the application, it does not
+//!    wait.
+//!
+//! If no record can be made, the change becomes an ordinary transaction.
 //!
 //! # Rules
 //!
 //! - **Write-behind is bounded.** With write-behind, a record is sent after 20 ms. A call waits for its own record if
 //!   earlier ones have waited for 100 ms, or have 1 MiB. Space is checked before the answer. Without it, a partitioned
 //!   node acknowledges seconds of work.
-//! - **A record fits every possible tree.** No record is made while a change crosses the border of its directory, or
-//!   while the outcome of a transaction of its node is open. Without it, a `mkdir` times out and is committed after
-//!   all, and the record of the retry no longer fits the tree.
+//! - **A record fits every possible tree.** No record is made while a transaction that may change the same directory is
+//!   undecided. That is a rename or link into or out of the directory (a [`Crossing`]), or any transaction of this node
+//!   that has timed out. Without it, a `mkdir` times out and is committed after all, and the record of the retry makes
+//!   the same name a second time.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -44,7 +51,7 @@ pub struct ChangeScope<'a> {
     pub entries: &'a [FileId],
     /// It decides how much free disk space the change needs.
     pub kind: ChangeKind,
-    /// When a quorum must have the record. `Behind` counts only if the application has write-behind.
+    /// When a quorum must have the record. `Behind` becomes `Awaited` unless the application has write-behind.
     pub durability: Durability,
     /// The numbers that the change allocates must be higher than this, such as the version that it replaces.
     pub above: i64,
@@ -57,6 +64,13 @@ impl<'a> ChangeScope<'a> {
     }
 }
 
+/// The result of a change that has become a record.
+struct Recorded<T> {
+    value: T,
+    /// The record's number, if the call has to wait until a quorum has it.
+    awaited_number: Option<i64>,
+}
+
 /// Turns changes into records, one at a time, and reserves their numbers.
 pub struct Recorder {
     tree: Arc<Tree>,
@@ -67,11 +81,11 @@ pub struct Recorder {
     /// This mutex is held while a transaction reserves new numbers.
     reserving: tokio::sync::Mutex<()>,
     /// The directories of the applications that have write-behind.
-    behind: Mutex<BTreeSet<String>>,
+    write_behind_directories: Mutex<BTreeSet<String>>,
 }
 
-/// A guard that stops new records while a change crosses the border of an application's directory. The transaction of
-/// that change includes all records that were begun before.
+/// While this guard lives, no record is made. It is held during a change that crosses the border of an application's
+/// directory, which has to be a transaction. That transaction includes all records that were begun before the guard.
 struct Crossing<'a>(&'a Mutex<Reservations>);
 
 impl<'a> Crossing<'a> {
@@ -95,21 +109,21 @@ impl Recorder {
             committer: Arc::clone(committer),
             reservations: Mutex::default(),
             reserving: tokio::sync::Mutex::default(),
-            behind: Mutex::default(),
+            write_behind_directories: Mutex::default(),
         }
     }
 
     pub fn set_write_behind(&self, directory: &str, is_on: bool) {
-        let mut behind = self.behind.lock();
+        let mut directories = self.write_behind_directories.lock();
         if is_on {
-            behind.insert(directory.to_owned());
+            directories.insert(directory.to_owned());
         } else {
-            behind.remove(directory);
+            directories.remove(directory);
         }
     }
 
-    /// Returns this node's role as the sole writer of the directory in which an entry lies, or `None` if it is not
-    /// that.
+    /// Returns the directory and the epoch of the application that owns this entry. `None` means that no application
+    /// owns it, or that the application does not run on this node.
     pub fn writer_of(&self, entry: FileId) -> Option<SoleWriter> {
         let cluster = self.tree.databases.cluster();
         if cluster.applications().is_empty() {
@@ -117,11 +131,13 @@ impl Recorder {
         }
         let path = self.tree.path(entry).ok()?;
         let epoch = cluster.own_epoch(&path)?;
-        let directory = cluster.applications().owner_of(&path)?.1.options.directory.clone();
-        Some(SoleWriter { directory, epoch })
+        let applications = cluster.applications();
+        let (_name, application) = applications.owner_of(&path)?;
+        Some(SoleWriter { directory: application.options.directory.clone(), epoch })
     }
 
-    /// Makes the change that a program has asked for. `work` must change the tree only through [`Tables::perform`].
+    /// Makes the change that a program has asked for. `work` must change the tree only through [`Tables::perform`],
+    /// because a record has only the actions that are passed to that.
     ///
     /// If this node is the sole writer of all entries in `scope`, the change becomes a record, and otherwise a
     /// transaction. Unless write-behind applies, the call waits for the outcome, even through an outage, because the
@@ -131,19 +147,23 @@ impl Recorder {
         scope: ChangeScope<'_>,
         work: impl Fn(&Tables<'_>) -> Result<T> + Send + Sync + 'static,
     ) -> Result<T> {
-        let writers: BTreeSet<_> =
+        let writers: BTreeSet<Option<SoleWriter>> =
             scope.entries.iter().map(|entry| self.writer_of(*entry)).collect();
-        // During a crossing no record gets numbers, so such a change always falls through to the transaction.
+        // Entries with different writers lie on both sides of a border. The guard also makes the `make_record` below
+        // return `None`, so such a change always ends in the transaction on the last line.
         let _crossing = (writers.len() > 1).then(|| Crossing::begin(&self.reservations));
         if let Some(Some(writer)) = writers.first() {
             let wait = VerdictWait::in_directory(&self.tree);
             // A record cannot be taken back, and the kernel keeps the directory locked while the call waits for it. So
-            // none is made unless a quorum has just answered.
-            if !self.may_be_behind(writer) {
+            // a call that will wait first confirms that a quorum answers.
+            if !self.may_write_behind(writer) {
                 self.tree.databases.cluster().confirm_quorum().await?;
             }
-            if let Some((value, awaited)) = self.make_record(writer, &scope, &work).await? {
-                if let Some(number) = awaited {
+            if let Some(Recorded { value, awaited_number }) =
+                self.make_record(writer, &scope, &work).await?
+            {
+                if let Some(number) = awaited_number {
+                    // This tries again for as long as the cluster is unavailable.
                     wait.repeat(|| self.committer.commit_up_to(writer, number)).await?;
                 }
                 return Ok(value);
@@ -152,39 +172,42 @@ impl Recorder {
         self.queue.change_for_caller(scope.kind, work).await
     }
 
-    /// Like [`Self::change`], but returns `None` without any effect if the change needs a transaction. After an error,
-    /// the record may still be committed.
+    /// Like [`Self::change`], but returns `None` without any effect if the change needs a transaction. It also does not
+    /// wait through an outage. After an error, the record may still be committed.
     pub async fn record<T>(
         &self,
         writer: &SoleWriter,
         scope: &ChangeScope<'_>,
         work: &(impl Fn(&Tables<'_>) -> Result<T> + Sync),
     ) -> Result<Option<T>> {
-        let Some((value, awaited)) = self.make_record(writer, scope, work).await? else {
+        let Some(Recorded { value, awaited_number }) =
+            self.make_record(writer, scope, work).await?
+        else {
             return Ok(None);
         };
-        if let Some(number) = awaited {
+        if let Some(number) = awaited_number {
             self.committer.commit_up_to(writer, number).await?;
         }
         Ok(Some(value))
     }
 
-    /// Makes the record, and returns the result of `work`, with the record's number if the call has to wait for it.
-    /// `None` means that nothing has happened, and the change needs a transaction.
+    /// Reserves numbers and makes the record. `None` means that nothing has happened, and the change needs a
+    /// transaction.
     async fn make_record<T>(
         &self,
         writer: &SoleWriter,
         scope: &ChangeScope<'_>,
         work: &(impl Fn(&Tables<'_>) -> Result<T> + Sync),
-    ) -> Result<Option<(T, Option<i64>)>> {
+    ) -> Result<Option<Recorded<T>>> {
         if !self.tree.databases.cluster().has_recent_quorum() {
             return Ok(None);
         }
         self.tree.check_writable()?;
         self.reserve(writer, scope.above).await?;
+        // This fails if the calling program has lost a file lock that it works under.
         LockCheck::check_current_call()?;
         let durability = match scope.durability {
-            Durability::Behind if !self.may_be_behind(writer) => Durability::Awaited,
+            Durability::Behind if !self.may_write_behind(writer) => Durability::Awaited,
             durability => durability,
         };
         let Some((value, number)) = self.try_to_record(writer, scope, durability, work)? else {
@@ -193,12 +216,13 @@ impl Recorder {
         if durability == Durability::Behind {
             self.committer.commit_soon(writer);
         }
-        Ok(Some((value, (durability == Durability::Awaited).then_some(number))))
+        let awaited_number = (durability == Durability::Awaited).then_some(number);
+        Ok(Some(Recorded { value, awaited_number }))
     }
 
     /// Whether the application has write-behind, and its uncommitted records are within the limits for that.
-    fn may_be_behind(&self, writer: &SoleWriter) -> bool {
-        self.behind.lock().contains(&writer.directory)
+    fn may_write_behind(&self, writer: &SoleWriter) -> bool {
+        self.write_behind_directories.lock().contains(&writer.directory)
             && self.committer.uncommitted_of(writer).is_none_or(|earlier| {
                 earlier.bytes() < BEHIND_BYTES_MAX
                     && earlier.age().is_none_or(|age| age < BEHIND_TIME_MAX)
@@ -206,7 +230,8 @@ impl Recorder {
     }
 
     /// Runs `work` with reserved numbers, and returns its result with the record's number. `None` means that no numbers
-    /// are available, that an entry has left the writer's directory, or that the tree has declined the record.
+    /// are available, that an entry has left the writer's directory, or that [`Tree::record`] has declined, for example
+    /// because the epoch has ended.
     fn try_to_record<T>(
         &self,
         writer: &SoleWriter,
@@ -215,48 +240,48 @@ impl Recorder {
         work: &dyn Fn(&Tables<'_>) -> Result<T>,
     ) -> Result<Option<(T, i64)>> {
         let mut reservations = self.reservations.lock();
-        let Some(numbers) = reservations.numbers(self.need(writer, scope.above)) else {
+        let Some(numbers) = reservations.numbers(self.numbers_needed(writer, scope.above)) else {
             return Ok(None);
         };
-        let work_within = |tables: &Tables<'_>| {
+        // A rename may have moved an entry out of the directory since `writer_of` was asked.
+        let work_if_within = |tables: &Tables<'_>| {
             for entry in scope.entries {
-                if !tables
-                    .entries()
-                    .path(*entry)
-                    .is_ok_and(|path| is_within(&path, writer.directory.as_bytes()))
-                {
+                let path = tables.entries().path(*entry);
+                if !path.is_ok_and(|path| is_within(&path, writer.directory.as_bytes())) {
                     return Ok(None);
                 }
             }
             work(tables).map(Some)
         };
-        self.tree.record(writer, numbers, (durability, scope.kind.reserve_bytes()), &work_within)
+        self.tree.record(writer, numbers, (durability, scope.kind.reserve_bytes()), &work_if_within)
     }
 
-    fn need<'a>(&self, writer: &'a SoleWriter, above: i64) -> NumbersNeeded<'a> {
+    fn numbers_needed<'a>(&self, writer: &'a SoleWriter, above: i64) -> NumbersNeeded<'a> {
         NumbersNeeded { writer, above, failed_commits: self.tree.failed_commits() }
     }
 
     /// Makes sure that the writer has enough numbers above `above`, and commits a new reservation otherwise.
+    ///
+    /// That transaction also raises the tree's *mark* for this node and directory to just below the new numbers. All
+    /// nodes skip the records up to the mark. This voids any records that this node has forgotten in a power loss, and
+    /// that may still be on their way to the log.
     async fn reserve(&self, writer: &SoleWriter, above: i64) -> Result<()> {
-        if !self.reservations.lock().drop_unless_met(self.need(writer, above)) {
+        if self.reservations.lock().keep_if_usable(self.numbers_needed(writer, above)) {
             return Ok(());
         }
-        // Each reservation raises the tree's *mark*, the number up to which this node's records count as done, above
-        // all earlier reservations. So only one may be under way.
-        let _alone = self.reserving.lock().await;
-        let need = self.need(writer, above);
-        if !self.reservations.lock().drop_unless_met(need) {
+        // The new mark also voids all numbers of earlier reservations. So only one reservation may be under way, and
+        // another task may have made it while this one waited for the mutex.
+        let _reserving = self.reserving.lock().await;
+        let need = self.numbers_needed(writer, above);
+        if self.reservations.lock().keep_if_usable(need) {
             return Ok(());
         }
         let directory = writer.directory.clone();
-        let draw = move |tables: &Tables<'_>| {
+        let allocate = move |tables: &Tables<'_>| {
             let numbers = tables.transaction().next_numbers(RESERVED_NUMBERS)?;
-            // Raising the mark voids any records from before a power loss, which may still be on their way to the log,
-            // and which this node has forgotten.
             tables.marks().raise(tables.node(), &directory, numbers.start - 1).map(|()| numbers)
         };
-        let numbers = self.queue.submit(ChangeKind::Small, draw).await?;
+        let numbers = self.queue.submit(ChangeKind::Small, allocate).await?;
         self.reservations.lock().add(need, numbers);
         Ok(())
     }
@@ -286,8 +311,9 @@ struct Reservation {
 
 /// The numbers that transactions of the tree have reserved for this node's next records.
 ///
-/// A record gets none while a change crosses the border of a directory, or after a transaction of this node whose
-/// outcome is open. The next reservation settles that transaction, because it either follows it or outdates it.
+/// A record gets none during a [`Crossing`]. Nor does it after a transaction of this node has timed out, until there is
+/// a new reservation. Once that is committed, the earlier transaction is either committed too, or can no longer be,
+/// because it was built on an older tree.
 #[derive(Default)]
 pub struct Reservations {
     by_directory: BTreeMap<String, Reservation>,
@@ -303,24 +329,24 @@ impl Reservations {
         self.by_directory.insert(need.writer.directory.clone(), reservation);
     }
 
-    /// Drops the directory's reservation unless it meets `need`. Returns whether a new one is needed, and then no
-    /// record is made until that is there.
-    pub fn drop_unless_met(&mut self, need: NumbersNeeded<'_>) -> bool {
-        let is_met = self.by_directory.get(&need.writer.directory).is_some_and(|reserved| {
+    /// Returns whether the directory's reservation meets `need`. If it does not, this drops it, so that no record is
+    /// made until there is a new one.
+    pub fn keep_if_usable(&mut self, need: NumbersNeeded<'_>) -> bool {
+        let is_usable = self.by_directory.get(&need.writer.directory).is_some_and(|reserved| {
             reserved.epoch == need.writer.epoch
                 && reserved.numbers.start > need.above
                 && reserved.numbers.end - reserved.numbers.start >= RECORD_NUMBERS_MAX
                 && reserved.failed_commits == need.failed_commits
         });
-        if !is_met {
+        if !is_usable {
             self.by_directory.remove(&need.writer.directory);
         }
-        !is_met
+        is_usable
     }
 
-    /// Returns the numbers for the next record, or `None` if no record may be made now.
+    /// Returns the unused numbers, or `None` if no record may be made now. The caller removes those that it uses.
     pub fn numbers(&mut self, need: NumbersNeeded<'_>) -> Option<&mut Range<i64>> {
-        if self.crossings > 0 || self.drop_unless_met(need) {
+        if self.crossings > 0 || !self.keep_if_usable(need) {
             return None;
         }
         self.by_directory.get_mut(&need.writer.directory).map(|reserved| &mut reserved.numbers)

@@ -1,13 +1,13 @@
 //! The changes of files as data: each [`Action`] describes one step, such as a rename or a new version of a file.
 //!
-//! All files are rows of the *tree*, a replicated SQLite database. In an application's directory, a change is
-//! replicated as a [record](crate::records), a list of actions that every node applies to its own tree. So an action
-//! carries all ids and numbers that it needs, and reads nothing but the tables. It has the same effect on each node,
-//! even if the tree has changed elsewhere, or the file's content was moved to other storage. The encoding is a part of
-//! the wire format.
+//! All files are rows of the *tree*, a replicated SQLite database. Where only one node may write a directory, it
+//! replicates a change as a [record](crate::records), a list of actions that every node applies to its own tree. So an
+//! action carries all ids and numbers that it needs, and reads nothing but the tables. It has the same effect on each
+//! node, even if the tree has changed elsewhere, or the file's content was moved to other storage. The encoding is a
+//! part of the wire format.
 //!
-//! Content is a list of *pieces* of 64 KiB. A *stamp* is a number in an entry by which a retried request recognises its
-//! own change.
+//! A file's content is a list of *pieces* of 64 KiB. A *stamp* is a number that a request stores in the entry that it
+//! changes. If the request is retried, the stamp shows that the change is made already.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -31,7 +31,8 @@ pub enum Action {
     Make { id: FileId, name: Name, permissions: Permissions, target: Vec<u8>, stamp: i64 },
     /// Adds a hard link to `file`. `row` is the id of the new name's row.
     Link { file: FileId, row: FileId, name: Name },
-    /// Removes a name. `last_of` is the id of the entry if that has no other name.
+    /// Removes a name. `last_of` is the id of the entry if that has no other name. Applying the action ignores it. It
+    /// only tells that the file's content need not be saved if the record never takes effect.
     Remove { name: Name, expected: ExpectedKind, last_of: Option<FileId> },
     /// Renames an entry. The new name must be free.
     Rename { from: Name, to: Name },
@@ -56,13 +57,15 @@ pub struct NewAttributes {
 }
 
 impl NewAttributes {
+    /// Whether it sets the mode, the owner or the group.
     pub(crate) fn sets_permissions(self) -> bool {
-        Self { mtime_ns: None, ..self } != Self::default()
+        self.mode.is_some() || self.uid.is_some() || self.gid.is_some()
     }
 
     pub(crate) fn apply_to(self, entry: &mut Entry) {
         let Permissions { mode, uid, gid } = entry.permissions;
-        let mode = self.mode.map_or(mode, |bits| entry.kind() | bits & 0o7777);
+        // The kind of file stays, and only the permission bits change.
+        let mode = self.mode.map_or(mode, |bits| entry.kind() | (bits & 0o7777));
         entry.permissions =
             Permissions { mode, uid: self.uid.unwrap_or(uid), gid: self.gid.unwrap_or(gid) };
         entry.mtime_ns = self.mtime_ns.unwrap_or(entry.mtime_ns);
@@ -74,6 +77,7 @@ impl NewAttributes {
 pub struct NewContent {
     /// The file's id, version, size, time, stamp and permissions afterwards.
     pub entry: Entry,
+    /// The version to which `pieces` apply.
     pub previous_version: i64,
     /// Whether the permissions in `entry` apply. Otherwise the file keeps those that it has.
     pub sets_permissions: bool,
@@ -89,17 +93,12 @@ pub struct NewContent {
 /// The new content of one piece.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum NewPiece {
+    /// All zeros, which are not stored.
     Hole,
-    /// The tree may have a piece with this id already, which then has these bytes.
-    Whole {
-        id: PieceId,
-        bytes: Bytes,
-    },
+    /// All bytes of the piece. Equal pieces are shared, so the tree may have one with this id and these bytes already.
+    Whole { id: PieceId, bytes: Bytes },
     /// The differences from the piece that the file has at this index.
-    Patch {
-        id: PieceId,
-        patch: Patch,
-    },
+    Patch { id: PieceId, patch: Patch },
 }
 
 /// Applies actions to the tables that they concern.
@@ -124,7 +123,7 @@ impl<'a> Actions<'a> {
     pub fn apply(&self, action: &Action) -> Result<()> {
         match action {
             Action::Make { id, name, permissions, target, stamp } => {
-                // A node of version 0.3 may repeat this, because it did not note which of its new names it had
+                // A node of release 0.3 may send this action twice, because it did not note which new names it had
                 // committed.
                 if self.entries.get(*id)?.is_some() {
                     return Ok(());
@@ -139,8 +138,9 @@ impl<'a> Actions<'a> {
             }
             Action::Remove { name, expected, .. } => {
                 let entry = self.entries.existing(name)?;
-                // A deleted database can leave its entry behind as a tombstone. No program sees those, so they must not
-                // keep their directory from being removed.
+                // A deleted database can leave its entry behind, marked as a tombstone. No program sees such entries.
+                // So if `entry` is a directory, its tombstones are removed first, and do not make it count as not
+                // empty.
                 while let Some(tombstone) =
                     self.entries.any_child(entry.id)?.filter(Entry::is_tombstone)
                 {
@@ -157,6 +157,7 @@ impl<'a> Actions<'a> {
                 self.entries.exchange(&one, &self.entries.existing(other)?)
             }
             Action::Attributes { id, new } => {
+                // Here and below, the entry of a removed file may be gone already. There is nothing to change then.
                 let Some(mut entry) = self.entries.get(*id)? else { return Ok(()) };
                 new.apply_to(&mut entry);
                 self.entries.update(&mut entry)
@@ -173,7 +174,8 @@ impl<'a> Actions<'a> {
         let Entry { id, version, size, mtime_ns, stamp, permissions, .. } = content.entry;
         // The file may have been removed by a change that was under way.
         let Some(old) = self.entries.get(id)? else { return Ok(()) };
-        self.contents.set_pieces(id, &self.store_content(content, self.entries.pieces(id)?)?)?;
+        let pieces = self.store_content(content, self.entries.pieces(id)?)?;
+        self.contents.set_pieces(id, &pieces)?;
         if content.is_appended {
             self.contents.note_appended(id, stamp, size)?;
         }
@@ -181,7 +183,7 @@ impl<'a> Actions<'a> {
         self.entries.update(&mut Entry { permissions, size, mtime_ns, version, stamp, ..old })
     }
 
-    /// Stores the new pieces, and returns them together with those of the `previous` version that stay.
+    /// Stores the changed pieces. Returns the ids of the whole new content, given those of the `previous` version.
     pub fn store_content(
         &self,
         content: &NewContent,
@@ -191,12 +193,17 @@ impl<'a> Actions<'a> {
         let mut pieces = previous;
         pieces.resize(content.entry.size.div_ceil(PIECE_BYTES) as usize, HOLE);
         for (index, new) in &content.pieces {
-            let piece = pieces.get_mut(*index).ok_or(Errno(libc::EINVAL))?;
-            *piece = match new {
+            let slot = pieces.get_mut(*index).ok_or(Errno(libc::EINVAL))?;
+            *slot = match new {
                 NewPiece::Hole => HOLE,
-                NewPiece::Whole { id, bytes } => self.pieces.store_as(*id, bytes).map(|()| *id)?,
+                NewPiece::Whole { id, bytes } => {
+                    self.pieces.store_as(*id, bytes)?;
+                    *id
+                }
                 NewPiece::Patch { id, patch } => {
-                    self.pieces.insert_patch(*id, *piece, patch).map(|()| *id)?
+                    let base = *slot;
+                    self.pieces.insert_patch(*id, base, patch)?;
+                    *id
                 }
             };
         }

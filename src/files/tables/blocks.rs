@@ -3,10 +3,14 @@
 //! A *block* is an immutable file with up to 4 MiB of a large file. It is stored outside the *tree*, the replicated
 //! SQLite database of all ordinary files, and travels outside the Raft log. Its row goes through three states:
 //!
-//! 1. A writer *registers* the block, and then sends it to a quorum of the voters ([`VoterTable`]).
-//! 2. The block is *published* when a file first uses it. It then gets a rising number, in whose order nodes fetch
-//!    blocks.
-//! 3. Without a use, the row *expires* after a while, unless it is renewed. The nodes then delete their files.
+//! 1. A writer *registers* the block, and then sends it to a quorum of the Raft voters.
+//! 2. The block is *published* when a file first uses it. It then gets a rising number, in whose order the other nodes
+//!    fetch blocks.
+//! 3. Without a use, the row *expires*: the leader deletes it after a while, unless it is renewed. The nodes then
+//!    delete their files.
+//!
+//! Raft does not protect blocks when the voters change, so the tree has its own list of the voters, with a number that
+//! rises with each change ([`VoterTable`]). A writer notes that number in step 1, and checks it in step 2.
 //!
 //! # Rules
 //!
@@ -16,9 +20,10 @@
 //! - **New voters get the blocks first.** The voters change only when a quorum of the new voters has every published
 //!   block. Writers count the new voters from the moment at which the change is prepared. Without it, a single node
 //!   with a terabyte gets two new voters and dies, and the cluster lives on without its files.
-//! - **No upload outlasts a loan.** During a *loan*, one of two nodes holds the vote of their witness, and works alone.
-//!   A block that was sent then is published before the vote is returned, or is sent again. Without it, an upload
-//!   begins in the loan, is acknowledged after it, and dies with the one node that has it.
+//! - **No upload outlasts a loan.** If one of two nodes fails, their witness lends its vote to the other, which then
+//!   works alone, and stores new blocks only on its own disk. [`VoterTable::raise_number`] runs before that vote is
+//!   returned, so such a block is either published by then, or sent again. Without it, an upload begins in the loan, is
+//!   acknowledged after it, and dies with the one node that has it.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -107,24 +112,30 @@ impl<'a> BlockTable<'a> {
     /// Returns the block with this content, and whether its row is new. An existing unused row is renewed. Call it
     /// before any node stores the block, because nodes delete the files that have no row.
     pub fn register(&self, sha256: [u8; 32], bytes: u64) -> Result<(Block, bool)> {
-        let known = self.select("sha256 = ?", [sha256])?.pop().map(|(_, block)| block);
-        let id = known.map_or_else(|| self.transaction.next_number(), |block| Ok(block.id))?;
+        let existing = self.select("sha256 = ?", [sha256])?.pop().map(|(_, block)| block);
+        let id = match existing {
+            Some(block) => block.id,
+            None => self.transaction.next_number()?,
+        };
+        // The columns are `id`, `sha256`, `bytes`, `uses`, `expires_ns` and `published`.
         self.transaction.run(
             "INSERT OR IGNORE INTO blocks VALUES (?, ?, ?, 0, 0, NULL)",
             params![id, sha256, bytes.cast_signed()],
         )?;
         self.renew(id)?;
-        Ok((Block { id, sha256, bytes }, known.is_none()))
+        Ok((Block { id, sha256, bytes }, existing.is_none()))
     }
 
-    /// Postpones the expiry of a block that no file uses. The even stamp also marks it as wanted, so that it is not
-    /// deleted early as replaced content ([`super::expiry`]).
+    /// Postpones the expiry of a block that no file uses. Any new value in `expires_ns` restarts the leader's timer.
     pub fn renew(&self, id: BlockId) -> Result<()> {
+        // An odd `expires_ns` says that files have stopped using the block, which may then be deleted early
+        // (`super::expiry`). Clearing the lowest bit says that somebody wants the block.
+        let expires_ns = self.transaction.replaced_stamp() & !1;
         let renew = "UPDATE blocks SET expires_ns = ? WHERE id = ? AND uses = 0";
-        self.transaction.run(renew, [self.transaction.replaced_stamp() & !1, id]).map(drop)
+        self.transaction.run(renew, [expires_ns, id]).map(drop)
     }
 
-    /// Returns how many pieces of files lie in the block, or `None` if it has expired.
+    /// Returns how often files use a part (a piece of 64 KiB) of the block, or `None` if it has expired.
     pub(super) fn uses(&self, id: BlockId) -> Result<Option<i64>> {
         self.transaction.value("SELECT uses FROM blocks WHERE id = ?", [id])
     }
@@ -145,10 +156,12 @@ impl<'a> BlockTable<'a> {
             self.transaction
                 .run("UPDATE block_totals SET bytes = bytes + ?", [block.bytes.cast_signed()])?;
         }
+        // This `expires_ns` is odd. It matters only if the count drops to zero.
         let add = "UPDATE blocks SET uses = uses + ?, expires_ns = ? WHERE id = ?";
         self.transaction.run(add, [change, self.transaction.replaced_stamp(), id]).map(drop)
     }
 
+    /// Deletes the row of an expired block, and updates the totals.
     pub(super) fn delete(&self, id: BlockId) -> Result<()> {
         let Some((published, block)) = self.select("id = ?", [id])?.pop() else {
             return Ok(());
@@ -160,7 +173,8 @@ impl<'a> BlockTable<'a> {
     }
 }
 
-/// The nodes that vote, or are about to. A writer sends each block to a quorum of them, too.
+/// The nodes that vote, or are about to. If they differ from Raft's present voters, a writer sends each block to a
+/// quorum of both sets.
 #[derive(Debug, Clone, Default)]
 pub struct NextVoters {
     /// It is empty until the voters change for the first time.
@@ -180,13 +194,13 @@ impl<'a> VoterTable<'a> {
     }
 
     pub fn get(&self) -> Result<NextVoters> {
-        let mut found =
+        let mut rows =
             self.transaction.rows("SELECT voters, voters_number FROM block_totals", [], |row| {
                 let ids = from_bytes(&row.get::<_, Vec<u8>>(0)?).into_iter();
                 let nodes = ids.map(|id| NodeId(id.cast_unsigned())).collect();
                 Ok(NextVoters { nodes, number: row.get(1)? })
             })?;
-        Ok(found.pop().unwrap_or_default())
+        Ok(rows.pop().unwrap_or_default())
     }
 
     /// Fails if the voters have changed since a block was sent under this `number`, because a quorum of the new ones

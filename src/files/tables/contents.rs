@@ -1,10 +1,15 @@
 //! Gives files new content within a transaction of the *tree*, the SQLite database of all ordinary files.
 //!
-//! A file's content is a list of ids, one for each *piece* of 64 KiB. A piece is a hole, a row of the tree, a *patch*
-//! (the differences from another piece), or a part of a *block* (a file of up to 4 MiB outside the tree). Files can
-//! share pieces and blocks, so each has a count of uses, and *expires* a while after that has dropped to zero. This
-//! module keeps these counts in step with the lists. It also handles appends, and stores losing versions in
-//! `lost+found`.
+//! A file's content is a list of ids, one for each *piece* of 64 KiB. A piece is a hole (zeros), a row of the tree, a
+//! *patch* (the differences from another piece), or a part of a *block* (a file of up to 4 MiB outside the tree). Files
+//! can share pieces and blocks, so each has a count of uses. When that is zero, it *expires*: it is deleted after a
+//! while. [`Contents::set_pieces`] keeps the counts in step with the lists.
+//!
+//! On top of that, this module appends to files, and *sets aside* a version that has lost a conflict with another
+//! node's, by storing it in `lost+found`.
+//!
+//! A writer collects its changes in a local *draft*, which has a random *stamp*. The stamp is stored with what the
+//! draft commits, so that a retry can tell what is done already.
 //!
 //! # Rules
 //!
@@ -29,7 +34,11 @@ use crate::error::Result;
 use litefs_py_blocks::{BlockId, PIECE_BYTES};
 
 /// The directory for versions that lost against another one, so that nothing written is discarded.
-const ASIDE: &[u8] = b"lost+found";
+const LOST_AND_FOUND: &[u8] = b"lost+found";
+
+/// A file in `lost+found` has a prefix and at most this much of the end of its old name, so that its name is not too
+/// long.
+const KEPT_NAME_BYTES_MAX: usize = 200;
 
 /// The column `content` of the files, and the table `appends`.
 pub struct Contents<'a> {
@@ -60,50 +69,61 @@ impl<'a> Contents<'a> {
         self.entries.update(entry)
     }
 
-    /// Replaces the file's list of pieces and adjusts their uses, without changing its version, size or times. It also
-    /// notes the file for packing if a range of 4 MiB has become *loose*, which means that it should be moved into a
-    /// block.
+    /// Replaces the file's list of pieces and adjusts their uses, without changing its version, size or times.
+    ///
+    /// It also updates `loose_files`, the list of the files whose content the leader should move into blocks. A file is
+    /// listed if one of its ranges of 4 MiB is *loose*, which means that too much of it lies outside a single block.
     pub fn set_pieces(&self, file: FileId, pieces: &[PieceId]) -> Result<()> {
         let old = self.entries.pieces(file)?;
-        let mut of_pieces = BTreeMap::<PieceId, i64>::new();
-        let mut of_blocks = BTreeMap::<BlockId, i64>::new();
-        let mut changed_ranges = BTreeSet::from([pieces.len().saturating_sub(1) / RANGE_PIECES]);
+        // Add up by how much each count of uses changes, and note which ranges change. The last range is always among
+        // them, because its length may have changed.
+        let mut piece_changes = BTreeMap::<PieceId, i64>::new();
+        let mut block_changes = BTreeMap::<BlockId, i64>::new();
+        let last_range = pieces.len().saturating_sub(1) / RANGE_PIECES;
+        let mut changed_ranges = BTreeSet::from([last_range]);
         for index in differences(&old, pieces) {
             changed_ranges.insert(index / RANGE_PIECES);
-            let [before, now] = [&old, pieces].map(|all| all.get(index).copied().unwrap_or(HOLE));
-            if self.pieces.take_over_use(now, before)? {
+            let [old_id, new_id] =
+                [&old, pieces].map(|ids| ids.get(index).copied().unwrap_or(HOLE));
+            // This shortcut updates the count at once if the new piece is a new patch on the old one.
+            let is_counted = self.pieces.take_over_use(new_id, old_id)?;
+            if is_counted {
                 continue;
             }
-            for (id, change) in [(before, -1), (now, 1)] {
+            for (id, change) in [(old_id, -1), (new_id, 1)] {
                 match block_of(id) {
                     _ if id == HOLE => {}
-                    Some((block, _)) => *of_blocks.entry(block).or_default() += change,
-                    None => *of_pieces.entry(id).or_default() += change,
+                    Some((block, _)) => *block_changes.entry(block).or_default() += change,
+                    None => *piece_changes.entry(id).or_default() += change,
                 }
             }
         }
-        // The new uses come first, so that the chain beneath a new patch is not released in between.
-        let added = of_pieces.iter().filter(|(_, change)| **change > 0);
-        for (id, change) in added.chain(of_pieces.iter().filter(|(_, change)| **change < 0)) {
+        // Store the counts. The increases come first, so that the pieces on which a new patch is based never drop to
+        // zero uses in between.
+        let increases = piece_changes.iter().filter(|(_, change)| **change > 0);
+        let decreases = piece_changes.iter().filter(|(_, change)| **change < 0);
+        for (id, change) in increases.chain(decreases) {
             self.pieces.add_uses(*id, *change)?;
         }
-        for (id, change) in of_blocks.into_iter().filter(|(_, change)| *change != 0) {
+        for (id, change) in block_changes.into_iter().filter(|(_, change)| *change != 0) {
             self.blocks.add_uses(id, change)?;
         }
         let content = encode(pieces);
         self.transaction
             .run("UPDATE entries SET content = ? WHERE id = ?", params![content, file])?;
-        let is_loose = |range| is_loose(&pieces[pieces_of_range(range, pieces.len())]);
+        // `note` examines the whole file, and adds it to the list or removes it. That is needed only if a changed range
+        // is loose, or the file is listed. A file of one piece is never loose.
+        let is_range_loose = |range| is_loose(&pieces[pieces_of_range(range, pieces.len())]);
         if old.len().max(pieces.len()) > 1
-            && (changed_ranges.into_iter().any(is_loose) || self.loose_files.has(file)?)
+            && (changed_ranges.into_iter().any(is_range_loose) || self.loose_files.has(file)?)
         {
             self.loose_files.note(file, pieces)?;
         }
         Ok(())
     }
 
-    /// Returns up to which size this node has appended its draft (the local copy of an open file) with this stamp, or
-    /// `None` if it has appended nothing of it. A retry continues from there.
+    /// Returns the offset in this node's draft with this stamp up to which its bytes are appended to the file. `None`
+    /// means that none are. A retry continues from there.
     pub fn appended(&self, file: FileId, stamp: i64) -> Result<Option<u64>> {
         let size = self.transaction.value(
             "SELECT size FROM appends WHERE file = ? AND node = ? AND stamp = ?",
@@ -126,6 +146,7 @@ impl<'a> Contents<'a> {
         (stamp, draft_size): (i64, u64),
     ) -> Result<()> {
         let mut pieces = self.entries.pieces(entry.id)?;
+        // A piece never changes, so the file's last, incomplete piece is replaced by one that includes the new bytes.
         let index = (entry.size / PIECE_BYTES) as usize;
         let mut tail = self.pieces.read(pieces.get(index).copied().unwrap_or(HOLE))?;
         tail.resize((entry.size % PIECE_BYTES) as usize, 0);
@@ -139,9 +160,10 @@ impl<'a> Contents<'a> {
         self.set(entry, &pieces, entry.size + bytes.len() as u64)
     }
 
-    /// Stores a version as a separate file in `lost+found`, and returns its new path. That repeats the directories of
-    /// `path`, the file's own path. `owner` owns these directories, and nobody else may enter them. The name depends
-    /// only on the version, so a retry makes no second copy.
+    /// Stores a version as a separate file in `lost+found`, and returns its new path. For the `path` `web/f`, that is
+    /// `lost+found/web/NUMBER-f`. The number depends only on the version, so a retry makes no second copy.
+    ///
+    /// `owner` owns the directories that this makes, and nobody else may enter them.
     pub fn set_aside(
         &self,
         version: &Entry,
@@ -150,17 +172,19 @@ impl<'a> Contents<'a> {
         owner: Permissions,
     ) -> Result<String> {
         let permissions = Permissions { mode: libc::S_IFDIR | 0o700, ..owner };
-        let (directories, name) =
-            path.split_at(path.iter().rposition(|byte| *byte == b'/').map_or(0, |at| at + 1));
-        let end = &name[name.len().saturating_sub(200)..];
-        let name = [format!("{:016x}-", version.stamp ^ version.version).as_bytes(), end].concat();
-        // The path may be too long, or somebody's file may have the name of one of the directories.
-        let within = join(ASIDE, directories);
-        let places = [&within[..], ASIDE]
+        let name_start = path.iter().rposition(|byte| *byte == b'/').map_or(0, |slash| slash + 1);
+        let (old_directory, old_name) = path.split_at(name_start);
+        let kept_name = &old_name[old_name.len().saturating_sub(KEPT_NAME_BYTES_MAX)..];
+        let name =
+            [format!("{:016x}-", version.stamp ^ version.version).as_bytes(), kept_name].concat();
+        // The path may be too long, or somebody's file may have the name of one of the directories. Then fall back to
+        // `lost+found` itself, and last to the root directory.
+        let preferred = join(LOST_AND_FOUND, old_directory);
+        let candidates = [&preferred[..], LOST_AND_FOUND]
             .into_iter()
-            .filter(|place| place.len() + name.len() < PATH_BYTES_MAX);
-        let directory = places
-            .map(|place| self.entries.make_directories(place, permissions))
+            .filter(|candidate| candidate.len() + name.len() < PATH_BYTES_MAX);
+        let directory = candidates
+            .map(|candidate| self.entries.make_directories(candidate, permissions))
             .find_map(Result::ok)
             .unwrap_or(ROOT);
         let mut entry = match self.entries.child(directory, &name)?.filter(Entry::is_file) {
@@ -174,7 +198,7 @@ impl<'a> Contents<'a> {
 
     /// Whether `lost+found` or a directory below it has a file.
     pub fn has_set_aside(&self) -> Result<bool> {
-        let Some(aside) = self.entries.child(ROOT, ASIDE)? else { return Ok(false) };
+        let Some(aside) = self.entries.child(ROOT, LOST_AND_FOUND)? else { return Ok(false) };
         // 61440 is `S_IFMT`, and 32768 is `S_IFREG`.
         let query = "WITH RECURSIVE below (id, mode) AS (
                 SELECT ?, 0 UNION ALL SELECT entries.id, entries.mode FROM below JOIN entries ON parent = below.id)
@@ -190,11 +214,13 @@ impl<'a> Contents<'a> {
         after: FileId,
         count: i64,
     ) -> Result<(Vec<Vec<u8>>, Option<FileId>)> {
+        // `mode & 61440 = 32768` selects the regular files.
         let query =
             "SELECT id FROM entries WHERE id > ? AND mode & 61440 = 32768 ORDER BY id LIMIT ?";
         let files: Vec<FileId> = self.transaction.rows(query, [after, count], |row| row.get(0))?;
         let mut paths = Vec::new();
         for file in &files {
+            // A patch uses a block if the piece beneath it lies in that block.
             let bases =
                 self.entries.pieces(*file)?.into_iter().map(|id| Ok(self.pieces.unpatched(id)?.0));
             let mut used = bases.collect::<Result<Vec<_>>>()?.into_iter().filter_map(block_of);

@@ -3,16 +3,21 @@
 //! The table belongs to the *tree*, the replicated SQLite database of all ordinary files. A row has its directory
 //! (`parent`) and its name, and for a file the list of its *pieces* of 64 KiB. Some rows are special:
 //!
-//! - A hard link is a row with the mode 0, whose `version` is the id of the file's own row.
-//! - A removed entry stays for a moment under the parent [`REMOVED`], for programs that have just looked it up.
-//! - A socket or a pipe has its `node` set, and only that node sees it. All other rows have the node 0.
-//! - A *tombstone* is the entry that a deleted database has left behind. Listings skip it.
+//! - A file with several names has one row of its own. Each further name is a *hard link*: a row with the mode 0, whose
+//!   column `version` is reused for the id of the file's own row. Most methods *follow* a hard link: they return the
+//!   file's [`Entry`], with the link's parent and name, and with the link's id in `link_row`.
+//! - A removed entry stays for a moment under the parent [`REMOVED`], for programs that have just looked it up. Its
+//!   name is then its id, because names must be unique.
+//! - A socket or a pipe works on one machine only. Its column `node` has that node's id, and no other node sees it. All
+//!   other rows have the node 0. So the queries select `node IN (0, ?)`.
+//! - The replicated databases of programs are stored elsewhere, but each has an entry. A deleted one can leave that
+//!   entry behind as a *tombstone*, whose column `stamp` is [`TOMBSTONE`]. Listings skip it.
 //!
 //! The methods that change names repeat the kernel's checks, because another node may have changed the tree since the
-//! kernel looked. They also note what they change, which the node announces to the caches of the others.
+//! kernel looked. They also note what they change ([`Entries::announce`]), for the caches of the other nodes.
 
 use std::collections::BTreeMap;
-use std::collections::btree_map::Entry as Known;
+use std::collections::btree_map::Entry as MapEntry;
 
 use rusqlite::{Params, params};
 
@@ -29,22 +34,26 @@ use litefs_py_blocks::PIECE_BYTES;
 /// A directory with more directories in it than this has the link count 1, as on ext4 beyond its own limit.
 const SUBDIRECTORIES_COUNTED_MAX: u32 = 1000;
 
-/// The mode of a row that is only a further name of a file. As on ext4, a file has at most 65,000 names.
+/// The mode of a row that is only a further name of a file.
 const HARD_LINK: u32 = 0;
+/// As on ext4, a file has at most 65,000 names.
 const HARD_LINKS_MAX: u32 = 64_999;
 
 const ENTRIES_MAX: i64 = 10_000_000;
 const NAME_BYTES_MAX: usize = 255;
 pub(super) const PATH_BYTES_MAX: usize = 4095;
 
-/// The start of a query for entries, with the count of their hard links. The plus takes the affinity from the id. With
-/// that affinity, SQLite would scan the whole index of links (`datatype3.html`, 4.2).
+/// The start of a query for entries, with the count of their hard links.
+///
+/// A unary `+` removes a column's type affinity. With the integer affinity of `id`, SQLite would scan the whole index
+/// of links instead of searching it (`datatype3.html`, 4.2).
 const SELECT: &str =
     "SELECT id, parent, name, mode, uid, gid, size, mtime_ns, ctime_ns, version, stamp,
     (SELECT count(*) FROM entries AS link WHERE link.mode = 0 AND link.version = +entries.id)
     FROM entries WHERE";
 
-/// The query for a page of a listing. It counts no links, so each row costs the same.
+/// The query for a page of a listing. `own` is the row of a name, and `file` is the row that it refers to if it is a
+/// hard link. The query counts no links, so each row costs the same.
 const LIST: &str = "SELECT own.name, coalesce(file.id, own.id), coalesce(file.mode, own.mode)
     FROM entries AS own LEFT JOIN entries AS file ON own.mode = 0 AND file.id = own.version
     WHERE own.parent = ? AND own.name > ? AND own.name <= ? AND +own.node IN (0, ?) AND own.stamp IS NOT ?
@@ -112,16 +121,16 @@ impl<'a> Entries<'a> {
         self.row_named(parent, name)?.map(|row| self.follow(row)).transpose()
     }
 
-    /// Like [`Self::child`], but it first asks `known` for the file of a hard link. That saves counting the links of a
-    /// file with many names again.
-    pub fn child_of_known(
+    /// Like [`Self::child`], but for a hard link, it first asks `cached_entry` for the linked file. Reading that file's
+    /// row would count all its links again.
+    pub fn child_with_cache(
         &self,
         parent: FileId,
         name: &[u8],
-        known: impl FnOnce(FileId) -> Option<Entry>,
+        cached_entry: impl FnOnce(FileId) -> Option<Entry>,
     ) -> Result<Option<Entry>> {
         let Some(row) = self.row_named(parent, name)? else { return Ok(None) };
-        match linked_file(&row).and_then(known) {
+        match linked_file(&row).and_then(cached_entry) {
             Some(file) => Ok(Some(under_name_of(row, &file))),
             None => self.follow(row).map(Some),
         }
@@ -137,6 +146,7 @@ impl<'a> Entries<'a> {
             "parent = ? AND name = ? AND +node IN (0, ?) ORDER BY node",
             params![parent, name, self.transaction.node()],
         )?;
+        // The row with the node 0 sorts first, so the last row is this node's own if there is one.
         Ok(rows.pop())
     }
 
@@ -149,12 +159,13 @@ impl<'a> Entries<'a> {
     pub fn children(&self, parent: FileId) -> Result<Vec<Entry>> {
         let rows =
             self.select("parent = ? AND node IN (0, ?)", [parent, self.transaction.node()])?;
-        let mut files = BTreeMap::new();
+        // Each linked file is read only once, however many of its names the directory has.
+        let mut linked_files = BTreeMap::new();
         let follow = |row: Entry| {
             let Some(id) = linked_file(&row) else { return Ok(row) };
-            let file = match files.entry(id) {
-                Known::Occupied(known) => known.into_mut(),
-                Known::Vacant(new) => new.insert(self.get(id)?.ok_or(Errno(libc::EIO))?),
+            let file = match linked_files.entry(id) {
+                MapEntry::Occupied(cached) => cached.into_mut(),
+                MapEntry::Vacant(new) => new.insert(self.get(id)?.ok_or(Errno(libc::EIO))?),
             };
             Ok(under_name_of(row, file))
         };
@@ -181,14 +192,14 @@ impl<'a> Entries<'a> {
 
     /// Returns the entry at a path, which is relative to the root directory.
     pub fn at(&self, path: &[u8]) -> Result<Option<Entry>> {
-        let mut found: Option<Entry> = None;
+        let mut entry: Option<Entry> = None;
         for name in path.split(|byte| *byte == b'/') {
-            found = self.child(found.map_or(ROOT, |directory| directory.id), name)?;
-            if found.is_none() {
+            entry = self.child(entry.map_or(ROOT, |directory| directory.id), name)?;
+            if entry.is_none() {
                 break;
             }
         }
-        Ok(found)
+        Ok(entry)
     }
 
     /// The regular file of this path.
@@ -217,7 +228,8 @@ impl<'a> Entries<'a> {
         count.filter(|count| *count <= SUBDIRECTORIES_COUNTED_MAX).map_or(1, |count| count + 2)
     }
 
-    /// Notes that the transaction changes these subjects, so that the commit announces them to the other nodes.
+    /// Notes that the transaction changes these subjects. The commit announces them to the other nodes, whose readers
+    /// then wait for the change instead of using the old state.
     fn announce(&self, subjects: &[Subject<'_>]) {
         self.transaction.note_changed(subjects.iter().map(|subject| subject.key()));
     }
@@ -235,7 +247,8 @@ impl<'a> Entries<'a> {
                 self.transaction.rows(query, [id], |row| row.try_into())?.pop();
             let named = row.filter(|(parent, _)| *parent != REMOVED);
             let (parent, name) = named.ok_or(Errno(libc::ENOENT))?;
-            lineage.push((std::mem::replace(&mut id, parent), name));
+            lineage.push((id, name));
+            id = parent;
         }
         lineage.reverse();
         Ok(lineage)
@@ -253,11 +266,11 @@ impl<'a> Entries<'a> {
             let query = "SELECT parent, name FROM entries WHERE mode = 0 AND version = ?";
             let names: Vec<(FileId, Vec<u8>)> =
                 self.transaction.rows(query, [file.id], |row| row.try_into())?;
-            let mut directories = BTreeMap::new();
+            let mut directory_paths = BTreeMap::new();
             for (parent, name) in names {
-                let directory = match directories.entry(parent) {
-                    Known::Occupied(known) => known.into_mut(),
-                    Known::Vacant(new) => new.insert(self.path(parent)?),
+                let directory = match directory_paths.entry(parent) {
+                    MapEntry::Occupied(cached) => cached.into_mut(),
+                    MapEntry::Vacant(new) => new.insert(self.path(parent)?),
                 };
                 paths.push(join(directory, &name));
             }
@@ -329,6 +342,7 @@ impl<'a> Entries<'a> {
         } else {
             0
         };
+        // The `update` below fills in the other columns.
         self.transaction.run(
             "INSERT INTO entries (id, parent, name, node, content) VALUES (?, ?, ?, ?, ?)",
             params![id, parent, name, node, target],
@@ -342,6 +356,7 @@ impl<'a> Entries<'a> {
             permissions,
             size,
             mtime_ns: self.transaction.now_ns(),
+            // Ids and versions come from the same counter, so each later version is higher.
             version: id,
             ..Entry::default()
         };
@@ -364,19 +379,22 @@ impl<'a> Entries<'a> {
         self.follow(row)
     }
 
-    /// Removes one name of a file that has several. If that is the name in the file's own row, the file takes another
-    /// one.
+    /// Removes the name under which `file` was found, if the file has several.
+    ///
+    /// The file's own row has to stay, because its id identifies the file. So if the name is that of the own row, any
+    /// one hard link is deleted instead, and the own row takes over its name.
     fn unlink(&self, file: &Entry) -> Result<()> {
-        let row = match file.link_row {
+        let link = match file.link_row {
             Some(row) => self.get(row)?,
             None => self.select("mode = 0 AND version = ? LIMIT 1", [file.id])?.pop(),
         };
-        let row = row.ok_or(Errno(libc::ENOENT))?;
-        self.transaction.run("DELETE FROM entries WHERE id = ?", [row.id])?;
+        let link = link.ok_or(Errno(libc::ENOENT))?;
+        self.transaction.run("DELETE FROM entries WHERE id = ?", [link.id])?;
         self.transaction.run("UPDATE totals SET entries = entries - 1", [])?;
         if file.link_row.is_none() {
-            return self.place(file, row.parent, &row.name);
+            return self.move_row(file, link.parent, &link.name);
         }
+        // This updates the file's change time.
         self.update(&mut file.clone())?;
         self.touch(file.parent)
     }
@@ -394,6 +412,7 @@ impl<'a> Entries<'a> {
         Ok(())
     }
 
+    /// Fails if the directory is removed, the path would be too long, or the name is taken.
     fn check_free(&self, parent: FileId, name: &[u8]) -> Result<()> {
         if join(&self.path(parent)?, name).len() > PATH_BYTES_MAX {
             let why = format!("a path on the mount has at most {PATH_BYTES_MAX} bytes");
@@ -465,23 +484,25 @@ impl<'a> Entries<'a> {
         if entry.hard_links > 0 {
             return self.unlink(entry);
         }
-        // The sockets of other nodes go with their directory.
-        for gone in self.select("parent = ?", [entry.id])?.iter().chain([entry]) {
+        // A directory that looks empty here may still have sockets or pipes of other nodes. They are removed with it.
+        for removed in self.select("parent = ?", [entry.id])?.iter().chain([entry]) {
             self.transaction.run("UPDATE totals SET entries = entries - 1", [])?;
-            self.place(gone, REMOVED, &gone.id.to_be_bytes())?;
+            self.move_row(removed, REMOVED, &removed.id.to_be_bytes())?;
         }
         Ok(())
     }
 
-    /// Moves an entry to a name that must be free. It refuses to move a directory into itself, which a rename on
-    /// another node can have made of a rename that this node's kernel found valid.
+    /// Moves an entry to a name that must be free.
+    ///
+    /// It refuses to move a directory into itself. The kernel checks that too, but two nodes can move two directories
+    /// into each other at the same time.
     pub fn rename(&self, entry: &Entry, parent: FileId, name: &[u8]) -> Result<()> {
         if self.lineage(parent)?.iter().any(|(id, _)| *id == entry.id) {
             cov_mark::hit!(move_into_itself_is_refused);
             return Err(Errno(libc::EINVAL));
         }
         self.check_free(parent, name)?;
-        self.place(entry, parent, name)?;
+        self.move_row(entry, parent, name)?;
         self.touch(parent)
     }
 
@@ -492,13 +513,15 @@ impl<'a> Entries<'a> {
         {
             return Err(Errno(libc::EINVAL));
         }
-        self.place(one, REMOVED, &one.id.to_be_bytes())?;
-        self.place(other, one.parent, &one.name)?;
-        self.place(one, other.parent, &other.name)
+        // Park `one` among the removed entries, so that its name is free for `other`.
+        self.move_row(one, REMOVED, &one.id.to_be_bytes())?;
+        self.move_row(other, one.parent, &one.name)?;
+        self.move_row(one, other.parent, &other.name)
     }
 
-    /// Changes the parent and the name of the row under which `entry` was found, without any check.
-    fn place(&self, entry: &Entry, parent: FileId, name: &[u8]) -> Result<()> {
+    /// Changes the parent and the name of the row under which `entry` was found, without any check. It also updates the
+    /// entry's change time, and the times of its old directory.
+    fn move_row(&self, entry: &Entry, parent: FileId, name: &[u8]) -> Result<()> {
         self.announce(&[
             Subject::Entry(entry.id),
             Subject::Name(entry.parent, &entry.name),

@@ -19,11 +19,12 @@ pub(super) const REMOVED: FileId = 0;
 /// database is gone, so that an interrupted `rm` leaves no empty file.
 pub const TOMBSTONE: i64 = i64::MIN;
 
-/// The stamp of a version that has replaced the whole file has these upper 24 bits. The other bits are random.
+/// The stamp of a version that has replaced the whole file has these upper 24 bits ("WHL" in ASCII). The other bits are
+/// random.
 const WHOLE_FILE: i64 = 0x57_484c << 40;
 const RANDOM_BITS: i64 = (1 << 40) - 1;
 
-/// Returns the stamp of a version that replaces the whole file, given the random stamp of the writes that made it.
+/// Turns a writer's random [stamp](Entry::stamp) into one that marks its version as a replacement of the whole file.
 pub fn stamp_of_whole_file(stamp: i64) -> i64 {
     WHOLE_FILE | (stamp & RANDOM_BITS)
 }
@@ -38,28 +39,36 @@ pub struct Permissions {
 }
 
 impl Permissions {
-    /// Returns the permissions of a directory whose files have these. Whoever may read those may enter it.
+    /// Returns the permissions for a directory whose files have these permissions. Whoever may read the files may enter
+    /// the directory.
     pub(crate) fn for_directory(self) -> Self {
-        let mode = self.mode & 0o666;
-        Self { mode: libc::S_IFDIR | mode | (mode & 0o444) >> 2, ..self }
+        let read_and_write = self.mode & 0o666;
+        let execute_for_readers = (read_and_write & 0o444) >> 2;
+        Self { mode: libc::S_IFDIR | read_and_write | execute_for_readers, ..self }
     }
 
-    /// Returns the permissions of a new database in the root directory, whose file was created with these. The node's
-    /// `settings` replace them only if they share the mount with another user or group, and the creator has left the
-    /// mode as SQLite makes it (`SQLITE_DEFAULT_FILE_PERMISSIONS`, `os_unix.c`).
+    /// Returns the permissions of a new database in the root directory, whose file was created with these permissions.
+    ///
+    /// `settings` are the owner and the mode in the node's configuration. They apply only if they open the mount to
+    /// somebody besides root, and the creator has not chosen a mode. SQLite's default is 0644
+    /// (`SQLITE_DEFAULT_FILE_PERMISSIONS`, `os_unix.c`).
     pub(crate) fn for_new_database(self, settings: Self) -> Self {
-        let is_shared = (settings.uid, settings.gid, settings.mode & 0o006) != (0, 0, 0);
-        if is_shared && self.mode & 0o7777 == 0o644 { settings } else { self }
+        let allows_others = settings.mode & 0o006 != 0;
+        let is_shared = settings.uid != 0 || settings.gid != 0 || allows_others;
+        let has_default_mode = self.mode & 0o7777 == 0o644;
+        if is_shared && has_default_mode { settings } else { self }
     }
 
     /// Whether the user `uid`, who is neither root nor the directory's owner, may remove or rename an entry with these
     /// permissions in the root directory.
     ///
-    /// That is the rule of a sticky directory, except for files that others may overwrite anyway. The sticky bit itself
-    /// would make the kernel refuse SQLite's `O_CREAT` on each database of another user (`protected_regular` in
-    /// `proc_sys_fs(5)`).
+    /// As in a sticky directory, only the entry's owner may. The exception is a file that the group or others may
+    /// overwrite anyway. The daemon checks this itself, because a real sticky bit would make the kernel refuse SQLite's
+    /// `O_CREAT` on each database of another user (`protected_regular` in `proc_sys_fs(5)`).
     pub(crate) fn allows_removal_by(self, uid: u32) -> bool {
-        self.uid == uid || (self.mode & libc::S_IFMT == libc::S_IFREG && self.mode & 0o022 != 0)
+        let is_file = self.mode & libc::S_IFMT == libc::S_IFREG;
+        let is_writable_by_group_or_others = self.mode & 0o022 != 0;
+        self.uid == uid || (is_file && is_writable_by_group_or_others)
     }
 }
 
@@ -75,14 +84,20 @@ pub struct Entry {
     pub ctime_ns: i64,
     /// A number that rises with each new content.
     pub version: i64,
-    /// A number that the last writer has chosen, by which it recognises its own change when it retries. Special values
-    /// mark a [`TOMBSTONE`] and a version that has replaced the whole file. The entry of a database has the time of a
-    /// commit here.
+    /// Usually a number that the last writer has chosen. If the writer retries after a timeout, the stamp shows whether
+    /// its change was committed. The field also has other uses:
+    ///
+    /// - [`stamp_of_whole_file`] marks a version that has replaced the whole file.
+    /// - [`TOMBSTONE`] marks the entry of a deleted database.
+    /// - In the entry of a database, it is the time of the last commit before the modification time was set. That
+    ///   modification time is valid only until the next commit.
+    /// - In the root directory, a special value says that a program has set the owner or the mode.
     pub stamp: i64,
     /// How many further names the file has.
     #[serde(skip)]
     pub hard_links: u32,
-    /// The row of the hard link by which the file was found, if any. `parent` and `name` are then those of that row.
+    /// Each further name of a file is a row of its own. If the file was found by such a name, this is the id of that
+    /// row, and `parent` and `name` are those of that row.
     #[serde(skip)]
     pub link_row: Option<FileId>,
 }
@@ -93,7 +108,8 @@ impl Entry {
         self.permissions.mode & libc::S_IFMT
     }
 
-    /// Whether this version has replaced the whole file, so that it rests on no earlier one.
+    /// Whether this version has replaced the whole file, so that it depends on no earlier one. Another node may replace
+    /// such a version completely without causing a conflict.
     pub fn is_whole_file(&self) -> bool {
         self.stamp == stamp_of_whole_file(self.stamp)
     }
@@ -160,7 +176,8 @@ pub enum Subject<'a> {
 }
 
 impl Subject<'_> {
-    /// Returns the number that stands for the subject in an announcement.
+    /// Returns the number that stands for the subject in an announcement. The bits of a listing's id are inverted, so
+    /// that its key differs from that of the directory's own entry.
     pub fn key(self) -> u64 {
         match self {
             Self::Entry(id) => id.cast_unsigned(),

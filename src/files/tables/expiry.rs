@@ -3,11 +3,23 @@
 //!
 //! The *tree* is the replicated SQLite database of all ordinary files. Three kinds of its rows can be unused: removed
 //! entries, *pieces* (64 KiB of content), and *blocks* (up to 4 MiB of content, in a file outside the tree). They stay
-//! for a while, because a program may still read them, or an upload may be about to use them.
+//! for a while, because a program may still read them, or an upload may be about to use them. In each round:
 //!
-//! Each row has a time from its writer's clock, which serves only as a *stamp*: a new value shows that the row was
-//! renewed. The stamp of *replaced* content is odd: it has lost its last use, and nobody has asked for it since. Only
-//! such content can be deleted sooner, once all members have released it.
+//! 1. [`UnusedRows::all`] lists the unused rows.
+//! 2. [`ExpiryTimers::update`] measures for how long this node has seen each of them, and returns those that have
+//!    *expired*.
+//! 3. On the leader, [`UnusedRows::expire`] deletes those.
+//!
+//! Despite its name, the column `expires_ns` is never compared with a clock. It serves as a *stamp*: a writer *renews*
+//! a row by storing another value, which restarts the timer. The value also says why the content is unused:
+//!
+//! | Stamp | The content |
+//! |---|---|
+//! | Odd | Is *replaced*: files have stopped using it, and nobody has asked for it since |
+//! | Even | Is wanted: it was uploaded or renewed for a file. For a piece, the stamp is a whole number of seconds. |
+//!
+//! Replaced content need not wait for its expiry. It is deleted as soon as all members of the cluster have *released*
+//! it, by reporting that none of their programs needs it ([`ExpiryTimers::replaced_before`] finds the candidates).
 //!
 //! # Rules
 //!
@@ -24,11 +36,12 @@ use super::contents::Contents;
 use super::entries::Entries;
 use super::entry::REMOVED;
 use super::layout::{PieceId, in_block, is_patch};
-use super::pieces::{AHEAD, is_sent_ahead};
+use super::pieces::{SENT_AHEAD_LIFETIME, is_sent_ahead};
 use super::transaction::Transaction;
 use crate::error::Result;
 
-/// How many rows of each table a node watches. The others begin to wait when these are gone.
+/// How many unused rows of each table a node times at once. The timers of any further rows start when these are
+/// deleted.
 const WATCHED_MAX: usize = 200_000;
 
 /// A table that can have unused rows.
@@ -59,7 +72,8 @@ pub struct UnusedRow {
 }
 
 impl UnusedRow {
-    /// Returns the [id](super::row_of) and the stamp of a piece or a block, or `None` for an entry.
+    /// For a piece or a block, returns the id by which the nodes release it, and its stamp. A block has the id of its
+    /// first piece. Returns `None` for an entry.
     pub fn content(&self) -> Option<(PieceId, i64)> {
         match self.table {
             Table::Entries => None,
@@ -75,10 +89,10 @@ impl UnusedRow {
     /// Returns how long the row must stay unused before it expires, given the node's `expiry` time for content.
     fn lifetime(&self, expiry: Duration) -> Duration {
         match self.table {
-            // An entry stays only for programs that have just looked it up.
+            // An entry stays only for programs that have just looked it up. By default, that is 10 s instead of 2 min.
             Table::Entries => expiry / 12,
-            // The piece was uploaded ahead of the version that will use it.
-            Table::Pieces if is_sent_ahead(self.stamp) => AHEAD,
+            // The piece was uploaded ahead of the version that will use it, and the upload may take long.
+            Table::Pieces if is_sent_ahead(self.stamp) => SENT_AHEAD_LIFETIME,
             Table::Pieces | Table::Blocks => expiry,
         }
     }
@@ -89,15 +103,18 @@ impl UnusedRow {
 pub struct ExpiryTimers(BTreeMap<UnusedRow, Instant>);
 
 impl ExpiryTimers {
-    /// Takes all unused rows, which were read before `now`, and returns those that have expired.
+    /// Replaces the timed rows by `rows`, which must have been read before `now`. Returns those that have expired.
     pub fn update(&mut self, rows: &[UnusedRow], now: Instant, expiry: Duration) -> Vec<UnusedRow> {
-        self.0 = rows.iter().map(|row| (*row, self.0.get(row).copied().unwrap_or(now))).collect();
+        let first_seen = |row: &UnusedRow| self.0.get(row).copied().unwrap_or(now);
+        self.0 = rows.iter().map(|row| (*row, first_seen(row))).collect();
         let expired = self.0.iter().filter(|(row, since)| now >= **since + row.lifetime(expiry));
         expired.map(|(row, _)| *row).collect()
     }
 
-    /// Returns the content that was first seen replaced before this time. There is none while some pieces are not
-    /// watched, because one of those may be a patch that is based on any of the others.
+    /// Returns the replaced content that this node first saw before the time `limit`.
+    ///
+    /// It returns nothing if there are too many unused pieces to list them all. A piece can be stored as a *patch*, its
+    /// differences from another piece. An unlisted patch that a program still reads could depend on any listed row.
     pub fn replaced_before(&self, limit: Instant) -> Vec<UnusedRow> {
         if self.0.keys().filter(|row| row.table == Table::Pieces).count() >= WATCHED_MAX {
             return Vec::new();
@@ -138,7 +155,7 @@ impl<'a> UnusedRows<'a> {
         Ok(all)
     }
 
-    /// The size of the replaced content.
+    /// Returns the size of the replaced content. A piece has its bytes in either `patches` or `piece_bytes`.
     pub fn replaced_bytes(&self) -> Result<u64> {
         let query = "SELECT
             (SELECT coalesce(sum(bytes), 0) FROM blocks WHERE uses = 0 AND expires_ns & 1) +
@@ -152,12 +169,14 @@ impl<'a> UnusedRows<'a> {
     /// Deletes a row, unless it was used or renewed since it was read.
     pub fn expire(&self, UnusedRow { table, id, stamp }: UnusedRow) -> Result<()> {
         let query = format!("{} AND id = ?", table.unused());
-        if self.transaction.rows(&query, [id], |row| row.get::<_, i64>(1))? != [stamp] {
+        let present_stamp = self.transaction.rows(&query, [id], |row| row.get::<_, i64>(1))?;
+        if present_stamp != [stamp] {
             return Ok(());
         }
         match table {
             Table::Entries => {
                 if self.entries.select("id = ?", [id])?.pop().is_some_and(|entry| entry.is_file()) {
+                    // This ends the file's uses of its pieces and blocks, whose own timers then start.
                     self.contents.set_pieces(id, &[])?;
                 }
                 self.transaction.run("DELETE FROM entries WHERE id = ?", [id])?;
@@ -167,8 +186,8 @@ impl<'a> UnusedRows<'a> {
             }
             Table::Pieces => {
                 self.transaction.run("DELETE FROM pieces WHERE id = ?", [id])?;
-                let bytes = if is_patch(id) { "patches" } else { "piece_bytes" };
-                self.transaction.run(&format!("DELETE FROM {bytes} WHERE id = ?"), [id])?;
+                let bytes_table = if is_patch(id) { "patches" } else { "piece_bytes" };
+                self.transaction.run(&format!("DELETE FROM {bytes_table} WHERE id = ?"), [id])?;
             }
             Table::Blocks => self.blocks.delete(id)?,
         }

@@ -7,10 +7,17 @@
 //! | 0 | A hole, which reads as zeros |
 //! | Below 2^61 | A row of the *tree*, the replicated SQLite database of all ordinary files |
 //! | With bit 61 | A *patch*: a row of the tree with the differences from another piece, its *base* |
-//! | With bit 62 | A part of a *block*, an immutable file with one range. The lowest 6 bits are its index there. |
+//! | With bit 62 | A part of a *block*, an immutable file beside the tree that holds one range |
 //!
-//! The module also has the thresholds for when a range is stored as a block. They work on the ids alone, without a
-//! query.
+//! The base of a patch may be a patch too, which makes a *chain*. The bits of the last two kinds of id are:
+//!
+//! ```text
+//! patch:            bit 61 | unique number (from bit 7) | OUTSIDE_THE_TREE (bit 6) | weight (bits 0 to 5)
+//! piece of a block: bit 62 | id of the block (from bit 6)                          | index  (bits 0 to 5)
+//! ```
+//!
+//! The ids carry so much because two frequent decisions should need no query: whether a piece can take another patch
+//! ([`can_be_patched`]), and whether a range should be rewritten as a new block ([`is_loose`]).
 
 use std::ops::Range;
 
@@ -40,7 +47,8 @@ pub fn block_of(piece: PieceId) -> Option<(BlockId, usize)> {
         .then(|| ((piece - IN_BLOCK) >> INDEX_BITS, piece.cast_unsigned() as usize % RANGE_PIECES))
 }
 
-/// Returns the id that stands for the row of a piece. All pieces of a block share one row, and the id of the first one.
+/// Returns the id that stands for the row which counts the piece's uses. All pieces of a block share the block's row,
+/// for which the id of the first piece stands. Any other piece has a row of its own.
 pub fn row_of(piece: PieceId) -> PieceId {
     block_of(piece).map_or(piece, |(block, _)| in_block(block, 0))
 }
@@ -48,7 +56,8 @@ pub fn row_of(piece: PieceId) -> PieceId {
 /// The bit that marks a patch.
 const PATCH: PieceId = 1 << 61;
 
-/// The bit in the id of a patch which says that the piece beneath all its patches is in a block, or is a hole.
+/// The bit in the id of a patch which says that its chain begins with a hole or a piece of a block. The tree then
+/// stores only the patches, and no whole piece.
 const OUTSIDE_THE_TREE: PieceId = 1 << 6;
 
 /// The lowest 6 bits of a patch's id are its *weight*: the size of the whole chain of patches down to the unpatched
@@ -78,12 +87,11 @@ fn is_patch_outside_the_tree(piece: PieceId) -> bool {
     is_patch(piece) && piece & OUTSIDE_THE_TREE != 0
 }
 
-/// Returns the id of a new patch of this size on `base`. It encodes what [`is_loose`] needs, and `number` makes it
-/// unique.
+/// Returns the id of a new patch of this size on `base`. `number` must be unique.
 pub fn patch_id(number: i64, base: PieceId, bytes: usize) -> PieceId {
     let is_outside = base == HOLE || block_of(base).is_some() || is_patch_outside_the_tree(base);
-    let place = if is_outside { OUTSIDE_THE_TREE } else { 0 };
-    PATCH | number << 7 | place | weight_with(base, bytes).min(WEIGHT_MAX)
+    let outside_bit = if is_outside { OUTSIDE_THE_TREE } else { 0 };
+    PATCH | number << 7 | outside_bit | weight_with(base, bytes).min(WEIGHT_MAX)
 }
 
 /// Returns the indices of the pieces in one range, of a file with this many pieces.
@@ -97,6 +105,7 @@ pub fn differences<'a>(
     other: &'a [PieceId],
 ) -> impl Iterator<Item = usize> + 'a {
     let len = one.len().max(other.len());
+    // Comparing whole ranges first is quicker for a large file with few changes.
     let ranges = (0..len.div_ceil(RANGE_PIECES)).map(move |range| pieces_of_range(range, len));
     ranges
         .filter(|range| one.get(range.clone()) != other.get(range.clone()))
@@ -104,15 +113,17 @@ pub fn differences<'a>(
         .filter(|index| one.get(*index).unwrap_or(&HOLE) != other.get(*index).unwrap_or(&HOLE))
 }
 
-/// Whether a range becomes a new block, if this many of its pieces have changed. Small files and small changes stay in
-/// the tree, and a block costs at most four times the changed pieces.
+/// Whether a range of this many `pieces` should become a new block, if this many of them have `changed`. That needs
+/// more than one, and more than a quarter. So small files and small changes stay in the tree, and a block is never more
+/// than four times as large as the change.
 pub fn is_worth_a_block(changed: usize, pieces: usize) -> bool {
     changed > 1 && changed * 4 > pieces
 }
 
-/// Whether a range is *loose*: so much of it lies outside of its main block, the one with most of its pieces, that it
-/// should become a new block. Patches count by their size, so a block never costs more than the patches that it
-/// replaces.
+/// Whether a range is *loose*, which means that it should be rewritten as one new block. That is so in two cases:
+///
+/// - Its patches together are as large as the range, so the block is no larger than what it replaces.
+/// - Enough pieces for [`is_worth_a_block`] lie outside its *main* block, the one that has most of its pieces.
 pub fn is_loose(range: &[PieceId]) -> bool {
     let patch_bytes = range
         .iter()
@@ -121,17 +132,19 @@ pub fn is_loose(range: &[PieceId]) -> bool {
     if range.len() > 1 && patch_bytes >= range.len() * PIECE_BYTES as usize {
         return true;
     }
-    let block = |piece: &PieceId| block_of(*piece).map(|(block, _)| block);
-    let stored =
+    let block_id = |piece: &PieceId| block_of(*piece).map(|(block, _)| block);
+    // Holes take no room, and the patches on a block or a hole were counted above, by their size.
+    let counted =
         || range.iter().filter(|piece| **piece != HOLE && !is_patch_outside_the_tree(**piece));
-    let first = stored().next().and_then(block);
     // This is a shortcut for the common case that all lies in one block.
-    if first.is_some() && stored().all(|piece| block(piece) == first) {
+    let first_block = counted().next().and_then(block_id);
+    if first_block.is_some() && counted().all(|piece| block_id(piece) == first_block) {
         return false;
     }
-    let blocks = || stored().filter_map(block);
-    let in_main = blocks().map(|one| blocks().filter(|other| *other == one).count()).max();
-    is_worth_a_block(stored().count() - in_main.unwrap_or(0), range.len())
+    let blocks = || counted().filter_map(block_id);
+    let pieces_in = |block| blocks().filter(|other| *other == block).count();
+    let pieces_in_main_block = blocks().map(pieces_in).max().unwrap_or(0);
+    is_worth_a_block(counted().count() - pieces_in_main_block, range.len())
 }
 
 /// Encodes numbers with 8 bytes each, big-endian.
@@ -145,22 +158,26 @@ pub fn from_bytes(bytes: &[u8]) -> Vec<i64> {
 
 /// Encodes a list of pieces for the column `content`, with run lengths. A negative number `-n` continues the id before
 /// it `n` times: a hole with holes, and a piece of a block with the next pieces. So a range in one block takes 16
-/// bytes.
+/// bytes: the id of its first piece, and -63.
 pub fn encode(pieces: &[PieceId]) -> Vec<u8> {
     let mut numbers = Vec::new();
     let mut rest = pieces;
     while let Some((first, following)) = rest.split_first() {
-        let more = step_of(*first).map_or(0, |step| {
-            rest.iter().zip(following).take_while(|(a, b)| **b == **a + step).count()
+        // Count the pieces after `first` that continue its run, by comparing each id with the next one.
+        let run_len = step_of(*first).map_or(0, |step| {
+            rest.iter().zip(following).take_while(|(id, next)| **next == **id + step).count()
         });
         numbers.push(*first);
-        numbers.extend((more > 0).then_some(-(more.cast_signed() as i64)));
-        rest = &following[more..];
+        if run_len > 0 {
+            numbers.push(-(run_len.cast_signed() as i64));
+        }
+        rest = &following[run_len..];
     }
     to_bytes(&numbers)
 }
 
-/// The reverse of [`encode`]. Runs end at `pieces_max` pieces, whatever a damaged tree says.
+/// The reverse of [`encode`]. Runs are cut off at `pieces_max` pieces, so that a damaged length cannot use up the
+/// memory.
 pub fn decode(content: &[u8], pieces_max: usize) -> Vec<PieceId> {
     let mut pieces = Vec::new();
     for number in from_bytes(content) {

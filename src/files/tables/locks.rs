@@ -5,7 +5,9 @@
 //! - [`LockRows`] has a row for each locked range. To decide on a request, it loads a file's rows into a [`LockTable`],
 //!   which implements the POSIX rules.
 //! - [`LockWaiters`] queues the nodes that wait for an exclusive lock.
-//! - [`LeaseTable`] has each node's *lease*. A node keeps renewing it, and loses its locks if it stops.
+//! - [`LeaseTable`] has each node's *lease*. A node keeps renewing it, and the others delete its locks if it stops.
+//!
+//! "This node" is the node on whose behalf the transaction runs.
 
 use std::collections::BTreeSet;
 
@@ -41,10 +43,12 @@ impl<'a> LockRows<'a> {
         Self { transaction }
     }
 
-    /// Loads the locks of all nodes that are of the locker's file and kind.
+    /// Loads the locks of all nodes on the locker's file: its `flock` locks or its `fcntl` locks, as `is_flock` says.
     fn lock_table(&self, locker: Locker) -> Result<LockTable<(i64, i64)>> {
         let mut table = LockTable::new();
         let query = "SELECT node, owner, pid, first_byte, last_byte, is_exclusive FROM locks WHERE file = ? AND is_flock = ?";
+        // The closure inserts each row into `table`. Stored locks do not conflict, so the results of `try_lock` are not
+        // used.
         self.transaction.rows(query, params![locker.file, locker.is_flock], |row| {
             let byte = |column: usize| row.get(column).map(i64::cast_unsigned);
             let kind = if row.get(5)? { LockKind::Exclusive } else { LockKind::Shared };
@@ -68,7 +72,8 @@ impl<'a> LockRows<'a> {
         self.held_conflict((locker, range, kind), |_| false)
     }
 
-    /// Like [`Self::conflict`], but leaves out the lockers of this node for which `is_released` holds.
+    /// Like [`Self::conflict`], but ignores the lockers of this node for which `is_released` holds. Their programs have
+    /// released them, and only the commit of that is missing.
     pub fn held_conflict(
         &self,
         (locker, range, kind): (Locker, ByteRange, LockKind),
@@ -87,6 +92,7 @@ impl<'a> LockRows<'a> {
             if !is_released(Locker { owner, ..locker }) {
                 return Ok(Some(lock));
             }
+            // Remove the released lock from this copy in memory, and look for the next conflict.
             table
                 .try_lock(lock.owner, lock.pid, lock.range, LockKind::Unlock)
                 .map_err(|_| FileError::Errno(libc::EIO))?;
@@ -99,6 +105,7 @@ impl<'a> LockRows<'a> {
         let mut table = self.lock_table(locker)?;
         let owner = (self.transaction.node(), locker.owner);
         table.try_lock(owner, pid, range, kind).map_err(|_| FileError::Errno(libc::EAGAIN))?;
+        // The request may have split or joined the locker's ranges, so all its rows are written anew.
         self.unlock(locker)?;
         let mut rows = 0;
         for Lock { pid, range, kind, .. } in table.locks().filter(|lock| lock.owner == owner) {
@@ -152,9 +159,15 @@ impl<'a> LockRows<'a> {
         Ok(table.locks().any(|lock| lock.owner == owner))
     }
 
+    /// Loads the `fcntl` locks of all nodes on a file.
+    fn fcntl_locks(&self, file: FileId) -> Result<LockTable<(i64, i64)>> {
+        // `lock_table` does not look at the owner.
+        self.lock_table(Locker { file, is_flock: false, owner: 0 })
+    }
+
     /// Whether a program on another node has an `fcntl` lock on this byte.
     pub fn is_locked_elsewhere(&self, file: FileId, byte: u64) -> Result<bool> {
-        let table = self.lock_table(Locker { file, is_flock: false, owner: 0 })?;
+        let table = self.fcntl_locks(file)?;
         Ok(table.locks().any(|lock| {
             lock.owner.0 != self.transaction.node()
                 && (lock.range.start..=lock.range.end).contains(&byte)
@@ -167,22 +180,26 @@ impl<'a> LockRows<'a> {
         let node = self.transaction.node();
         Ok(table.locks().filter(|own| own.owner == (node, locker.owner)).any(|own| {
             let mut others = table.locks().filter(|other| other.owner.0 != node);
-            others.any(|it| it.range.start <= own.range.end && own.range.start <= it.range.end)
+            others.any(|other| {
+                other.range.start <= own.range.end && own.range.start <= other.range.end
+            })
         }))
     }
 
-    /// Whether the locker has a shared lock, and no exclusive one on this byte.
-    pub fn shares_without_owning(&self, locker: Locker, byte: u64) -> Result<bool> {
+    /// Whether the locker has a shared lock anywhere in the file, and no exclusive one on this byte.
+    pub fn has_shared_but_no_exclusive_on(&self, locker: Locker, byte: u64) -> Result<bool> {
         let table = self.lock_table(locker)?;
         let owner = (self.transaction.node(), locker.owner);
-        let own = |kind| table.locks().filter(move |lock| lock.owner == owner && lock.kind == kind);
+        let own_locks =
+            |kind| table.locks().filter(move |lock| lock.owner == owner && lock.kind == kind);
         let has_byte = |lock: &FileLock| (lock.range.start..=lock.range.end).contains(&byte);
-        Ok(own(LockKind::Shared).next().is_some() && !own(LockKind::Exclusive).any(has_byte))
+        Ok(own_locks(LockKind::Shared).next().is_some()
+            && !own_locks(LockKind::Exclusive).any(has_byte))
     }
 
     /// Returns the ranges of a file that have `fcntl` locks, on any node.
     pub fn locked_ranges(&self, file: FileId) -> Result<Vec<ByteRange>> {
-        let table = self.lock_table(Locker { file, is_flock: false, owner: 0 })?;
+        let table = self.fcntl_locks(file)?;
         Ok(table.locks().map(|lock| lock.range).collect())
     }
 
@@ -200,6 +217,7 @@ impl<'a> LockRows<'a> {
         self.transaction.rows("SELECT DISTINCT file FROM locks", [], |row| row.get(0))
     }
 
+    /// Removes the locks of all nodes on a file.
     pub fn unlock_file(&self, file: FileId) -> Result<()> {
         self.transaction.run("DELETE FROM locks WHERE file = ?", [file]).map(drop)
     }
@@ -263,7 +281,8 @@ impl<'a> LockWaiters<'a> {
         self.transaction.run(&delete, self.waiter(wanted)).map(drop)
     }
 
-    /// Like [`Self::leave`], but it also removes the first node, which has not taken the lock when it was free.
+    /// Like [`Self::leave`], but it also removes the first node of the queue. Call it if that node has left the free
+    /// lock untaken for too long, because it may be gone.
     pub fn overtake(&self, wanted: WantedLock) -> Result<()> {
         let first = format!("number = (SELECT min(number) FROM lock_waiters WHERE {OF_WANTED})");
         let delete =
@@ -283,7 +302,7 @@ impl<'a> LeaseTable<'a> {
         Self { transaction, entries: Entries::new(transaction) }
     }
 
-    /// Gives a node a lease, or renews it.
+    /// Gives a node a lease, or renews it. A renewal is a new number and not a time, so no clocks are compared.
     pub fn renew(&self, node: i64) -> Result<()> {
         self.transaction
             .run("REPLACE INTO leases VALUES (?, ?)", [node, self.transaction.next_number()?])
@@ -297,14 +316,18 @@ impl<'a> LeaseTable<'a> {
             .map(drop)
     }
 
-    /// Returns the nodes that need a lease: those with a lock outside the directories of the applications that they
-    /// run. `holder_of` returns the node that runs the application at a path.
+    /// Returns the nodes that need a lease for their locks.
+    ///
+    /// A lock needs none if its file lies in the directory of an application (a service that the cluster runs on one
+    /// node at a time), and its node runs that application. If that node dies, the application's next start frees the
+    /// lock. `holder_of` returns the node that runs the application which owns a path.
     pub fn nodes_in_need(&self, holder_of: impl Fn(&[u8]) -> Option<i64>) -> Result<BTreeSet<i64>> {
         let mut nodes = BTreeSet::new();
         let query = "SELECT DISTINCT node, file FROM locks";
         for (node, file) in
             self.transaction.rows(query, [], |row| <(i64, FileId)>::try_from(row))?
         {
+            // A removed file lies in no directory.
             if !nodes.contains(&node)
                 && (self.entries.named(file)?.is_none()
                     || holder_of(&self.entries.path(file)?) != Some(node))
@@ -324,11 +347,14 @@ impl<'a> LeaseTable<'a> {
     /// Ends a node's lease and frees its locks, unless it has renewed since this `renewal`. Returns whether locks were
     /// freed.
     pub fn end(&self, node: i64, renewal: i64) -> Result<bool> {
-        Ok(self
+        let ended_leases = self
             .transaction
-            .run("DELETE FROM leases WHERE node = ? AND renewal = ?", [node, renewal])?
-            > 0
-            && self.transaction.run("DELETE FROM locks WHERE node = ?", [node])? > 0)
+            .run("DELETE FROM leases WHERE node = ? AND renewal = ?", [node, renewal])?;
+        if ended_leases == 0 {
+            return Ok(false);
+        }
+        let freed_locks = self.transaction.run("DELETE FROM locks WHERE node = ?", [node])?;
+        Ok(freed_locks > 0)
     }
 }
 

@@ -9,8 +9,8 @@
 //!   [`blocks`], which are files of up to 4 MiB outside the tree. [`loose_files`] lists what should move into blocks.
 //! - [`expiry`] deletes the rows that nothing uses, and [`pages`] gives the free pages back to the disk.
 //! - [`locks`] has the file locks of all nodes.
-//! - [`actions`] describes changes as data, so that they can be replicated as *records*. [`marks`] says which records
-//!   the tree has.
+//! - [`actions`] describes changes as data. A list of actions can be replicated as a *record*, which each node replays,
+//!   and which is cheaper than replicating the changed pages. [`marks`] says which records the tree has.
 
 mod actions;
 mod blocks;
@@ -63,7 +63,7 @@ use pieces::Pieces;
 use xattrs::Xattrs;
 
 /// The tree as one transaction sees it. Each table, or group of tables, has a type of its own that owns its SQL, and
-/// borrows the [`Transaction`]. Only the expiry of files and of leases deletes rows from the tables of other types.
+/// borrows the [`Transaction`]. Only the expiry of removed files and of leases deletes rows from another type's tables.
 ///
 /// # Life cycle
 ///
@@ -71,7 +71,7 @@ use xattrs::Xattrs;
 ///
 /// # Invariants
 ///
-/// - No id, version or renewal is used twice, because all come from [`Self::next_number`].
+/// - No number is used twice as an id or a version, because all come from [`Self::next_number`].
 /// - A change that fails may have changed some rows. The caller rolls it back.
 /// - A [record](crate::records) has only the changes that went through [`Self::perform`].
 pub struct Tables<'a> {
@@ -84,7 +84,7 @@ impl<'a> Tables<'a> {
         Self { transaction, performed: RefCell::default() }
     }
 
-    /// Returns tables with the default expiry time, and without access to any blocks.
+    /// Returns tables with the default settings of [`Transaction::new`], which cannot read the content of blocks.
     pub fn new(sql: &'a rusqlite::Connection, node: i64, now_ns: i64) -> Self {
         Self::from_transaction(Transaction::new(sql, node, now_ns))
     }
@@ -132,6 +132,7 @@ impl<'a> Tables<'a> {
         BlockTable::new(&self.transaction)
     }
 
+    /// The Raft voters of which a quorum must have each new block.
     pub fn voters(&self) -> VoterTable<'_> {
         VoterTable::new(&self.transaction)
     }
@@ -164,6 +165,7 @@ impl<'a> Tables<'a> {
         LockWaiters::new(&self.transaction)
     }
 
+    /// The leases that nodes have to renew in order to keep their file locks.
     pub fn leases(&self) -> LeaseTable<'_> {
         LeaseTable::new(&self.transaction)
     }

@@ -6,7 +6,11 @@
 //! ([`super::expiry`]).
 //!
 //! A *patch* is a piece that is stored as its differences from another piece, its *base*. The base may be a patch too,
-//! which makes a *chain*.
+//! which makes a *chain*. The id of a piece says whether it is a patch, a part of a block, or a [`HOLE`] of zeros.
+//!
+//! New pieces come in two ways. An upload calls [`Pieces::store`], ahead of the version that will use the piece. A
+//! small change is described as data that all nodes can replay: its author picks the ids with [`Pieces::id_for`], and
+//! the replay calls [`Pieces::store_as`] and [`Pieces::insert_patch`].
 //!
 //! # Rules
 //!
@@ -32,12 +36,14 @@ use litefs_py_store::OwnTransaction;
 const CHAIN_MAX: usize = 256;
 
 /// How long an unused piece stays that was uploaded ahead of the version that will use it.
-pub(super) const AHEAD: Duration = Duration::from_hours(1);
+pub(super) const SENT_AHEAD_LIFETIME: Duration = Duration::from_hours(1);
 
 const SECOND_NS: i64 = 1_000_000_000;
 
-/// Whether a piece with this `expires_ns` was uploaded ahead of its version. The value is a whole second then, and odd
-/// for any other piece. So a node can tell them apart without knowing the writer's clock.
+/// Whether a piece with this `expires_ns` was uploaded ahead of its version.
+///
+/// The nodes' clocks may differ, so the column is never compared with a clock, and only its form matters.
+/// [`Pieces::store`] writes a whole number of seconds, and everything else writes an odd number.
 pub(super) fn is_sent_ahead(expires_ns: i64) -> bool {
     expires_ns % SECOND_NS == 0
 }
@@ -58,10 +64,10 @@ impl Piece {
     }
 }
 
-/// Returns the hash by which a piece from a [record](crate::records) is shared with equal ones, or `None` if it is
-/// smaller than a page. Each hash changes another page of a large index, which sharing so small a piece could never
-/// make up for.
-fn shared_hash(bytes: &[u8]) -> Option<[u8; 32]> {
+/// Returns the hash by which a piece of a small change is shared with equal ones, or `None` if the piece is smaller
+/// than a page. Adding a hash to the large index changes a page, which then has to be replicated. That costs more than
+/// sharing so small a piece can save.
+fn hash_if_worth_sharing(bytes: &[u8]) -> Option<[u8; 32]> {
     (bytes.len() >= OwnTransaction::PAGE_SIZE as usize).then(|| Sha256::digest(bytes).into())
 }
 
@@ -114,10 +120,13 @@ impl<'a> Pieces<'a> {
         }
     }
 
-    /// Stores a piece that no file uses yet, or finds and renews an equal one. Returns its id.
+    /// Stores an uploaded piece, which no file uses yet, and returns its id. If an equal piece exists, it returns that
+    /// one, and postpones its expiry.
     pub fn store(&self, piece: &Piece) -> Result<PieceId> {
-        let expires_ns =
-            (self.transaction.now_ns() / SECOND_NS + AHEAD.as_secs().cast_signed()) * SECOND_NS;
+        // This is rounded to a whole second for `is_sent_ahead`.
+        let expires_ns = (self.transaction.now_ns() / SECOND_NS
+            + SENT_AHEAD_LIFETIME.as_secs().cast_signed())
+            * SECOND_NS;
         if let Some(id) = self.with_hash(piece.sha256)? {
             self.transaction.run(
                 "UPDATE pieces SET expires_ns = ? WHERE id = ? AND uses = 0",
@@ -131,25 +140,31 @@ impl<'a> Pieces<'a> {
 
     /// Returns the id of the piece that has these bytes, or else allocates a new id. It stores nothing.
     pub fn id_for(&self, bytes: &[u8]) -> Result<PieceId> {
-        let equal = shared_hash(bytes).map(|sha256| self.with_hash(sha256)).transpose()?.flatten();
-        equal.map_or_else(|| self.transaction.next_number(), Ok)
+        if let Some(sha256) = hash_if_worth_sharing(bytes)
+            && let Some(id) = self.with_hash(sha256)?
+        {
+            return Ok(id);
+        }
+        self.transaction.next_number()
     }
 
     fn with_hash(&self, sha256: [u8; 32]) -> Result<Option<PieceId>> {
         self.transaction.value("SELECT id FROM pieces WHERE sha256 = ?", [sha256])
     }
 
-    /// Stores a piece under the id from [`Self::id_for`]. Since then, that piece may have expired, or an equal one may
-    /// have been stored.
+    /// Stores a piece under the id from [`Self::id_for`], unless that id exists. It needs the bytes even for the id of
+    /// a shared piece, because that piece may have expired since.
     pub(super) fn store_as(&self, id: PieceId, bytes: &[u8]) -> Result<()> {
-        if self.uses(id)?.is_some() {
+        let exists = self.uses(id)?.is_some();
+        if exists {
             return Ok(());
         }
-        let unique = match shared_hash(bytes) {
+        // Hashes are unique. If an equal piece was stored under another id meanwhile, this one gets no hash.
+        let sha256 = match hash_if_worth_sharing(bytes) {
             Some(sha256) if self.with_hash(sha256)?.is_none() => Some(sha256),
             _ => None,
         };
-        self.insert_piece(id, unique, bytes, self.expires_ns())
+        self.insert_piece(id, sha256, bytes, self.expires_ns())
     }
 
     fn insert_piece(
@@ -159,17 +174,19 @@ impl<'a> Pieces<'a> {
         bytes: &[u8],
         expires_ns: i64,
     ) -> Result<()> {
+        // The columns are `id`, `sha256`, `uses` and `expires_ns`.
         self.transaction
             .run("INSERT INTO pieces VALUES (?, ?, 0, ?)", params![id, sha256, expires_ns])?;
         self.transaction.run("INSERT INTO piece_bytes VALUES (?, ?)", params![id, bytes]).map(drop)
     }
 
+    /// Returns an odd `expires_ns`. With that, a piece may be deleted soon after its uses have dropped to zero.
     fn expires_ns(&self) -> i64 {
         self.transaction.replaced_stamp()
     }
 
-    /// Adds `change` to the uses of a piece, and fails if the piece has expired. The first use of a patch adds one to
-    /// its base, and the end of its last use takes that away.
+    /// Adds `change` to the uses of a piece, and fails if the piece has expired. A patch counts as one use of its base
+    /// for as long as it has any use itself.
     pub(super) fn add_uses(&self, id: PieceId, change: i64) -> Result<()> {
         if let Some((block, _)) = block_of(id) {
             return self.blocks.add_uses(block, change);
@@ -182,40 +199,49 @@ impl<'a> Pieces<'a> {
             cov_mark::hit!(expired_piece_is_refused);
             return Err(FileError::PieceGone);
         }
-        if is_patch(id) && self.uses(id)? == Some(change.max(0)) {
+        // A patch has got its first uses if the count now equals a positive `change`. It has lost its last use if the
+        // count is zero after a negative one.
+        let count_if_first_or_last = change.max(0);
+        if is_patch(id) && self.uses(id)? == Some(count_if_first_or_last) {
             cov_mark::hit!(patch_uses_its_base);
             self.add_uses(self.base_of(id)?, change.signum())?;
         }
         Ok(())
     }
 
-    /// Handles the common case that a new patch replaces its own base in a file: the patch gets its first use, and the
-    /// base's count stays as it is. Returns false, without any change, if `id` is not an unused patch on `base`.
+    /// A shortcut for the common case that a file replaces a piece by a new patch on that same piece. The base loses
+    /// the file's use and gains the patch's, so only the patch's count has to be set. Returns false, without any
+    /// change, if `id` is not an unused patch on `base`.
     pub(super) fn take_over_use(&self, id: PieceId, base: PieceId) -> Result<bool> {
         let take = "UPDATE pieces SET uses = 1
             WHERE id = ?1 AND uses = 0 AND (SELECT base FROM patches WHERE id = ?1) = ?2";
         Ok(is_patch(id) && self.transaction.run(take, [id, base])? > 0)
     }
 
-    /// Returns a piece with the content of `id` that is built on `new_base` in place of `base`, which has the same
-    /// content. It copies the patches in between. `None` means that `id` is neither `base` nor a chain of patches on
-    /// that.
+    /// Moves a piece from `base` onto `new_base`, which has the same content in another place. Returns `new_base` if
+    /// `id` is `base` itself. If `id` is a chain of patches on `base`, it stores a copy of that chain on `new_base`,
+    /// and returns the copy's id. Otherwise it returns `None`.
+    // RENAME moved -> move_onto
     pub fn moved(&self, id: PieceId, base: PieceId, new_base: PieceId) -> Result<Option<PieceId>> {
-        let (found, patches) = self.patches_above(id, base)?;
-        if found != base {
+        let (bottom, patches) = self.patches_above(id, base)?;
+        if bottom != base {
             return Ok(None);
         }
-        let add = |base, patch: &Patch| {
-            let id = patch_id(self.transaction.next_number()?, base, patch.bytes());
-            self.insert_patch(id, base, patch).map(|()| id)
-        };
-        patches.iter().try_fold(new_base, add).map(Some)
+        let mut top = new_base;
+        for patch in &patches {
+            let copy = patch_id(self.transaction.next_number()?, top, patch.bytes());
+            self.insert_patch(copy, top, patch)?;
+            top = copy;
+        }
+        Ok(Some(top))
     }
 
-    /// Returns these [rows](row_of), and the rows of the whole chain beneath each patch among them.
+    /// Returns these ids, plus those of all pieces on which a patch among them depends. The id of a block's first piece
+    /// stands for the whole block ([`row_of`]).
     pub fn with_bases(&self, rows: &BTreeSet<PieceId>) -> Result<BTreeSet<PieceId>> {
         let mut all = BTreeSet::new();
         for mut id in rows.iter().copied() {
+            // Walk down the chain, until it ends or meets an id that was visited before.
             while all.insert(id) && is_patch(id) {
                 match self.base_of(id) {
                     Err(FileError::PieceGone) => break,
@@ -226,6 +252,7 @@ impl<'a> Pieces<'a> {
         Ok(all)
     }
 
+    /// Stores a patch on `base`, without a use so far.
     pub(super) fn insert_patch(&self, id: PieceId, base: PieceId, patch: &Patch) -> Result<()> {
         let bytes = postcard::to_vec(patch).map_err(std::io::Error::other)?;
         self.transaction
@@ -241,12 +268,12 @@ impl<'a> Pieces<'a> {
             .ok_or(FileError::PieceGone)
     }
 
-    /// The piece beneath all patches of this one, and these patches in the order in which they apply.
+    /// Returns the piece at the bottom of the chain of `id`, and the patches in the order in which they apply to it.
     pub fn unpatched(&self, id: PieceId) -> Result<(PieceId, Vec<Patch>)> {
         self.patches_above(id, HOLE)
     }
 
-    /// Like [`Self::unpatched`], but it goes no further down than to `bottom`.
+    /// Like [`Self::unpatched`], but it stops early if it reaches the piece `bottom`.
     fn patches_above(&self, mut id: PieceId, bottom: PieceId) -> Result<(PieceId, Vec<Patch>)> {
         let mut patches = Vec::new();
         while is_patch(id) && id != bottom {
@@ -264,7 +291,7 @@ impl<'a> Pieces<'a> {
         Ok((id, patches))
     }
 
-    /// About how much of the tree is pieces that wait for their expiry.
+    /// Estimates the size of the unused pieces, by counting each as full.
     pub fn unused_bytes(&self) -> Result<u64> {
         let count =
             self.transaction.value::<i64>("SELECT count(*) FROM pieces WHERE uses = 0", [])?;
@@ -308,8 +335,8 @@ impl Patch {
         self.ranges.iter().map(|(_, bytes)| bytes.len()).sum()
     }
 
-    /// Turns the bytes of the base into those of the patched piece. Whatever a damaged tree says, the result is no
-    /// longer than a piece.
+    /// Turns the bytes of the base into those of the patched piece. Even with a damaged patch, the result is no longer
+    /// than a piece.
     pub fn apply_to(&self, piece: &mut Vec<u8>) {
         piece.resize(self.len.min(PIECE_BYTES as usize), 0);
         for (offset, bytes) in &self.ranges {
