@@ -1,23 +1,30 @@
 //! Turns an ordinary file into a replicated database, when SQLite takes its first lock on it.
 //!
-//! The mount has two forms of storage. Ordinary files are entries of the *tree*, an internal SQLite database, and are
-//! committed when they are closed. Databases are replicated transaction by transaction. A database that is created or
-//! copied on the mount starts as an ordinary file, possibly with a `-wal`, `-journal` and `-shm` beside it: its
-//! *parts*. [`litefs_py_logic::life_cycle`] decides what each call does to such a file, and [`ToDatabase`] carries that
-//! out.
+//! The mount stores two kinds of things. An ordinary file is an entry of the *tree*, an internal replicated SQLite
+//! database, and its writes are committed when it is closed. A database is replicated transaction by transaction. Every
+//! database that is created or copied on the mount starts as an ordinary file, possibly with a `-wal`, `-journal` and
+//! `-shm` beside it. These four files are its *parts*.
 //!
-//! An empty file becomes an *empty database*, which only this node knows until its first commit. For a file with
-//! content, the node takes the *conversion lock*, which keeps programs on all nodes away, recovers a copy of the parts
-//! as SQLite would, and imports it. The parts' content is dropped in a second entry of the Raft log. The database hides
-//! the file meanwhile, so a node may die between the two. A file that cannot be converted stays ordinary
-//! ([`Rejection`]).
+//! The conversion waits for SQLite's first lock, because until then a copy may be incomplete: `cp -a` closes the main
+//! file first, which is a valid database that lacks the transactions in its WAL. At that lock,
+//! [`ToDatabase::turn_into_database`] commits this node's writes to the parts, and inspects them. There are three
+//! cases:
+//!
+//! - **The file has SQLite's pages.** The node takes the *conversion lock*, a file lock that keeps the programs of all
+//!   nodes away. It recovers a copy of the parts as SQLite would, and imports the result as a database (`import`). A
+//!   second entry of the Raft log then drops the parts' content (`drop_parts`). The main file's entry stays in the
+//!   tree, hidden *beneath* the database of the same path, so nothing is lost if the node dies between the two entries.
+//! - **The file is empty.** It becomes an *empty database*, which only this node knows until its first commit. The
+//!   other nodes still see the empty file, and may use it. [`ToDatabase::prepare_call_on_empty`] deals with that.
+//! - **The file cannot be converted** ([`Rejection`]), and stays ordinary.
+//!
+//! [`Form::step`] is the table that chooses among the cases, and this file carries out the resulting [`Step`].
 //!
 //! # Rules
 //!
-//! - **A conversion drops no byte.** A file becomes a database at SQLite's first lock, together with its WAL or
-//!   journal, and keeps its inode. A name changes its form only if no byte is dropped, and nobody goes on using the old
-//!   form. Without it, `cp -a` closes the main file first, which is then a valid database that lacks its last
-//!   transactions. Or one SELECT hides the file into which Turso commits.
+//! - **A conversion drops no byte.** A file becomes a database together with its WAL or journal, and keeps its inode.
+//!   It is converted only if no byte is dropped, and no program goes on using it as an ordinary file. Otherwise one
+//!   SELECT could hide the file into which Turso, an engine with locks of its own, still commits.
 
 use std::cell::Cell;
 use std::fs::{self, File};
@@ -66,7 +73,9 @@ type Parts = Vec<Option<Entry>>;
 #[derive(Clone, Copy)]
 pub struct SqliteCaller {
     pub uid: u32,
+    /// The id of the calling thread.
     pub thread: u32,
+    /// The FUSE handle through which it locks.
     pub handle: u64,
 }
 
@@ -76,15 +85,16 @@ struct Rejection(String);
 /// The reason for a file with bytes after its last page, which a conversion would drop. One wrong bit in the header can
 /// put most of a database there.
 const UNEVEN_END: &str = "it does not end with the last page that its header names";
+/// The reason for a file that a conversion would take away from its other users.
 const IN_USE: &str = "another program or connection has locked it as an ordinary file";
 
-/// What a transaction of the tree has found of a file.
+/// What [`ToDatabase::inspect`] has found out about a file.
 struct Inspection {
-    /// What the life cycle prescribes for SQLite's lock.
+    /// What has to happen to the file before SQLite gets its lock.
     step: Step,
     rejection: Option<Rejection>,
     /// The caller owns the file, and has opened it for writing.
-    is_own: bool,
+    is_writing_owner: bool,
     parts: Arc<Parts>,
 }
 
@@ -96,6 +106,7 @@ fn name_of(path: &[u8]) -> std::result::Result<DatabaseName, Rejection> {
     DatabaseName::from_path(path).map_err(|why| Rejection(why.to_string()))
 }
 
+/// Looks up the parts of the database `name`. The main file comes first.
 fn parts(tables: &Tables<'_>, name: &DatabaseName) -> Result<Parts> {
     PARTS.iter().map(|suffix| tables.entries().at(format!("{name}{suffix}").as_bytes())).collect()
 }
@@ -106,13 +117,16 @@ fn versions_of(parts: &Parts) -> Vec<i64> {
 
 /// Returns the path of a file, or `None` if it is removed.
 fn path_of(tables: &Tables<'_>, file: FileId) -> Result<Option<Vec<u8>>> {
-    tables.entries().named(file)?.map(|_| tables.entries().path(file)).transpose()
+    if tables.entries().named(file)?.is_none() {
+        return Ok(None);
+    }
+    tables.entries().path(file).map(Some)
 }
 
 /// Returns what keeps these files from being one database, as far as that can be told without copying them.
 ///
-/// The daemon absorbs the files beside the main one, so the caller, the user `uid`, must be one whose SQLite would
-/// recover them. `writes` says whether it has opened the main file for writing.
+/// A conversion recovers and removes the files beside the main one. The daemon does that only for a caller, the user
+/// `uid`, whose own SQLite would be allowed to. `writes` says whether the caller has opened the main file for writing.
 fn find_rejection(
     tables: &Tables<'_>,
     main: &Entry,
@@ -125,28 +139,25 @@ fn find_rejection(
     }
     for (suffix, entry) in PARTS.iter().zip(parts).skip(1) {
         let Some(entry) = entry else { continue };
-        // SQLite gives them the mode of the main file, through which the caller has got its rights.
-        let is_as_main = entry.permissions == main.permissions;
-        if !writes || !entry.is_file() || !(is_as_main || entry.permissions.uid == uid || uid == 0)
-        {
+        // SQLite gives these files the permissions of the main file, which the caller was allowed to open.
+        let has_main_permissions = entry.permissions == main.permissions;
+        let has_rights = has_main_permissions || entry.permissions.uid == uid || uid == 0;
+        if !writes || !entry.is_file() || !has_rights {
             return Ok(Some(Rejection(format!(
                 "it has a {suffix} that this connection may not remove"
             ))));
         }
     }
-    let first = tables
-        .entries()
-        .pieces(main.id)?
-        .first()
-        .map(|id| tables.pieces().read(*id))
-        .transpose()?;
-    let Some(first) = first else { return Ok(None) };
-    if !first.starts_with(SQLITE_MAGIC) {
+    // Content is stored in pieces of 64 KiB. A file without any is empty, and can become a database.
+    let pieces = tables.entries().pieces(main.id)?;
+    let Some(first_id) = pieces.first() else { return Ok(None) };
+    let first_piece = tables.pieces().read(*first_id)?;
+    if !first_piece.starts_with(SQLITE_MAGIC) {
         return Ok(Some(Rejection("it is encrypted, or not a database".to_owned())));
     }
     // With a WAL or a journal beside it, the main file's header may be outdated, so the size proves nothing.
     let is_alone = parts.iter().flatten().count() == 1;
-    let is_uneven = is_alone && size_in_header(&first).is_some_and(|size| size != main.size);
+    let is_uneven = is_alone && size_in_header(&first_piece).is_some_and(|size| size != main.size);
     Ok(is_uneven.then(|| Rejection(UNEVEN_END.to_owned())))
 }
 
@@ -160,6 +171,7 @@ fn size_in_header(first_page: &[u8]) -> Option<u64> {
 pub struct ToDatabase {
     context: Arc<Context>,
     conversion_locks: ConversionLocks,
+    /// Commits the writes to an open file that only this node has so far.
     publisher: Arc<Publisher>,
     rejection: LastRejection,
 }
@@ -182,9 +194,6 @@ impl ToDatabase {
 
     /// Handles SQLite's request for a lock in an ordinary file. Returns the database that the file is from now on, or
     /// `None` if it stays an ordinary file.
-    ///
-    /// The conversion waits for this request, because at any earlier moment, a copy of a database may still lack its
-    /// WAL.
     pub async fn turn_into_database(
         self: &Arc<Self>,
         instance: FileInstance,
@@ -192,8 +201,8 @@ impl ToDatabase {
     ) -> Result<Option<DatabaseName>> {
         let open = self.context.open_files.get(instance)?;
         let file = instance.file;
-        // A file that programs have locked as an ordinary file stays one. This node's tree may lag, but not for its own
-        // locks, so that case needs no commit.
+        // A file on which a program of this node holds a byte-range lock stays ordinary. This node's copy of the tree
+        // may lag, but it always has the node's own locks, so a local read is enough to decide that.
         if self.context.leases.held().has_lock(|locker, _| locker.file == file && !locker.is_flock)
             && self.context.tree.read(|tables| use_by_locks(tables, file))? == FileUse::Used
         {
@@ -203,53 +212,60 @@ impl ToDatabase {
         if let Some(name) = self.database_of(file)? {
             return Ok(Some(name));
         }
+        // Read the path and the locks of all nodes. The commit queue runs this on the newest tree.
         let find =
             move |tables: &Tables<'_>| Ok((path_of(tables, file)?, use_by_locks(tables, file)?));
-        let (Some(path), used) = self.context.queue.submit(ChangeKind::Small, find).await? else {
-            return Ok(None);
-        };
-        // Only the node that runs an application changes its files. A reader elsewhere uses the file as it is.
+        let (path, file_use) = self.context.queue.submit(ChangeKind::Small, find).await?;
+        let Some(path) = path else { return Ok(None) };
+        // In an application's directory, only the node that runs the application may change files. A reader on another
+        // node uses the file as it is.
         if self.context.tree.check_grant(&path).is_err() {
             return Ok(None);
         }
         let name = match name_of(&path) {
             Ok(name) => name,
-            Err(rejection) => return Ok(self.leave_ordinary(file, &path, &rejection)),
+            Err(rejection) => {
+                self.warn_stays_ordinary(file, &path, &rejection);
+                return Ok(None);
+            }
         };
-        if used == FileUse::Unused {
+        if file_use == FileUse::Unused {
             self.publish_parts(&name, caller).await?;
         }
+        // Keep this node's programs from writing the file until the outcome is known.
         let _writer = open.writer.lock().await;
+        // `handles` says for each open handle whether it may write.
         let writes = open.draft.lock().state.handles.get(&caller.handle) == Some(&true);
         loop {
-            let Some(found) = self.inspect(file, &name, caller.uid, writes).await? else {
+            let Some(inspection) = self.inspect(file, &name, caller.uid, writes).await? else {
+                // Somebody else has converted the file meanwhile.
                 return Ok(Some(name));
             };
-            match found.step {
+            match inspection.step {
+                // Another conversion is under way. The lock request fails with EAGAIN if that takes too long.
                 Step::Wait => await_conversion(&self.context.tree, file, libc::EAGAIN).await?,
                 Step::ToEmptyDatabase => {
-                    self.context
-                        .tree
-                        .databases
-                        .create(&name)
-                        .map_err(|errno| FileError::Errno(errno.0))?;
+                    let databases = &self.context.tree.databases;
+                    databases.create(&name).map_err(|errno| FileError::Errno(errno.0))?;
                     return Ok(Some(name));
                 }
                 Step::ToDatabase => {
-                    let find = move |tables: &Tables<'_>| use_by_locks(tables, file);
-                    if self.conversion_locks.take(file, find).await? != FileUse::Unused {
+                    // `take` gets the lock only if it finds the file unused. Otherwise the inspection is outdated.
+                    let find_use = move |tables: &Tables<'_>| use_by_locks(tables, file);
+                    if self.conversion_locks.take(file, find_use).await? != FileUse::Unused {
                         continue;
                     }
-                    let rejection = self.convert(&name, found).await;
+                    let outcome = self.convert(&name, inspection).await;
                     self.conversion_locks.release(file).await;
-                    return Ok(match rejection? {
-                        None => Some(name),
-                        Some(rejection) => self.leave_ordinary(file, &path, &rejection),
-                    });
+                    let Some(rejection) = outcome? else { return Ok(Some(name)) };
+                    self.warn_stays_ordinary(file, &path, &rejection);
+                    return Ok(None);
                 }
                 Step::Stay | Step::Refuse | Step::ToFile => {
-                    let rejection = found.rejection.unwrap_or_else(|| Rejection(IN_USE.to_owned()));
-                    return Ok(self.leave_ordinary(file, &path, &rejection));
+                    let rejection =
+                        inspection.rejection.unwrap_or_else(|| Rejection(IN_USE.to_owned()));
+                    self.warn_stays_ordinary(file, &path, &rejection);
+                    return Ok(None);
                 }
             }
         }
@@ -268,12 +284,14 @@ impl ToDatabase {
         let this = Arc::clone(self);
         let inspect = move |tables: &Tables<'_>| {
             let parts = parts(tables, &name)?;
+            // The file may have been renamed or replaced since its path was read.
             let Some(main) = parts[0].clone().filter(|main| main.id == file) else {
                 return Err(FileError::Errno(libc::EAGAIN));
             };
             if this.context.tree.database_at(name.as_str().as_bytes())?.is_some() {
                 return Ok(None);
             }
+            // This fails if the file belongs to an application that another node runs.
             this.context.tree.check_grant_of(tables, file)?;
             let rejection = find_rejection(tables, &main, &parts, uid, writes)?
                 .or_else(|| this.rejection.reason_for(&versions_of(&parts)).map(Rejection));
@@ -283,11 +301,11 @@ impl ToDatabase {
                 (None, _) => Content::Pages,
             };
             let step = Form::File(content, use_by_locks(tables, file)?).step(Call::SqliteLock);
-            let is_own = writes && uid == main.permissions.uid;
+            let is_writing_owner = writes && uid == main.permissions.uid;
             if step == Step::ToEmptyDatabase {
-                drop_parts(&this.context.tree, tables, &name, &parts, is_own)?;
+                drop_parts(&this.context.tree, tables, &name, &parts, is_writing_owner)?;
             }
-            Ok(Some(Inspection { step, rejection, is_own, parts: Arc::new(parts) }))
+            Ok(Some(Inspection { step, rejection, is_writing_owner, parts: Arc::new(parts) }))
         };
         self.context.queue.change(ChangeKind::Small, inspect).await
     }
@@ -296,13 +314,14 @@ impl ToDatabase {
     async fn convert(
         self: &Arc<Self>,
         name: &DatabaseName,
-        found: Inspection,
+        inspection: Inspection,
     ) -> Result<Option<Rejection>> {
-        let Inspection { is_own, parts, .. } = found;
-        let imported = name.clone();
-        let taken = Arc::clone(&parts);
+        let Inspection { is_writing_owner, parts, .. } = inspection;
+        let name_to_import = name.clone();
+        let parts_to_import = Arc::clone(&parts);
         let this = Arc::clone(self);
-        match self.context.slow_pool.try_run(move || this.import(&imported, &taken)).await {
+        let import = move || this.import(&name_to_import, &parts_to_import);
+        match self.context.slow_pool.try_run(import).await {
             Ok(Some(rejection)) => return Ok(Some(rejection)),
             // The error does not count if another node has imported the database first.
             Err(error) if self.context.tree.database_at(name.as_str().as_bytes())?.is_none() => {
@@ -310,56 +329,66 @@ impl ToDatabase {
             }
             _ => {}
         }
-        let dropped = name.clone();
+        // Drop the parts only while the database exists, because otherwise they are the only copy.
+        let owned_name = name.clone();
         let tree = Arc::clone(&self.context.tree);
-        let tidy_up = move |tables: &Tables<'_>| match tree.databases.find(&dropped) {
-            Some(_) => drop_parts(&tree, tables, &dropped, &parts, is_own),
+        let tidy_up = move |tables: &Tables<'_>| match tree.databases.find(&owned_name) {
+            Some(_) => drop_parts(&tree, tables, &owned_name, &parts, is_writing_owner),
             None => Ok(()),
         };
         self.context.queue.change(ChangeKind::Small, tidy_up).await.map(|()| None)
     }
 
-    /// Decides what a call does to an empty database, given whether the file beneath it was used meanwhile.
+    /// Returns the step that has to precede a program's `call` (a lock or a write) on an empty database. `used` says
+    /// how this node's programs use the database. The step also depends on whether any node has used the file beneath
+    /// it.
     ///
-    /// If the call is to make it a database on all nodes, this takes the conversion lock, which is then held until the
-    /// first transaction has ended.
+    /// When SQLite writes the header, its first transaction is about to make the database known to all nodes. This
+    /// method then takes the conversion lock, and starts a task that releases the lock when that transaction has ended.
+    // RENAME step_of_empty -> prepare_call_on_empty
     pub async fn step_of_empty(
         self: &Arc<Self>,
         name: &DatabaseName,
         used: DatabaseUse,
         call: Call,
     ) -> Result<Step> {
-        let step = |beneath| Form::EmptyDatabase(beneath, used).step(call);
+        let step = |file_use| Form::EmptyDatabase(file_use, used).step(call);
+        // The part with the empty suffix is the main file.
         let Some(file) =
             self.context.tree.read(|tables| part(tables, name, ""))?.map(|entry| entry.id)
         else {
             return Ok(step(FileUse::Unused));
         };
+        // An earlier write of the header has taken the lock already.
         if call == Call::SqliteHeader && self.conversion_locks.is_held(file) {
             return Ok(Step::Stay);
         }
         let path = name.as_str().as_bytes().to_vec();
-        let find = move |tables: &Tables<'_>| {
+        // `is_filled` says that the file has got content, a second name, or a WAL or journal beside it.
+        let find_use = move |tables: &Tables<'_>| {
             if is_filled(tables, &path)? { Ok(FileUse::Used) } else { use_by_locks(tables, file) }
         };
-        let mut beneath = self.context.tree.read(&find)?;
+        let mut file_use = self.context.tree.read(&find_use)?;
         loop {
-            match step(beneath) {
+            match step(file_use) {
                 Step::Wait => await_conversion(&self.context.tree, file, libc::EAGAIN).await?,
                 Step::ToDatabase => {}
                 step => return Ok(step),
             }
-            beneath = self.conversion_locks.take(file, find.clone()).await?;
-            if beneath == FileUse::Unused {
-                let ended = Arc::clone(self).end_first_transaction(name.clone(), file);
-                self.context.tree.databases.cluster().runtime().spawn(ended);
+            // `take` checks the use again on the newest tree, and gets the lock only if the file is unused.
+            file_use = self.conversion_locks.take(file, find_use.clone()).await?;
+            if file_use == FileUse::Unused {
+                let release = Arc::clone(self).unlock_after_first_transaction(name.clone(), file);
+                self.context.tree.databases.cluster().runtime().spawn(release);
                 return Ok(Step::ToDatabase);
             }
         }
     }
 
     /// Releases the conversion lock when the first transaction of an empty database is committed or given up.
-    async fn end_first_transaction(self: Arc<Self>, name: DatabaseName, file: FileId) {
+    async fn unlock_after_first_transaction(self: Arc<Self>, name: DatabaseName, file: FileId) {
+        // A database gets its incarnation (the id of this life of its name) with its first commit. Without one, the
+        // transaction is still open if SQLite holds a lock, or if it was proposed to the log (`!is_only_here`).
         while self.context.tree.databases.find(&name).is_some_and(|database| {
             database.state().incarnation().is_none()
                 && (database.database_use() == DatabaseUse::Locked || !database.is_only_here())
@@ -376,6 +405,7 @@ impl ToDatabase {
             openers.any(|(handle, opener)| opener.may_map && handle != caller.handle)
         };
         if may_be_mapped {
+            // The kernel writes dirty pages back to the daemon before it drops them from its cache.
             self.context.notifier.drop_cache(open).await?;
         }
         self.publisher.publish(open, Cause::Call(caller.thread)).await
@@ -389,12 +419,12 @@ impl ToDatabase {
                 self.publish(&open, caller).await?;
             }
         }
-        let writes = |usage: Usage| usage.is_written_as_file;
+        let is_writer = |usage: Usage| usage.is_written_as_file;
         let writer = lasting_user(
             &self.context.tree,
             &self.context.slow_pool,
             name,
-            writes,
+            is_writer,
             IgnoredUsers::Nobody,
         );
         let Some(node) = writer.await? else { return Ok(()) };
@@ -403,29 +433,27 @@ impl ToDatabase {
         Err(FileError::refused(libc::EAGAIN, why))
     }
 
-    /// Logs why a file stays ordinary, unless the last such message was about the same file. It always returns `None`.
-    fn leave_ordinary(
-        &self,
-        file: FileId,
-        path: &[u8],
-        Rejection(why): &Rejection,
-    ) -> Option<DatabaseName> {
-        if self.rejection.is_warning_due(file) {
+    /// Logs why a file stays ordinary, unless the last such message was about the same file.
+    fn warn_stays_ordinary(&self, file: FileId, path: &[u8], Rejection(why): &Rejection) {
+        let last_warned_about = self.rejection.replace_logged(file);
+        if last_warned_about != file {
             let path = String::from_utf8_lossy(path);
             tracing::warn!(%path, "SQLite uses this file as an ordinary file, which is slow: {why}");
         }
-        None
     }
 
     /// Whether a program on this node is in the middle of copying this database, or has a file beside it open for
     /// writing.
     pub(super) fn is_written(&self, name: &DatabaseName) -> bool {
         let entries = self.context.tree.read(|tables| parts(tables, name)).unwrap_or_default();
-        let mut entries = PARTS.iter().zip(entries).filter_map(|(suffix, it)| Some((suffix, it?)));
+        let mut entries =
+            PARTS.iter().zip(entries).filter_map(|(suffix, entry)| Some((suffix, entry?)));
         entries.any(|(suffix, entry)| {
             self.context.open_files.of_file(entry.id).iter().any(|open| {
                 let state = &open.draft.lock().state;
                 let is_kept_open = !suffix.is_empty() && state.has_writer();
+                // The writes of a fenced file will never be committed to it, for example because its program lost a
+                // lock.
                 (state.is_unpublished() || is_kept_open) && !state.stage.is_fenced()
             })
         })
@@ -433,15 +461,16 @@ impl ToDatabase {
 
     /// Imports the parts as a database, or returns why they are not one. Blocks the calling thread.
     fn import(&self, name: &DatabaseName, parts: &Parts) -> Result<Option<Rejection>> {
-        // The content needs room four times: for a copy here, the transaction, its pages while they are checked, and
-        // the database.
+        // The content needs room four times: for the scratch copy, for the transaction that imports it, for the pages
+        // of that transaction while they are checked, and for the database.
         check_room(
             &self.context.tree.scratch(),
             4 * parts.iter().flatten().map(|entry| entry.size).sum::<u64>(),
         )?;
         let directory = self.context.tree.scratch().join(format!("{:016x}", rand::random::<u64>()));
         fs::create_dir(&directory)?;
-        let imported = match self.copy_out(name, parts, &directory.join("database")) {
+        // An error is returned only after the directory has been removed.
+        let imported = match self.copy_and_recover(name, parts, &directory.join("database")) {
             Ok(Ok(file)) => self
                 .context
                 .tree
@@ -460,14 +489,15 @@ impl ToDatabase {
         imported
     }
 
-    /// Copies the parts to `path`, and recovers them into one file, as SQLite would after a crash. The inner error says
-    /// why they are no database.
-    fn copy_out(
+    /// Copies the parts to `path`, and recovers them into one file, as SQLite would after a crash. The outer error is a
+    /// failure of this attempt, and the inner one says why the parts are no database.
+    fn copy_and_recover(
         &self,
         name: &DatabaseName,
         parts: &Parts,
         path: &Path,
     ) -> Result<std::result::Result<SqliteFile, Rejection>> {
+        // `job` reports the progress of the copy. The `-shm` is left out, because it is only an index of the WAL.
         let job = self.context.tree.databases.shared().work.begin(name);
         for (suffix, entry) in PARTS.iter().zip(parts).filter(|(suffix, _)| **suffix != "-shm") {
             let Some(entry) = entry else { continue };
@@ -475,24 +505,30 @@ impl ToDatabase {
             let _hold = self.context.tree.holds.take();
             let pieces =
                 self.context.tree.read(|tables| match tables.entries().get(entry.id)? {
-                    Some(now) if now.version == entry.version => tables.entries().pieces(entry.id),
+                    Some(current) if current.version == entry.version => {
+                        tables.entries().pieces(entry.id)
+                    }
+                    // The part has changed since the inspection.
                     _ => Err(FileError::Errno(libc::EAGAIN)),
                 })?;
             let file = File::create_new(beside(path, suffix))?;
-            let mut end = [0; 8];
-            let bytes = pieces.iter().filter(|id| **id != HOLE).count() as u64 * PIECE_BYTES;
-            let done = Cell::new(0);
+            let total_bytes = pieces.iter().filter(|id| **id != HOLE).count() as u64 * PIECE_BYTES;
+            let copied_bytes = Cell::new(0);
             write_out(&file, entry.size, &pieces, |id| {
-                job.report(WorkStage::Reading, done.replace(done.get() + PIECE_BYTES), bytes)?;
+                job.report(WorkStage::Reading, copied_bytes.get(), total_bytes)?;
+                copied_bytes.set(copied_bytes.get() + PIECE_BYTES);
                 self.context.tree.fetch_piece(id)
             })?;
-            file.read_at(&mut end, entry.size.saturating_sub(8))?;
-            // The daemon's SQLite would open and delete whatever path that is (`pager_delsuper`).
-            if *suffix == "-journal" && end == JOURNAL_MAGIC {
+            // A journal can end with the path of a super-journal. The daemon's SQLite would open and delete whatever
+            // file that path names (`pager_delsuper`).
+            let mut last_bytes = [0; 8];
+            file.read_at(&mut last_bytes, entry.size.saturating_sub(8))?;
+            if *suffix == "-journal" && last_bytes == JOURNAL_MAGIC {
                 return Ok(Err(Rejection("its journal names a super-journal".to_owned())));
             }
         }
-        let merge = || {
+        // Roll the journal back, merge the WAL into the main file, and check that SQLite can read the schema.
+        let recover = || {
             play_back(path)?;
             let file = SqliteFile::open(path)?;
             if !file.ends_with_last_page()? {
@@ -502,7 +538,7 @@ impl ToDatabase {
             let file = file.absorb_wal()?;
             read_schema(path).map(|()| file)
         };
-        Ok(match merge() {
+        Ok(match recover() {
             Ok(file) => Ok(file),
             Err(SqliteFileError::Io { source, .. }) => return Err(source.into()),
             Err(SqliteFileError::NotADatabase { source, .. }) => Err(Rejection(source.to_string())),
@@ -514,32 +550,34 @@ impl ToDatabase {
     }
 }
 
-/// Removes the parts that the new database has absorbed, given as they were `taken`. A part that was written since is
-/// kept in `lost+found`.
+/// Removes the parts that the new database has absorbed. `absorbed` has their entries as they were imported. A part
+/// that was written since is kept in `lost+found`.
 ///
-/// The main file's entry stays without content, for the database's mode, owner, times and inode number. `is_own` says
-/// that the caller owns the file, and has opened it for writing.
+/// The main file's entry stays without content, for the database's mode, owner, times and inode number.
+/// `is_writing_owner` says that the caller owns the file, and has opened it for writing.
+///
+/// A database shows the time of its last commit as its modification time. It shows the `mtime` of its entry instead if
+/// the entry's field `stamp` equals the time of that commit.
 fn drop_parts(
     tree: &Tree,
     tables: &Tables<'_>,
     name: &DatabaseName,
-    taken: &Parts,
-    is_own: bool,
+    absorbed: &Parts,
+    is_writing_owner: bool,
 ) -> Result<()> {
     let id = |entry: &Option<Entry>| entry.as_ref().map(|entry| entry.id);
     let last_commit = tree.databases.find(name).and_then(|database| database.commit_time());
-    if id(&part(tables, name, "")?) != id(&taken[0]) {
+    // Do nothing if the path has another main file by now.
+    if id(&part(tables, name, "")?) != id(&absorbed[0]) {
         return Ok(());
     }
-    for (suffix, taken) in PARTS.iter().zip(taken) {
+    for (suffix, absorbed_entry) in PARTS.iter().zip(absorbed) {
         let Some(mut entry) = part(tables, name, suffix)? else { continue };
-        let is_newer = taken.as_ref().is_none_or(|taken| taken.version != entry.version);
-        // The database is already being turned back into a file, and this version is its copy. Such a copy has the time
-        // of the last commit as its stamp.
-        if is_newer
-            && suffix.is_empty()
-            && last_commit.is_some_and(|time| time.unix_ms == entry.stamp)
-        {
+        let is_main = suffix.is_empty();
+        let is_newer = absorbed_entry.as_ref().is_none_or(|old| old.version != entry.version);
+        // The database may already be on its way back to an ordinary file. Its content is then copied into this entry,
+        // with the time of the last commit as the stamp, and must stay.
+        if is_newer && is_main && last_commit.is_some_and(|time| time.unix_ms == entry.stamp) {
             return Ok(());
         }
         if entry.size > 0 && is_newer && *suffix != "-shm" {
@@ -551,29 +589,36 @@ fn drop_parts(
             )?;
             tracing::warn!(database = %name, kept = path, "a file was written while it became a database, and is set aside");
         }
-        if !suffix.is_empty() {
+        if !is_main {
             tables.entries().remove(&entry, ExpectedKind::File)?;
         } else if entry.size > 0 {
-            // With the time of the import as its stamp, the entry's own modification time stays valid.
+            // Empty the main file, and keep its times. `is_copy` says that the last commit is still the import.
             if let Some(import) = last_commit.filter(|time| time.is_copy) {
                 entry.stamp = import.unix_ms;
             }
             let ctime_ns = entry.ctime_ns;
             tables.contents().set(&mut entry, &[], 0)?;
             tables.entries().set_ctime(entry.id, ctime_ns)?;
-        } else if is_own && !is_newer && entry.parent == ROOT && entry.ctime_ns == entry.mtime_ns {
-            // The file is new, and nobody has run chmod or chown on it, so the mount's settings may apply.
+        } else if is_writing_owner
+            && !is_newer
+            && entry.parent == ROOT
+            && entry.ctime_ns == entry.mtime_ns
+        {
+            // The main file is new and empty, and the equal times show that nobody has run chmod or chown on it. So it
+            // gets the permissions that the mount's settings give to new databases.
             let permissions = entry.permissions.for_new_database(tree.defaults);
             if permissions != entry.permissions {
                 tables.entries().update(&mut Entry { permissions, ..entry })?;
             }
         }
     }
-    // A copied `-pos` would hide the database's real position.
-    let owner = taken[0].as_ref().map(|main| main.permissions.uid);
+    // `cp` may have copied the `-pos` of another database along. That file would hide this database's real position.
+    let owner = absorbed[0].as_ref().map(|main| main.permissions.uid);
     match part(tables, name, "-pos")? {
         Some(entry)
-            if is_own && Some(entry.permissions.uid) == owner && is_position(tables, &entry)? =>
+            if is_writing_owner
+                && Some(entry.permissions.uid) == owner
+                && is_position(tables, &entry)? =>
         {
             tables.entries().remove(&entry, ExpectedKind::File)
         }
@@ -614,9 +659,9 @@ impl LastRejection {
         *self.rejected.lock() = Some(RejectedVersions { versions, why: why.to_owned() });
     }
 
-    /// Whether a warning about this file is due, because the last one was about another file.
-    fn is_warning_due(&self, file: FileId) -> bool {
-        std::mem::replace(&mut *self.logged.lock(), file) != file
+    /// Notes that the last warning is about this file. Returns the file that the previous one was about.
+    fn replace_logged(&self, file: FileId) -> FileId {
+        std::mem::replace(&mut *self.logged.lock(), file)
     }
 }
 

@@ -1,10 +1,14 @@
 //! Ends a replicated database: turns it into an ordinary file, or deletes it.
 //!
-//! A database has one name for life, and only SQLite changes it. But a closed database must support all that a file
-//! does (the promise `database-is-a-file`). So for a rename or a plain write, the node first copies it into the entry
-//! of the same path in the *tree*, the internal SQLite database of all ordinary files, and then deletes the database.
-//! These are two entries of the Raft log. The database hides the tree's entry meanwhile, so a node may die between the
-//! two.
+//! A database cannot be renamed, and only SQLite can change it. But users expect to rename or overwrite a closed
+//! database like any file. So before such a call, [`ToFile::turn_into_files`] makes it an ordinary file: an entry of
+//! the *tree*, the internal replicated SQLite database of all ordinary files. That takes two entries of the Raft log:
+//!
+//! 1. The database's content is copied into the tree's entry of the same path. That entry lies *beneath* the database:
+//!    it is hidden for as long as the database exists. So nothing has changed for programs if the node dies here.
+//! 2. The database is deleted, unless it has got a commit since the copy. This uncovers the entry.
+//!
+//! [`ToFile::delete_database`] serves `unlink`, which has to remove both the database and the entry beneath it.
 //!
 //! # Rules
 //!
@@ -40,8 +44,8 @@ pub const CLOSE_TIMEOUT: Duration = Duration::from_millis(300);
 /// How often a wait for a close, or for the end of a transaction, checks again.
 pub const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Returns the name of a node on which a program uses this path in a way that `counts`, and still does after
-/// [`CLOSE_TIMEOUT`]. It asks all nodes, and ignores the use that `except` names.
+/// Asks all nodes whether a program uses the path `name` in a way for which `counts` is true, apart from the programs
+/// in `except`. Returns the name of a node on which that is still so after [`CLOSE_TIMEOUT`].
 pub(super) async fn lasting_user(
     tree: &Tree,
     slow_pool: &Pool,
@@ -52,8 +56,8 @@ pub(super) async fn lasting_user(
     let deadline = Instant::now() + CLOSE_TIMEOUT;
     loop {
         let (databases, name) = (Arc::clone(&tree.databases), name.clone());
-        let ask = move || Ok(databases.ordinary_files().user_of(&name, counts, except)?);
-        let user = slow_pool.try_run(ask).await?;
+        let find_user = move || Ok(databases.ordinary_files().user_of(&name, counts, except)?);
+        let user = slow_pool.try_run(find_user).await?;
         if user.is_none() || Instant::now() >= deadline {
             return Ok(user);
         }
@@ -66,7 +70,8 @@ const EXPORT_TIMEOUT: Duration = Duration::from_secs(2);
 /// How often a database is copied if it keeps getting commits.
 const ATTEMPTS: u32 = 3;
 
-/// Ends databases: it leaves their content as an ordinary file, or nothing.
+/// Turns databases into ordinary files, and deletes them. In all methods, `except` names the programs of this node that
+/// may keep the database open meanwhile.
 pub struct ToFile {
     context: Arc<Context>,
 }
@@ -92,13 +97,13 @@ impl ToFile {
         Err(FileError::refused(libc::EBUSY, why))
     }
 
-    /// Waits until this node shows the commits of the other nodes.
+    /// Waits until this node has applied the other nodes' commits to the database, for at most [`EXPORT_TIMEOUT`].
     pub async fn catch_up_with(&self, name: &DatabaseName) {
         self.context.tree.databases.visibility().catch_up(name, EXPORT_TIMEOUT).await;
     }
 
-    /// Waits until the conversion that made this database has released its lock on the file, which happens only after
-    /// the first commit.
+    /// Waits until the conversion that made this database out of an ordinary file has released its lock on that file,
+    /// which happens only after the first commit. Fails with EBUSY if that takes too long.
     pub async fn await_conversion(&self, name: &DatabaseName) -> Result<()> {
         match self.context.tree.entry_at(name.as_str().as_bytes())? {
             Some(entry) => await_conversion(&self.context.tree, entry.id, libc::EBUSY).await,
@@ -121,6 +126,7 @@ impl ToFile {
         companions: &'static [&'static str],
     ) -> Result<()> {
         for name in names {
+            // This fails if the database belongs to an application that another node runs.
             self.context.tree.check_grant(name.as_str().as_bytes())?;
             self.check_unused(name, except).await?;
             self.await_conversion(name).await?;
@@ -148,21 +154,25 @@ impl ToFile {
         companions: &'static [&'static str],
     ) -> Result<bool> {
         let Some(database) = self.context.tree.databases.find(name) else { return Ok(true) };
-        // A database gets its incarnation with its first commit, so without one there is nothing to copy.
+        // A database gets its incarnation (the id of this life of its name) with its first commit. Without one, there
+        // is nothing to copy.
         let Some(incarnation) = database.state().incarnation() else {
             return Ok(self.discard_empty(name, except));
         };
-        // A program that moves its open database has seen a WAL in the directory, and moves that next.
+        // A program that renames a database while it has it open has seen a `-wal` in the directory, and will rename
+        // that next. So that file has to exist.
         let companions =
             if companions.is_empty() && database.is_used() { &["-wal"] } else { companions };
         let this = Arc::clone(self);
         let copied =
             self.context.slow_pool.try_run(move || this.copy_into_entry(&database, companions));
         let position = match copied.await {
+            // Repeat the attempt if the database has changed, or the set of Raft voters has changed during the upload.
             Ok(None) | Err(FileError::VotersChanged) => return Ok(false),
             Ok(Some(position)) => position,
             Err(error) => return Err(error),
         };
+        // A program may have opened the database during the copy. `delete_at` returns false if it has got a commit.
         self.check_unused(name, except).await?;
         let name = name.clone();
         let tree = Arc::clone(&self.context.tree);
@@ -192,10 +202,13 @@ impl ToFile {
         let position = export.position.unwrap_or_default();
         let size = export.bytes;
         check_size(size)?;
+        // Send the content to the other nodes first. The transaction below then stores it in the entry.
         let upload = self.context.sender.send_stream(export.file, size)?;
         let database = Arc::clone(database);
         let tree = Arc::clone(&self.context.tree);
         block_on(self.context.queue.change(ChangeKind::Content(upload.bytes()), move |tables| {
+            // The copy is outdated if the database is gone, or has a newer commit. `shows(u64::MAX)` says that no
+            // commit is still waiting to become visible on this node.
             if database.state().is_deleted()
                 || !database.state().shows(u64::MAX)
                 || database.store().position() != position
@@ -206,6 +219,8 @@ impl ToFile {
             tree.check_grant(name.as_str().as_bytes())?;
             let mut entry = entry_beneath(tree.defaults, tables, name)?;
             reset_companions(tables, name, &entry, companions)?;
+            // Keep the modification time. A stamp that equals the time of the last commit makes the database show the
+            // entry's time, and marks this version of the entry as the database's copy.
             entry.mtime_ns = database_mtime_ns(&*database, Some(&entry)).unwrap_or(entry.mtime_ns);
             entry.stamp = database.committed_ms().unwrap_or_default();
             tables.contents().set(&mut entry, &upload.store(tables)?, size)?;
@@ -217,13 +232,15 @@ impl ToFile {
     /// moment at which the database ends. So the name stands for the whole database or for nothing, wherever this is
     /// interrupted.
     pub async fn delete_database(&self, name: &DatabaseName) -> Result<()> {
-        let entry = |name: &DatabaseName, tables: &Tables<'_>| {
+        let entry_of = |name: &DatabaseName, tables: &Tables<'_>| {
             tables.entries().file_at(name.as_str().as_bytes())
         };
-        let marked = name.clone();
-        let removed = name.clone();
+        let name_to_mark = name.clone();
+        let name_to_remove = name.clone();
+
+        // 1. Mark the entry as a tombstone.
         let tree = Arc::clone(&self.context.tree);
-        let mark = move |tables: &Tables<'_>| match entry(&marked, tables)? {
+        let mark = move |tables: &Tables<'_>| match entry_of(&name_to_mark, tables)? {
             Some(mut entry) if !entry.is_tombstone() => {
                 tree.check_grant_of(tables, entry.id)?;
                 entry.stamp = TOMBSTONE;
@@ -232,13 +249,17 @@ impl ToFile {
             _ => Ok(()),
         };
         self.context.queue.change(ChangeKind::Small, mark).await?;
+
+        // 2. Delete the database.
         let (sender, receiver) = oneshot::channel();
         let reply = Box::new(move |deleted| _ = sender.send(deleted));
         self.context.tree.databases.unlink(name, calling_thread(), reply);
         let deleted = receiver.await.map_err(|_| FileError::stopping())?;
         deleted.map_err(|error| FileError::Errno(error.0))?;
+
+        // 3. Remove the tombstone.
         let tree = Arc::clone(&self.context.tree);
-        let remove = move |tables: &Tables<'_>| match entry(&removed, tables)? {
+        let remove = move |tables: &Tables<'_>| match entry_of(&name_to_remove, tables)? {
             Some(entry) if tree.is_deleted(tables, &entry)? => {
                 tables.entries().remove(&entry, ExpectedKind::File)
             }

@@ -1,14 +1,20 @@
 //! Runs reads and transactions on the *tree*, the internal SQLite database of all directories, ordinary files and
 //! locks.
 //!
-//! The tree is replicated like any database, but only the daemons write it. A change runs as SQL on a private
-//! connection, whose written pages stay in memory. [`Tree::commit`] proposes these pages to the Raft log, and runs the
-//! SQL again if another node's transaction came first. The log's decision is the *verdict*.
+//! The tree is replicated like any database, but only the daemons write it. All SQL runs on a private connection, whose
+//! written pages stay in memory. There are two ways to replicate a change:
 //!
-//! A node with an application's *grant*, the right to run it and to write its directory, has a cheaper way:
-//! [`Tree::record`] describes the change as a [record](crate::records). All reads see the stored tree with the
-//! *overlay* on top, the pages that records have changed. A transaction is built on the same view, and so *folds* the
-//! records into the stored tree, whose *marks* say up to which record it has them.
+//! - **As a transaction.** [`Tree::commit`] proposes the written pages to the Raft log. If the log refuses them,
+//!   because another node's transaction came first, the SQL runs again.
+//! - **As a record**, which is cheaper. An application (a service that the cluster supervises) runs on one node at a
+//!   time. That node has its *grant*, and is the only one that may write the application's directory, so its changes
+//!   there cannot conflict. [`Tree::record`] only logs a short [description](crate::records) of such a change, with a
+//!   rising number. All nodes replay these records in memory.
+//!
+//! So there is the *stored* tree, and on top of it the *overlay*: the pages in memory that the records have changed.
+//! [`Tree::read`] sees both. The next transaction includes the overlay's pages, and so *folds* the records into the
+//! stored tree. It also stores *marks*, the number of the last folded record of each node and directory, so that no
+//! record is replayed twice.
 //!
 //! Other modules add methods to [`Tree`]: cached reads, checks of grants, and waits.
 
@@ -40,8 +46,8 @@ use litefs_py_logic::cluster::Marks;
 use litefs_py_logic::cluster::applications::Applications;
 use litefs_py_store::{OwnConnection, OwnPages, OwnTransaction, off_worker};
 
-/// How long the node waits for the verdict on a transaction or a batch of records, before it proposes to abandon it. A
-/// program's call still waits for the outcome.
+/// How long the node waits for the Raft log to accept or refuse a transaction or a batch of records, before it proposes
+/// to abandon it. A program's call still waits for the outcome.
 pub const VERDICT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How long the repair of a corrupt page may take, and how often the page is read meanwhile.
@@ -52,8 +58,8 @@ const REPAIR_POLL_INTERVAL: Duration = Duration::from_millis(5);
 const IDLE_MAX: usize = 4;
 const STATEMENTS_MAX: usize = 128;
 
-/// How often a connection begins again, because a fold has made its tree too old for the records. Only a tree that is
-/// being replaced by a snapshot stays too old.
+/// How many attempts [`Tree::begin_with_overlay`] makes. One fails if a fold is committed in the middle of it, so the
+/// next one normally succeeds. They all fail only while the tree is being replaced by a Raft snapshot.
 const BEGIN_ATTEMPTS_MAX: usize = 8;
 
 /// With a larger overlay, a change becomes a transaction, which folds the records. That still fits into one Raft entry.
@@ -73,9 +79,9 @@ const OVERLAY_BYTES_MAX: u64 = 768 << 10;
 /// - What was read stays valid as long as the [`Revision`] is the same.
 /// - `work` may run more than once: after another node's commit, a change of the grants, or the repair of a page.
 /// - `work` runs without the lock of the overlay, so it may read the tree itself.
-/// - A record of this node is in the journal before anybody sees it. It is dropped only when the stored tree has it, or
-///   has set it aside as lost.
-/// - `work` always finds the newest format.
+/// - A record of this node is in the node's journal, a file on its disk, before anybody sees it. It is dropped only
+///   when it is folded, or when it can never be committed and its content was moved to `lost+found`.
+/// - `work` always finds the newest version of the tree's schema.
 pub struct Tree {
     pub databases: Arc<AllDatabases>,
     /// The store of the blocks, the immutable files that hold the content of large files.
@@ -86,23 +92,27 @@ pub struct Tree {
     pub name: DatabaseName,
     /// How long content stays after its last use.
     pub expiry: Duration,
-    /// The directory for drafts and locks, which is on the disk of the data directory.
+    /// The directory for this node's uncommitted writes and its locks, which is on the disk of the data directory.
     pub directory: PathBuf,
     /// How large the tree may grow, going by the disks of the other nodes.
     pub size_limit: Mutex<Option<SizeLimit>>,
     /// What keeps replaced content from being deleted early.
     pub holds: Holds,
+    /// Slows writers down while the deletion of replaced content cannot keep up.
     pub throttle: WriteThrottle,
     /// The permissions from the settings, for entries that no program has created.
     pub defaults: Permissions,
+    /// See [`Self::failed_commits`].
     failed_commits: AtomicU64,
     /// The connections that are not in use.
     idle: Mutex<Vec<OwnConnection>>,
     overlay: Mutex<Overlay>,
+    /// The records that this node has made, and their journal.
     pub(super) own_records: OwnRecords,
+    /// The results of recent reads, which are valid for one [`Revision`].
     pub(super) lookups: LookupCache,
     /// The calls that wait for a quorum queue on this mutex, so that only the first of them polls.
-    pub(super) quorum_line: tokio::sync::Mutex<()>,
+    pub(super) quorum_waiters: tokio::sync::Mutex<()>,
 }
 
 impl Tree {
@@ -130,7 +140,7 @@ impl Tree {
             overlay: Mutex::default(),
             own_records,
             lookups: LookupCache::default(),
-            quorum_line: tokio::sync::Mutex::default(),
+            quorum_waiters: tokio::sync::Mutex::default(),
         }
     }
 
@@ -148,13 +158,14 @@ impl Tree {
         self.databases.position_of(&self.name)
     }
 
+    /// Returns a value that changes whenever the stored tree or the records on top of it change.
     pub fn revision(&self) -> Revision {
         let generation =
             self.databases.cluster().records_generation() + self.own_records.generation();
         Revision::new(self.position(), generation)
     }
 
-    /// Returns how many transactions of this daemon have timed out without a verdict.
+    /// Returns how many transactions of this daemon have timed out before the log accepted or refused them.
     pub fn failed_commits(&self) -> u64 {
         self.failed_commits.load(Ordering::SeqCst)
     }
@@ -164,6 +175,7 @@ impl Tree {
         self.position() != Position::EMPTY
     }
 
+    /// Whether this node is the Raft leader.
     pub fn leads(&self) -> bool {
         self.databases.cluster().leads()
     }
@@ -172,8 +184,8 @@ impl Tree {
         self.databases.cluster().is_stopped()
     }
 
-    /// Returns the format of the stored tree. An old one is upgraded with the next commit, and in memory for all
-    /// readers.
+    /// Returns the schema version of the stored tree. An old schema is upgraded with the next commit. Until then, each
+    /// reader upgrades it in memory.
     pub fn stored_format(&self) -> Result<u32> {
         self.read_stored(|connection| schema::format_of(&connection.sql))
     }
@@ -187,12 +199,13 @@ impl Tree {
         }
     }
 
-    /// Reads what this node shows: the stored tree, with all records on top of it.
+    /// Reads the tree as programs see it: the stored tree, with the overlay on top. Blocks the calling thread.
     pub fn read<T>(&self, work: impl Fn(&Tables<'_>) -> Result<T>) -> Result<T> {
         let read = |connection: &mut OwnConnection| {
-            self.begin(&mut self.overlay.lock(), connection)?;
+            self.begin_with_overlay(&mut self.overlay.lock(), connection)?;
             self.run(connection, &work)
         };
+        // `off_worker` keeps the blocking work from stalling the other tasks of the async runtime.
         off_worker(|| self.with_connection(&read))
     }
 
@@ -205,11 +218,12 @@ impl Tree {
         self.read_folded(|tables| tables.marks().all())
     }
 
-    /// Reads the tree without the records on top of it.
+    /// Reads only the stored tree, without the records that are not folded yet.
     pub fn read_folded<T>(&self, work: impl Fn(&Tables<'_>) -> Result<T>) -> Result<T> {
         self.read_stored(|connection| self.run(connection, &work))
     }
 
+    /// Lends `work` a connection that sees the stored tree, with an empty overlay.
     fn read_stored<T>(&self, work: impl Fn(&OwnConnection) -> Result<T>) -> Result<T> {
         let read = |connection: &mut OwnConnection| {
             self.databases.own_databases().begin(&self.name, connection)?;
@@ -219,12 +233,13 @@ impl Tree {
         off_worker(|| self.with_connection(&read))
     }
 
-    /// Makes a record of the actions that `work` performs, and shows it from now on. It allocates ids from the reserved
-    /// `numbers`, and returns the result of `work` with the record's number.
+    /// Runs `work`, and makes a record of its changes, which readers on this node see from then on. `writer` names the
+    /// application's directory and the grant. New ids come from the reserved `numbers`, which are advanced.
+    /// `durability` says when the record has to reach a quorum. Returns the result of `work`, and the record's number.
     ///
-    /// `None` means that nothing has happened, and the change needs a transaction. That is the case if `work` returns
-    /// `None`, the grant has ended, the overlay is full, or the journal fails. It is also the case if a growing tree
-    /// would not leave `reserve_bytes` of the disk free, which the transaction then reports.
+    /// `None` means that nothing was changed, and the caller has to use a transaction. That is the case if `work`
+    /// returns `None`, the grant has ended, the overlay is full, or the journal fails. It is also the case if a growing
+    /// tree would not leave `reserve_bytes` of the disk free. The transaction then reports that error.
     pub fn record<T>(
         &self,
         writer: &SoleWriter,
@@ -233,7 +248,7 @@ impl Tree {
         work: &dyn Fn(&Tables<'_>) -> Result<Option<T>>,
     ) -> Result<Option<(T, i64)>> {
         let reserved = numbers.clone();
-        let make = |tables: &Tables<'_>| {
+        let run_and_describe = |tables: &Tables<'_>| {
             tables.transaction().use_reserved(reserved.clone());
             let Some(value) = work(tables)? else { return Ok(None) };
             let record = Record {
@@ -243,41 +258,53 @@ impl Tree {
             };
             Ok(Some((value, record, tables.transaction().take_changed())))
         };
-        let record = |connection: &mut OwnConnection| {
-            let (applications, stamp, bytes) = {
+        let make_record = |connection: &mut OwnConnection| {
+            // Check that a record is possible.
+            let (applications, overlay_generation, overlay_bytes) = {
                 let mut overlay = self.overlay.lock();
-                (self.begin(&mut overlay, connection)?, overlay.stamp(), overlay.bytes())
+                let applications = self.begin_with_overlay(&mut overlay, connection)?;
+                (applications, overlay.stamp(), overlay.bytes())
             };
             let own_id = self.databases.cluster().own_id();
             if !applications.has_grant(own_id, &writer.directory, writer.epoch)
-                || bytes > OVERLAY_BYTES_MAX
+                || overlay_bytes > OVERLAY_BYTES_MAX
             {
                 return Ok(None);
             }
-            let pages = connection.pages();
-            let Some((value, record, keys)) = self.run(connection, make)? else {
+
+            // Run the change. So far, its pages are only in the connection.
+            let pages_before = connection.pages();
+            let Some((value, record, changed_keys)) = self.run(connection, run_and_describe)?
+            else {
                 return Ok(None);
             };
-            if !record.actions.is_empty() {
-                if connection.pages() > pages
-                    && self.check_growth(connection.pages(), reserve_bytes).is_err()
-                {
-                    return Ok(None);
-                }
-                let own = OwnRecord::new(writer.clone(), &record, durability, keys)?;
-                let mut overlay = self.overlay.lock();
-                // The journal comes first, so that a killed daemon forgets no change that it has shown.
-                let add =
-                    |follows_commit| self.own_records.add(OwnRecord { follows_commit, ..own });
-                if self.databases.cluster().add_record(writer.epoch, add).is_err() {
-                    return Ok(None);
-                }
-                overlay.add(connection, stamp, (own_id, &writer.directory), record.number);
+            if record.actions.is_empty() {
+                return Ok(Some((value, record.number)));
             }
+            let has_grown = connection.pages() > pages_before;
+            if has_grown && self.check_growth(connection.pages(), reserve_bytes).is_err() {
+                return Ok(None);
+            }
+
+            // Write the journal before the overlay, so that a killed daemon forgets no change that a reader has seen.
+            // `add_record` puts the record in order with the application's SQLite commits that no quorum has yet, and
+            // says whether it follows one.
+            let own_record = OwnRecord::new(writer.clone(), &record, durability, changed_keys)?;
+            let mut overlay = self.overlay.lock();
+            let add_to_journal =
+                |follows_commit| self.own_records.add(OwnRecord { follows_commit, ..own_record });
+            if self.databases.cluster().add_record(writer.epoch, add_to_journal).is_err() {
+                return Ok(None);
+            }
+            overlay.add(connection, overlay_generation, (own_id, &writer.directory), record.number);
             Ok(Some((value, record.number)))
         };
-        let recorded = off_worker(|| self.with_connection(&record))?;
-        Ok(recorded.inspect(|(_, number)| numbers.start = number + 1))
+        let recorded = off_worker(|| self.with_connection(&make_record))?;
+        if let Some((_, number)) = &recorded {
+            // The record's own number is the last one that was allocated.
+            numbers.start = *number + 1;
+        }
+        Ok(recorded)
     }
 
     /// Returns the deadline of a change that is requested now.
@@ -294,37 +321,42 @@ impl Tree {
     ) -> Result<()> {
         self.check_writable()?;
         let deadline = self.deadline();
-        while !self.try_to_commit(
-            self.databases.own_databases().reserve(&self.name, deadline)?,
-            reserve_bytes,
-            work,
-        )? {}
-        Ok(())
+        loop {
+            // This waits for the tree's write lock, which one node of the cluster has at a time.
+            let reservation = self.databases.own_databases().reserve(&self.name, deadline)?;
+            if self.try_to_commit(reservation, reserve_bytes, work)? {
+                return Ok(());
+            }
+        }
     }
 
     /// Folds the records in one attempt, without waiting for the cluster's write lock or for the commit queue. Blocks
     /// the calling thread.
     pub fn fold_now(&self) -> Result<()> {
-        self.try_to_commit(WriteReservation::NONE, 0, &|_| Ok(())).map(drop)
+        let reserve_bytes = 0;
+        let no_change = |_: &Tables<'_>| -> Result<()> { Ok(()) };
+        self.try_to_commit(WriteReservation::NONE, reserve_bytes, &no_change).map(drop)
     }
 
-    /// Builds one transaction and proposes it. `turn` is this node's reservation of the tree's write lock. Returns
-    /// false if it has to be built again, because another transaction came first or the grants have changed.
+    /// Builds one transaction and proposes it. `reservation` is this node's hold on the tree's write lock. Returns
+    /// false if the transaction has to be built again, because another one came first or the grants have changed.
     fn try_to_commit(
         &self,
-        turn: WriteReservation,
+        reservation: WriteReservation,
         reserve_bytes: u64,
         work: &dyn Fn(&Tables<'_>) -> Result<()>,
     ) -> Result<bool> {
+        // Build the transaction: the overlay's pages, the marks of their records, and the changes of `work`.
         let build = |connection: &mut OwnConnection| {
-            let shown = {
+            let fold_input = {
                 let mut overlay = self.overlay.lock();
-                let applications = self.begin(&mut overlay, connection)?;
+                let applications = self.begin_with_overlay(&mut overlay, connection)?;
                 overlay.shown(applications, self.databases.cluster(), &self.own_records)
             };
             let (keys, marks) = self.run(connection, |tables| {
-                self.fold(tables, &shown)?;
+                self.complete_fold(tables, &fold_input)?;
                 work(tables)?;
+                // The marks are needed only for dropping this node's records after the commit.
                 let marks = if self.own_records.is_empty() {
                     Marks::default()
                 } else {
@@ -332,21 +364,19 @@ impl Tree {
                 };
                 Ok((tables.transaction().take_changed(), marks))
             })?;
-            Ok((
-                shown,
-                keys,
-                marks,
-                connection.has_written().then(|| connection.take_transaction()),
-            ))
+            let written = connection.has_written().then(|| connection.take_transaction());
+            Ok((fold_input, keys, marks, written))
         };
-        let (shown, mut keys, marks, written) = self.with_connection(&build)?;
+        let (fold_input, mut keys, marks, written) = self.with_connection(&build)?;
         if written.is_some() {
-            // With write-behind, a COMMIT of a database may have returned before a quorum has it. Neither the folded
-            // records nor this change may overtake it.
+            // With write-behind, an application's COMMIT returns before a quorum has it. Neither the folded records nor
+            // this change may overtake such a commit, so wait for all those below the root (the empty path).
             block_on(self.databases.cluster().commit_pending(b"", VERDICT_TIMEOUT))?;
         }
-        // If the grants have changed meanwhile, `work` may have changed a directory whose last records it has not seen.
-        if !Arc::ptr_eq(&shown.applications, &self.databases.cluster().applications()) {
+
+        // Check that the transaction is still valid. If the grants have changed meanwhile, `work` may have changed a
+        // directory whose last records it has not seen.
+        if !Arc::ptr_eq(&fold_input.applications, &self.databases.cluster().applications()) {
             return Ok(false);
         }
         // The outer `None` means that nothing was written, and the inner one that the tree has changed meanwhile.
@@ -355,20 +385,23 @@ impl Tree {
         if transaction.grows {
             self.check_growth(transaction.pages, reserve_bytes)?;
         }
-        // The keys identify the changed names and entries, which are announced to the other nodes' caches.
-        keys.extend(shown.uncommitted.iter().flat_map(Uncommitted::keys));
+
+        // Propose it. The keys identify the changed names and entries, for which the other nodes drop their caches.
+        keys.extend(fold_input.uncommitted.iter().flat_map(Uncommitted::keys));
         keys.sort_unstable();
         keys.dedup();
-        let own = self.databases.own_databases();
-        match own.commit(&self.name, turn, &transaction, keys, VERDICT_TIMEOUT)? {
+        let own_databases = self.databases.own_databases();
+        match own_databases.commit(&self.name, reservation, &transaction, keys, VERDICT_TIMEOUT)? {
+            // It is committed, and applied on this node.
             OwnOutcome::Shown => {
-                // A reader that has begun on the previous tree still needs these records, and holds this lock
-                // meanwhile.
+                // A reader that has begun on the previous tree still needs the folded records. It holds the overlay's
+                // lock while it replays them, so they are dropped under that lock.
                 let _overlay = self.overlay.lock();
                 self.own_records.drop_folded(self.databases.cluster().own_id(), &marks);
                 Ok(true)
             }
             OwnOutcome::Refused => Ok(false),
+            // The wait has timed out. The transaction may still be committed.
             OwnOutcome::Open(undecided) => {
                 self.failed_commits.fetch_add(1, Ordering::SeqCst);
                 Err(FileError::Undecided(undecided, transaction.new.txid))
@@ -376,11 +409,11 @@ impl Tree {
         }
     }
 
-    /// Completes the fold. The pages of the records are in the transaction already, so this stores their marks. It also
-    /// moves the content of lost records, which missed the end of their grant, to `lost+found`.
-    fn fold(&self, tables: &Tables<'_>, shown: &FoldInput) -> Result<()> {
-        tables.marks().raise_all(&shown.marks)?;
-        for lost in &shown.lost {
+    /// Completes a fold. The pages of the records are in the transaction already, so this stores their marks. It also
+    /// moves the content of lost records to `lost+found`. A record is lost if its grant ended before the log had it.
+    fn complete_fold(&self, tables: &Tables<'_>, input: &FoldInput) -> Result<()> {
+        tables.marks().raise_all(&input.marks)?;
+        for lost in &input.lost {
             self.own_records.note_loss(lost, set_aside_lost(tables, lost, self.defaults)?);
         }
         Ok(())
@@ -392,13 +425,15 @@ impl Tree {
         check_reserve(&self.directory, reserve_bytes)?;
         let tree_bytes = u64::from(pages) * u64::from(OwnTransaction::PAGE_SIZE);
         match &*self.size_limit.lock() {
+            // Only a change that stores file content asks for so large a reserve. Other changes ignore the limit.
             Some(limit) if reserve_bytes >= CONTENT_RESERVE_BYTES => limit.check(tree_bytes),
             _ => Ok(()),
         }
     }
 
-    /// Shows the connection the newest tree with all records. Returns the grants that have decided which those are.
-    fn begin(
+    /// Begins the connection's transaction on the newest stored tree, and lays the up-to-date overlay over it. Returns
+    /// the applications with their grants, which have decided which records are valid.
+    fn begin_with_overlay(
         &self,
         overlay: &mut Overlay,
         connection: &mut OwnConnection,
@@ -436,6 +471,7 @@ impl Tree {
         if connection.position() == Position::EMPTY {
             schema::create(&connection.sql)?;
         } else {
+            // Upgrade the schema, if it is an old one.
             old_formats::tree::raise(&connection.sql)?;
         }
         let value = work(&tables)?;
@@ -449,14 +485,19 @@ impl Tree {
             let idle = self.idle.lock().pop();
             let mut connection = idle.map_or_else(OwnConnection::open, Ok)?;
             connection.sql.set_prepared_statement_cache_capacity(STATEMENTS_MAX);
-            let done = work(&mut connection);
+            let outcome = work(&mut connection);
+            // After an error, SQLite's transaction may still be open.
             let sql = &connection.sql;
             let is_clean = sql.is_autocommit()
-                || sql.prepare_cached("ROLLBACK").and_then(|mut it| it.execute([])).is_ok();
+                || sql
+                    .prepare_cached("ROLLBACK")
+                    .and_then(|mut rollback| rollback.execute([]))
+                    .is_ok();
+            // Without a stored tree, `run` has created the schema only in this connection.
             let is_reusable = is_clean && connection.position() != Position::EMPTY;
-            if self.databases.own_databases().end(&self.name, &mut connection)
-                && Instant::now() < deadline
-            {
+            let has_read_corrupt_page =
+                self.databases.own_databases().end(&self.name, &mut connection);
+            if has_read_corrupt_page && Instant::now() < deadline {
                 std::thread::sleep(REPAIR_POLL_INTERVAL);
                 continue;
             }
@@ -464,7 +505,7 @@ impl Tree {
             if is_reusable && idle.len() < IDLE_MAX {
                 idle.push(connection);
             }
-            return done;
+            return outcome;
         }
     }
 }

@@ -48,6 +48,8 @@ pub struct TreeCopy {
 }
 
 impl TreeCopy {
+    /// Opens the SQLite file at `path`. One with an old schema is made to look like a current one, without being
+    /// changed.
     pub fn open(path: &Path, source: BlockSource) -> Result<Self> {
         let flags = OpenFlags::SQLITE_OPEN_READ_ONLY | OpenFlags::SQLITE_OPEN_URI;
         let sql = Connection::open_with_flags(immutable_uri(path), flags)?;
@@ -55,30 +57,40 @@ impl TreeCopy {
         Ok(Self { sql, source, recent: RefCell::default() })
     }
 
-    /// Returns the blocks that the files of a copy use, in the order of their first use, each with its number in that
-    /// order.
+    /// Returns the blocks that the files in the copy at `path` use, in the order of their first use, each with its
+    /// number in that order. It reads no block.
     pub fn used_blocks(path: &Path) -> std::io::Result<Vec<(i64, Block)>> {
         let copy = Self::open(path, Box::new(|block| Err(BlockError::Missing(*block))));
         copy.and_then(|copy| copy.tables().blocks().used()).map_err(std::io::Error::other)
     }
 
+    /// Returns the tables for queries that read no block.
     fn tables(&self) -> Tables<'_> {
-        Tables::new(&self.sql, 0, 0)
+        // The acting node and its time matter only for writes.
+        let (node, now_ns) = (0, 0);
+        Tables::new(&self.sql, node, now_ns)
     }
 
+    /// Returns the bytes of a piece, wherever they are stored.
     fn piece(&self, id: PieceId) -> Result<Vec<u8>> {
-        let read_block = |block: &Block, index| {
+        let read_block = |block: &Block, index| -> std::result::Result<Vec<u8>, BlockError> {
             let mut recent = self.recent.borrow_mut();
-            let known = recent.iter().position(|content| content.sha256 == block.sha256);
-            let content = known.map_or_else(|| (self.source)(block), |at| Ok(recent.remove(at)))?;
+            let cached = recent.iter().position(|content| content.sha256 == block.sha256);
+            let content = match cached {
+                Some(position) => recent.remove(position),
+                None => (self.source)(block)?,
+            };
             let piece = content.piece(index).to_vec();
             recent.insert(0, content);
             recent.truncate(2);
             Ok(piece)
         };
-        Tables::from_transaction(Transaction::new(&self.sql, 0, 0).with_block_reader(&read_block))
-            .pieces()
-            .read(id)
+        let (node, now_ns) = (0, 0);
+        Tables::from_transaction(
+            Transaction::new(&self.sql, node, now_ns).with_block_reader(&read_block),
+        )
+        .pieces()
+        .read(id)
     }
 
     /// Returns the extended attributes of an entry, each as its name and its value.
@@ -99,10 +111,10 @@ impl TreeCopy {
         let mut found = Vec::new();
         while let Some((id, directory)) = waiting.pop() {
             for entry in self.tables().entries().children(id)? {
-                // Whoever writes these paths relies on none of them leading out of the directory.
-                let is_no_name =
+                // A restore writes to these paths, so none of them may lead out of the directory.
+                let is_invalid_name =
                     entry.name.contains(&b'/') || matches!(&entry.name[..], b"" | b"." | b"..");
-                if is_no_name || entry.id == ROOT {
+                if is_invalid_name || entry.id == ROOT {
                     let why = "it is damaged: an entry lies outside of its directory";
                     return Err(FileError::refused(libc::EINVAL, why));
                 }
@@ -127,14 +139,9 @@ impl TreeCopy {
 
     /// Whether the content of a file begins with these bytes, which must fit into one piece.
     pub fn begins_with(&self, entry: &Entry, bytes: &[u8]) -> Result<bool> {
-        let first = self
-            .tables()
-            .entries()
-            .pieces(entry.id)?
-            .first()
-            .map(|id| self.piece(*id))
-            .transpose()?;
-        Ok(first.is_some_and(|first| first.starts_with(bytes)))
+        let pieces = self.tables().entries().pieces(entry.id)?;
+        let Some(first) = pieces.first() else { return Ok(false) };
+        Ok(self.piece(*first)?.starts_with(bytes))
     }
 
     /// Returns the extents of a file in order, without its holes. Other kinds of entries have none.
@@ -143,6 +150,9 @@ impl TreeCopy {
         let mut extents = Vec::new();
         let mut offset = 0;
         let pieces = if entry.is_file() { tables.entries().pieces(entry.id)? } else { Vec::new() };
+        // A run is a series of consecutive pieces of one block, a series of holes, or any other single piece.
+        // `block_of` gives the id of a piece's block and the piece's index in it, or `None` if the piece is not a part
+        // of a block.
         let follows = |a: &PieceId, b: &PieceId| match block_of(*a) {
             Some((block, index)) => block_of(*b) == Some((block, index + 1)),
             None => *a == HOLE && *b == HOLE,
@@ -151,10 +161,13 @@ impl TreeCopy {
             let first = run[0];
             let len = (run.len() as u64 * PIECE_BYTES).min(entry.size - offset);
             if first != HOLE && len > 0 {
-                let (first, patches) = tables.pieces().unpatched(first)?;
-                let block = block_of(first)
-                    .map(|(id, _)| tables.blocks().get(id)?.ok_or(FileError::PieceGone));
-                extents.push(Extent { offset, len, block: block.transpose()?, first, patches });
+                // If the piece is a patch, `base` is the piece that it is based on.
+                let (base, patches) = tables.pieces().unpatched(first)?;
+                let block = match block_of(base) {
+                    Some((id, _)) => Some(tables.blocks().get(id)?.ok_or(FileError::PieceGone)?),
+                    None => None,
+                };
+                extents.push(Extent { offset, len, block, first: base, patches });
             }
             offset += len;
         }

@@ -33,12 +33,20 @@ pub fn unpack(tree: &Path, source: BlockSource, into: &Path) -> Result<usize> {
     let tree = TreeCopy::open(tree, source)?;
     let entries = tree.below(Path::new(""))?;
     DirBuilder::new().mode(0o700).create(into)?;
+    // For each file with hard links, this has the path at which it was written first.
     let mut first_names = BTreeMap::new();
     for (path, entry) in &entries {
-        let first = (entry.hard_links > 0).then(|| *first_names.entry(entry.id).or_insert(path));
-        let link_to = first.filter(|first| *first != path).map(|first| into.join(first));
+        let mut link_to = None;
+        if entry.hard_links > 0 {
+            let first_name = *first_names.entry(entry.id).or_insert(path);
+            if first_name != path {
+                link_to = Some(into.join(first_name));
+            }
+        }
         unpack_entry(&tree, entry, &into.join(path), link_to.as_deref())?;
     }
+    // Directories get their attributes last, the inner ones first. Writing into a directory would change its time, and
+    // its final mode may forbid that.
     for (path, entry) in entries.iter().rev().filter(|(_, entry)| entry.is_directory()) {
         set_attributes(entry, &into.join(path))?;
     }
@@ -49,7 +57,9 @@ pub fn unpack(tree: &Path, source: BlockSource, into: &Path) -> Result<usize> {
 /// later, after its content. `link_to` is another name of the same file that exists already, and becomes a hard link. A
 /// file system without hard links gets a copy.
 fn unpack_entry(tree: &TreeCopy, entry: &Entry, path: &Path, link_to: Option<&Path>) -> Result<()> {
-    if link_to.is_some_and(|first| fs::hard_link(first, path).is_ok()) {
+    if let Some(first_name) = link_to
+        && fs::hard_link(first_name, path).is_ok()
+    {
         return Ok(());
     }
     if entry.is_directory() {
@@ -61,8 +71,8 @@ fn unpack_entry(tree: &TreeCopy, entry: &Entry, path: &Path, link_to: Option<&Pa
     } else {
         let file = File::options().write(true).create_new(true).mode(0o600).open(path)?;
         tree.write(entry, &file)?;
-        // Dropping the file would hide an error of its close, and on the mount it is the close that commits the
-        // content.
+        // Dropping the file would hide an error of `close`. That matters if `path` is on a litefs-py mount, which
+        // commits the content only at `close` or `fsync`.
         file.sync_all()?;
     }
     set_xattrs(tree, entry, path)?;
@@ -73,6 +83,7 @@ fn unpack_entry(tree: &TreeCopy, entry: &Entry, path: &Path, link_to: Option<&Pa
 /// store or this user may not set.
 pub fn set_xattrs(tree: &TreeCopy, entry: &Entry, path: &Path) -> Result<()> {
     for (name, value) in tree.xattrs(entry)? {
+        // Skip an attribute that has this value already.
         let mut present = vec![0; value.len()];
         if lgetxattr(path, &name[..], &mut present[..]) == Ok(value.len()) && present == value {
             continue;
@@ -104,8 +115,10 @@ pub fn remove_other_xattrs(tree: &TreeCopy, entry: &Entry, path: &Path) -> Resul
         Err(Errno::OPNOTSUPP) => 0,
         len => len.map_err(io::Error::from)?,
     };
-    let is_other =
-        |name: &&[u8]| is_stored_xattr(name) && wanted.iter().all(|(one, _)| one != name);
+    // Only the kinds of attribute that the mount stores are removed, because the entry says nothing about the others.
+    let is_other = |name: &&[u8]| {
+        is_stored_xattr(name) && wanted.iter().all(|(wanted_name, _)| wanted_name != name)
+    };
     for name in names[..len].split(|byte| *byte == 0).filter(is_other) {
         match lremovexattr(path, name) {
             Ok(()) | Err(Errno::NODATA) => {}
@@ -127,8 +140,8 @@ pub fn set_attributes(entry: &Entry, path: &Path) -> io::Result<()> {
         tv_sec: entry.mtime_ns.div_euclid(1_000_000_000),
         tv_nsec: entry.mtime_ns.rem_euclid(1_000_000_000),
     };
-    let found = path.symlink_metadata()?;
-    if (found.mtime(), found.mtime_nsec()) == (time.tv_sec, time.tv_nsec) {
+    let present = path.symlink_metadata()?;
+    if (present.mtime(), present.mtime_nsec()) == (time.tv_sec, time.tv_nsec) {
         return Ok(());
     }
     let times = Timestamps { last_access: time, last_modification: time };
@@ -148,13 +161,14 @@ pub fn can_set_owner(Permissions { uid, gid, .. }: Permissions) -> bool {
 /// cannot set.
 pub fn set_permissions(permissions: Permissions, path: &Path) -> io::Result<()> {
     let Permissions { mode, uid, gid } = permissions;
-    let found = path.symlink_metadata()?;
-    let changes_owner = (found.uid(), found.gid()) != (uid, gid) && can_set_owner(permissions);
+    let present = path.symlink_metadata()?;
+    let changes_owner = (present.uid(), present.gid()) != (uid, gid) && can_set_owner(permissions);
     if changes_owner {
         lchown(path, Some(uid), Some(gid))?;
     }
-    // A new owner clears the set-user-ID bit (chown(2)).
-    if !found.is_symlink() && (changes_owner || (found.mode() ^ mode) & 0o7777 != 0) {
+    // A change of the owner clears the set-user-ID bit (chown(2)), so the mode is then set in any case.
+    let has_other_mode = (present.mode() ^ mode) & 0o7777 != 0;
+    if !present.is_symlink() && (changes_owner || has_other_mode) {
         fs::set_permissions(path, fs::Permissions::from_mode(mode & 0o7777))?;
     }
     Ok(())

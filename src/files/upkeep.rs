@@ -1,4 +1,4 @@
-//! Starts the background jobs for ordinary files, and has two small ones of them: [`Tidier`] and [`CommitTimes`].
+//! Starts the background jobs for ordinary files. Two small jobs are also defined here: [`Tidier`] and [`CommitTimes`].
 //!
 //! Each job has a thread of its own, so that the work on a large file cannot delay the renewal of file locks. The jobs
 //! work on the *tree*, the replicated SQLite database of all ordinary files, and on the *blocks*, the files beside it
@@ -8,13 +8,13 @@
 //! |---|---|
 //! | `files-writeback` | Commits the writes to files that stay open |
 //! | `files-mappings` | Makes the kernel write back changed mappings |
-//! | `files-fold` | Stores the [records](crate::records) of applications in the tree |
+//! | `files-fold` | Stores in the tree the changes that were only logged so far, as [records](crate::records) |
 //! | `files-leases` | Renews this node's file locks, and kills programs that have lost one |
 //! | `files-pack` | Moves large content from the tree into blocks |
 //! | `files-fetch`, `files-scrub` | Fetch missing blocks, and read all blocks to find damage |
 //! | `files-keep` | Keeps the old content that open files still read |
 //! | `files-expire`, `files-sweep` | Delete unused content from the tree, and from the disk |
-//! | `files-throttle` | Slows writers down while that deletion cannot keep up |
+//! | `files-pace` | Slows writers down while that deletion cannot keep up |
 //! | `files-times` | Asks other nodes for the modification times of databases |
 //! | `files-tidy` | Shrinks the tree, and makes missing directories |
 
@@ -50,21 +50,33 @@ impl Files {
     /// Registers the callbacks by which the databases reach the files, and starts the jobs, whose threads end with the
     /// node. All blocks are read once in `scrub_interval`, or never if that is zero.
     pub fn start(self: &Arc<Self>, scrub_interval: Duration) -> io::Result<()> {
+        // The expiry is how long unused content is kept. The slow jobs run twelve times within it.
         let tidy_period = self.context.tree.expiry / 12;
+
+        // Another node announces the names and entries that it is about to change, and the kernel's cache must drop
+        // them.
         let cache = Arc::downgrade(&self.cache);
         let revoke = Box::new(move |keys: &[u64]| cache.upgrade()?.revoke_cached(keys));
         self.context.tree.databases.listen_to_announcements(revoke);
+        // The databases can ask whether a program on this node is writing a path as an ordinary file.
         let to_database = Arc::downgrade(&self.to_database);
         self.context.tree.databases.ordinary_files().set_written_file_check(Box::new(
-            move |name| to_database.upgrade().is_some_and(|part| part.is_written(name)),
+            move |name| {
+                to_database.upgrade().is_some_and(|to_database| to_database.is_written(name))
+            },
         ));
+
+        // The jobs that commit changes.
         let writeback = Arc::downgrade(&self.writeback);
         std::thread::Builder::new()
             .name("files-writeback".into())
             .spawn(panics::watch(|| block_on(Writeback::write_back(writeback))))?;
+        // Send the records that the previous daemon has left uncommitted.
         self.context.committer.send_inherited();
         let mut timer = FoldTimer::default();
         self.every(FOLD_PERIOD, "files-fold", move |files| {
+            // First deal with records that can never take effect: pass on those that a reboot has cut off from the
+            // commit before them, and make open files fail with EIO if their version came from such a record.
             files.context.committer.send_stranded();
             files.epochs.fence_lost_versions()?;
             timer.fold_if_due(&files.context.tree, &files.context.queue)
@@ -72,28 +84,33 @@ impl Files {
         self.every(MAPPINGS_PERIOD, "files-mappings", |files| {
             files.writeback.write_back_mappings()
         })?;
-        let mut seen = BTreeMap::new();
+
+        // A node's file locks last only while it renews its lease. `renewals_seen` says when this node first saw each
+        // renewal, by which it finds the nodes that have stopped.
+        let mut renewals_seen = BTreeMap::new();
         self.every(self.context.leases.period(), "files-leases", move |files| {
-            let maintained = block_on(files.context.leases.maintain_leases(&mut seen));
+            let maintained = block_on(files.context.leases.maintain_leases(&mut renewals_seen));
             for (locker, holder) in files.context.leases.held().lost() {
                 end_holder(&files.context.tree, locker, holder);
             }
             maintained
         })?;
+
+        // The jobs that store, fetch, check and delete content.
         self.every(tidy_period, "files-keep", |files| files.retention.keep_open_versions())?;
-        let often = || ROOM_PERIOD.min(tidy_period)..=(ROOM_PERIOD * 10).min(tidy_period);
-        self.repeat(often(), "files-pack", |files| files.packer.pack())?;
+        let room_periods = || ROOM_PERIOD.min(tidy_period)..=(ROOM_PERIOD * 10).min(tidy_period);
+        self.repeat(room_periods(), "files-pack", |files| files.packer.pack())?;
         let mut expirer = Expirer::default();
-        self.repeat(often(), "files-expire", move |files| {
+        self.repeat(room_periods(), "files-expire", move |files| {
             expirer.expire(&files.context.tree, &files.context.queue, &files.open_files)
         })?;
-        self.repeat(often(), "files-pace", |files| files.context.tree.adjust_throttle())?;
+        self.repeat(room_periods(), "files-pace", |files| files.context.tree.adjust_throttle())?;
         let mut rounds = FetchRounds::default();
         self.every(FETCH_PERIOD, "files-fetch", move |files| {
             files.fetcher.fetch_blocks(&mut rounds)
         })?;
         let mut sweeper = Sweeper::default();
-        self.repeat(often(), "files-sweep", move |files| {
+        self.repeat(room_periods(), "files-sweep", move |files| {
             sweeper.sweep(&files.context.tree, &files.open_files)
         })?;
         if !scrub_interval.is_zero() {
@@ -106,6 +123,8 @@ impl Files {
                 )
             })?;
         }
+
+        // The two jobs of this file.
         let mut commit_times = CommitTimes::default();
         self.every(COMMIT_TIMES_PERIOD, "files-times", move |files| {
             commit_times.ask(&files.context.tree)
@@ -135,25 +154,26 @@ impl Files {
         mut job: impl FnMut(&Self) -> Result<()> + Send + 'static,
     ) -> io::Result<()> {
         let weak = Arc::downgrade(self);
+        // One round of the job. `None` ends the thread, and `Job` logs an error.
         let work = move || {
             let files = weak.upgrade().filter(|files| !files.context.tree.is_stopped())?;
-            Some(
-                job(&files)
-                    .or_else(|error| if error.is_worth_logging() { Err(error) } else { Ok(()) }),
-            )
+            match job(&files) {
+                Err(error) if error.is_worth_logging() => Some(Err(error)),
+                _ => Some(Ok(())),
+            }
         };
         let runner = Job::new(format!("the job {name}"), *periods.start());
         runner.with_period_max(*periods.end()).spawn_thread(name, work)
     }
 }
 
-/// Free pages stay if the tree would use them up within this many quarters of the expiry time, at its present rate.
+/// Free pages are kept if writers would use them up within this many further measurements, at the present rate.
 const REUSE_PERIODS: u64 = 20;
 
 /// One measurement of the tree's free pages that could be given back.
 #[derive(Clone, Copy)]
 struct SparePages {
-    at: Instant,
+    measured_at: Instant,
     bytes: u64,
 }
 
@@ -168,19 +188,22 @@ pub struct Tidier {
 
 /// Whether the free pages should be given back, given their size at the previous measurement and now.
 ///
-/// Giving a page back moves another one, which every node and the backup have to write. That is wasted while more
-/// pages are being freed, and on those that a writer is about to fill again.
+/// Giving a page back moves another page into its place, which every node and the backup have to write. So they are
+/// given back only if their number is neither growing nor shrinking fast.
 fn is_left_over(earlier_bytes: u64, bytes: u64) -> bool {
-    earlier_bytes.checked_sub(bytes).is_some_and(|reused| reused * REUSE_PERIODS < bytes)
+    let Some(reused_bytes) = earlier_bytes.checked_sub(bytes) else { return false };
+    reused_bytes * REUSE_PERIODS < bytes
 }
 
 impl Tidier {
-    fn should_shrink(&mut self, tree: &Tree) -> Result<bool> {
-        if self.spare.is_some_and(|spare| spare.at.elapsed() < tree.expiry / 4) {
+    /// Measures the free pages, at most four times within the expiry time. Returns true if it has measured them now,
+    /// and they should be given back.
+    fn measure_free_pages(&mut self, tree: &Tree) -> Result<bool> {
+        if self.spare.is_some_and(|spare| spare.measured_at.elapsed() < tree.expiry / 4) {
             return Ok(false);
         }
         let bytes = tree.read(|tables| tables.pages().spare_bytes())?;
-        let earlier = self.spare.replace(SparePages { at: Instant::now(), bytes });
+        let earlier = self.spare.replace(SparePages { measured_at: Instant::now(), bytes });
         Ok(earlier.is_some_and(|earlier| is_left_over(earlier.bytes, bytes)))
     }
 
@@ -194,7 +217,8 @@ impl Tidier {
         if !tree.leads() {
             return Ok(());
         }
-        let shrinks = self.should_shrink(tree)? || tree.throttle.is_limited();
+        // While writers are slowed down for lack of disk space, the pages are given back in any case.
+        let shrinks = self.measure_free_pages(tree)? || tree.throttle.is_limited();
         while shrinks && tree.read(|tables| tables.pages().spare_bytes())? > 0 {
             block_on(queue.submit(ChangeKind::Small, |tables| tables.pages().give_back()))?;
         }
@@ -204,7 +228,8 @@ impl Tidier {
         self.check_new(all, |name| entries.make_directory_of(name))
     }
 
-    /// Runs `check` for each database that is new among `all`. After a failure, all of these count as new again.
+    /// Runs `check` for each database of `all` that has not been checked yet. A failure does not stop the other checks,
+    /// but they are all repeated in the next round.
     fn check_new(
         &mut self,
         all: BTreeSet<DatabaseName>,
@@ -226,7 +251,9 @@ pub struct CommitTimes {
 }
 
 impl CommitTimes {
-    fn is_settled(&self, name: &DatabaseName, position: Position) -> bool {
+    /// Whether there is no point in asking about a database at this position: it has no commit, or all nodes have
+    /// answered.
+    fn needs_no_asking(&self, name: &DatabaseName, position: Position) -> bool {
         position == Position::EMPTY || self.asked.get(name) == Some(&position)
     }
 
@@ -236,7 +263,7 @@ impl CommitTimes {
         self.asked.retain(|name, _| databases.find(name).is_some());
         for database in databases.all() {
             let position = database.store().position();
-            if self.is_settled(&database.name, position)
+            if self.needs_no_asking(&database.name, position)
                 || database.name.is_tree()
                 || database.commit_time().is_some()
             {
@@ -245,7 +272,8 @@ impl CommitTimes {
             if !databases.cluster().has_recent_quorum() || tree.is_stopped() {
                 break;
             }
-            if databases.member_survey().ask_commit_time(&database)? {
+            let have_all_answered = databases.member_survey().ask_commit_time(&database)?;
+            if have_all_answered {
                 self.asked.insert(database.name.clone(), position);
             }
         }
@@ -290,7 +318,7 @@ mod tests {
         });
         let times = CommitTimes { asked: [(name.clone(), first)].into() };
         assert_eq!(
-            [Position::EMPTY, first, second].map(|at| times.is_settled(&name, at)),
+            [Position::EMPTY, first, second].map(|at| times.needs_no_asking(&name, at)),
             [true, true, false]
         );
     }

@@ -22,7 +22,8 @@ use litefs_py_base::{Position, Txid};
 use litefs_py_blocks::{BlockError, BlockId, Quorums};
 use litefs_py_commit::{Announced, CALLER_POLL_INTERVAL, Caller, Undecided};
 
-/// How long a writer waits for this node to show the newest tree. Then it goes on with what the node has.
+/// How long a writer waits for this node to apply the newest commits of the tree. Then it goes on with what the node
+/// has.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How often the node is asked whether it has a quorum.
@@ -42,7 +43,7 @@ impl Tree {
     /// Waits until a quorum answers, or the node has stopped. Only the first waiter polls, so that many do not use up
     /// the processor.
     pub async fn until_quorum_or_stop(&self) {
-        let _first = self.quorum_line.lock().await;
+        let _first = self.quorum_waiters.lock().await;
         while !self.databases.cluster().has_recent_quorum() && !self.is_stopped() {
             self.sleep(QUORUM_POLL_INTERVAL).await;
         }
@@ -53,13 +54,15 @@ impl Tree {
         self.databases.visibility().until_at(&self.name, seen.txid.0 + 1, timeout).await;
     }
 
-    /// Returns the change of this subject that another node has announced and this node does not show yet, with the
-    /// time for which a reader may still wait for it.
+    /// A node announces a change to the others before they can see it, so that their readers wait for it. This returns
+    /// such a change of `subject` (a name or an entry) that has not been applied here yet, and how long a reader may
+    /// still wait.
     pub fn announced(&self, subject: Subject<'_>) -> Option<(Announced, Duration)> {
         self.databases.announced_changes().pending(subject.key())
     }
 
-    /// Waits until this node shows all that was committed before the call, if a quorum can say what that is.
+    /// Waits until this node has applied all that was committed to the tree before the call. Without a quorum, nobody
+    /// can say what that is, so it returns at once.
     pub async fn catch_up(&self) {
         if self.databases.cluster().has_recent_quorum() {
             self.databases.visibility().catch_up(&self.name, CATCH_UP_TIMEOUT).await;
@@ -97,10 +100,12 @@ impl Tree {
 }
 
 tokio::task_local! {
+    /// The thread of the program whose FUSE request this task serves.
     static CALLING_THREAD: u32;
 }
 
-/// Runs the call of this thread. A wait for a verdict in it ends if the thread is killed. Works with any executor.
+/// Runs `call`, the handler of a request from a program's `thread`. A [`VerdictWait`] inside it ends if that thread is
+/// killed. Works with any executor.
 pub fn on_behalf_of<F: Future>(thread: u32, call: F) -> impl Future<Output = F::Output> {
     CALLING_THREAD.scope(thread, call)
 }
@@ -114,16 +119,18 @@ pub fn calling_thread() -> u32 {
 enum Ending {
     /// The program has got Ctrl-C, and goes on after its handler.
     Interrupted,
-    /// The caller is killed, the daemon ends, or the operator's timeout has passed.
+    /// The caller is killed, the daemon ends, or the timeout from the node's settings has passed.
     GivenUp,
 }
 
-/// The wait of a program's call for its verdict. Only a signal, the end of the daemon or the operator's timeout ends it
-/// early.
+/// The wait of a program's call for its verdict. Only a signal, the end of the daemon or a timeout from the node's
+/// settings ends it early.
 pub struct VerdictWait<'a> {
     tree: &'a Tree,
+    /// It is `None` if the settings have no timeout.
     deadline: Option<Instant>,
-    /// The mildest interruption of the program that ends the wait.
+    /// The mildest interruption that ends the wait: with `CtrlC` both Ctrl-C and the program's death do, with `Death`
+    /// only the latter.
     mildest: Interruption,
 }
 
@@ -143,19 +150,20 @@ impl<'a> VerdictWait<'a> {
         Self { tree, deadline: timeout.map(|timeout| Instant::now() + timeout), mildest }
     }
 
+    /// Waits until the calling program is interrupted at least as severely as `mildest`.
     async fn until_interrupted(&self) -> Ending {
         let thread = calling_thread();
         // The thread is checked at once, because a killed process may have many files to close, and none of them should
         // wait for the next round of the periodic check.
-        let found = if let Some(found) = procfs::interruption_of(thread)
-            && found >= self.mildest
+        let interruption = if let Some(pending) = procfs::interruption_of(thread)
+            && pending >= self.mildest
         {
-            found
+            pending
         } else {
             let callers = self.tree.databases.cluster().callers();
             callers.until_interrupted(Caller::Thread(thread), self.mildest).await
         };
-        match found {
+        match interruption {
             Interruption::CtrlC => Ending::Interrupted,
             Interruption::Death => Ending::GivenUp,
         }
@@ -167,9 +175,9 @@ impl<'a> VerdictWait<'a> {
         Ending::GivenUp
     }
 
-    /// Waits for `work`, which has to end when the node stops. Returns why the call must stop waiting, or `None` if it
-    /// may go on.
-    async fn ending_during(&self, work: impl Future<Output = ()>) -> Option<Ending> {
+    /// Waits for `work`, which has to end when the node stops, unless an interruption or the deadline comes first.
+    /// Returns why the program's call must stop waiting, or `None` if `work` has finished and the node still runs.
+    async fn wait_for(&self, work: impl Future<Output = ()>) -> Option<Ending> {
         let (interrupted, deadline) = (pin!(self.until_interrupted()), pin!(self.until_deadline()));
         match select(select(interrupted, deadline), pin!(work)).await {
             Either::Left((ending, _)) => Some(ending.factor_first().0),
@@ -191,7 +199,7 @@ impl<'a> VerdictWait<'a> {
                 self.tree.sleep(CALLER_POLL_INTERVAL).await;
                 self.tree.until_quorum_or_stop().await;
             };
-            match Box::pin(self.ending_during(pause)).await {
+            match Box::pin(self.wait_for(pause)).await {
                 Some(Ending::Interrupted) => return Err(FileError::Errno(libc::EINTR)),
                 Some(Ending::GivenUp) => return Err(error),
                 None => {}
@@ -199,20 +207,21 @@ impl<'a> VerdictWait<'a> {
         }
     }
 
-    /// Waits until the undecided transaction with this number is refused, or this node shows it. Returns whether it was
-    /// committed, or an error if the wait ends early.
+    /// Waits for the verdict on the tree's transaction `txid`, whose commit has timed out as `undecided`. Returns
+    /// whether it was committed, or an error if the wait ends early.
     pub async fn is_committed(&self, undecided: Undecided, txid: Txid) -> Result<bool> {
-        let outcome = || {
-            undecided
-                .is_accepted()
-                .filter(|accepted| !accepted || self.tree.position().txid >= txid)
+        // An accepted transaction counts only when this node has applied it, so that the caller can read its change.
+        let outcome = || match undecided.is_accepted() {
+            Some(true) if self.tree.position().txid < txid => None,
+            verdict => verdict,
         };
         let decided = async {
             while outcome().is_none() && !self.tree.is_stopped() {
                 self.tree.sleep(CALLER_POLL_INTERVAL).await;
             }
         };
-        Box::pin(self.ending_during(decided)).await;
+        // Why the wait has ended does not matter: only the outcome does.
+        Box::pin(self.wait_for(decided)).await;
         outcome().ok_or_else(|| FileError::Cluster(undecided.clone().into()))
     }
 }

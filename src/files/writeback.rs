@@ -1,10 +1,16 @@
 //! Commits what programs have written although they neither close nor sync the file.
 //!
-//! Writes to an open file collect in a *draft* on their node, until it is *published*: committed to a quorum as the
-//! file's next version. The promise `written-back` says that this takes at most 5 s, so that losing a machine is no
-//! worse than a power cut on a local disk. [`Writeback`] keeps it with a background loop, which also retries the
-//! *overdue* drafts, whose last attempt has failed. It slows down writers that outrun the upload, and tells
-//! `litefs-py status` what only this node has.
+//! Writes to an open file collect in a *draft* on their node, until the node *publishes* it: commits it to a quorum as
+//! the file's next version. Users are promised that this takes at most 5 s, so that losing a machine is no worse than a
+//! power cut on a local disk. A draft whose last attempt to publish has failed is *overdue*.
+//!
+//! [`Writeback`] has three jobs:
+//!
+//! - [`Writeback::write_back`] is the background loop that publishes old drafts, and retries overdue ones.
+//! - [`Writeback::throttle`] uploads a large draft while it is written, and slows down a writer that outruns the
+//!   upload.
+//! - [`Writeback::unpublished`] and [`Writeback::unpublished_age`] tell `litefs-py status` what only this node has.
+//!   That includes the changes of applications with *write-behind*, whose calls return before a quorum has the change.
 //!
 //! # Rules
 //!
@@ -39,8 +45,8 @@ const WRITEBACK_PERIOD: Duration = Duration::from_millis(500);
 /// How often the kernel is asked to write back changed mappings.
 pub(super) const MAPPINGS_PERIOD: Duration = Duration::from_secs(1);
 
-/// A writer waits when it is this far ahead of the upload, so that little is left when its draft is due. It is more
-/// than a range (4 MiB), which is sent as soon as it is full.
+/// A writer waits when it is this far ahead of the upload, so that little is left to send when its draft is due. A file
+/// is uploaded in ranges of 4 MiB, each as soon as it is full, so this has to be more than one range.
 const UNSENT_BYTES_MAX: u64 = 6 << 20;
 /// A draft that only appends is published when it has this many new bytes.
 const UNPUBLISHED_APPEND_BYTES_MAX: u64 = 640 << 10;
@@ -52,14 +58,15 @@ const RUNNING_MAX: usize = 64;
 /// not keep a processor busy.
 const REST_FACTOR: u32 = 10;
 
-/// Whether a draft has to be published now. One that the previous daemon has changed counts as old.
+/// Whether a draft has to be published now. One that the previous daemon has changed has no `changed_at`, and counts as
+/// old.
 fn is_due(draft: &Draft) -> bool {
     let state = &draft.state;
     let is_old = draft.changed_at.is_none_or(|at| at.elapsed() >= WRITEBACK_DELAY);
     state.is_unpublished() && (is_old || state.stage.is_overdue() || !state.has_writer())
 }
 
-/// Decides when a draft is published without a call, and knows what only this node has.
+/// Publishes drafts that no `close` or `fsync` publishes, and reports what only this node has.
 pub struct Writeback {
     context: Arc<Context>,
     publisher: Arc<Publisher>,
@@ -72,37 +79,52 @@ impl Writeback {
 
     /// Publishes the drafts that are due, until the node stops. A large file delays no other one.
     pub(super) async fn write_back(weak: Weak<Self>) {
-        let mut running = FuturesUnordered::new();
-        let mut busy = BTreeSet::new();
+        // The attempts under way, and the files that they are about. An attempt may last for several periods.
+        let mut attempts = FuturesUnordered::new();
+        let mut busy_files = BTreeSet::new();
         while let Some(writeback) =
             weak.upgrade().filter(|writeback| !writeback.context.tree.is_stopped())
         {
+            // In each period, go through the open files once.
             let mut period = pin!(writeback.context.tree.sleep(WRITEBACK_PERIOD));
-            let mut waiting = writeback.context.open_files.all();
+            let mut unchecked = writeback.context.open_files.all();
             loop {
-                while busy.len() < RUNNING_MAX
-                    && let Some(open) = waiting.pop()
+                // Start attempts until the limit is reached.
+                while busy_files.len() < RUNNING_MAX
+                    && let Some(open) = unchecked.pop()
                 {
                     if !is_due(&open.draft.lock()) {
                         writeback.context.open_files.close_if_unused(open.instance);
-                    } else if busy.insert(open.instance) {
-                        running.push(Arc::clone(&writeback).write_back_one(open));
+                    } else if busy_files.insert(open.instance) {
+                        attempts.push(Arc::clone(&writeback).write_back_one(open));
                     }
                 }
-                match select(period.as_mut(), running.next()).await {
-                    Either::Right((Some(instance), _)) => busy.remove(&instance),
-                    Either::Right((None, _)) => break period.await,
+                match select(period.as_mut(), attempts.next()).await {
+                    // An attempt has ended, which makes room for another.
+                    Either::Right((Some(instance), _)) => {
+                        busy_files.remove(&instance);
+                    }
+                    // No attempt is under way, so only the rest of the period remains.
+                    Either::Right((None, _)) => {
+                        period.await;
+                        break;
+                    }
+                    // The period is over.
                     Either::Left(_) => break,
-                };
+                }
             }
         }
     }
 
+    /// Makes one attempt to publish a draft. Returns which file it was about.
     async fn write_back_one(self: Arc<Self>, open: Arc<OpenFile>) -> FileInstance {
         let began = Instant::now();
         let was_overdue = open.draft.lock().state.stage.is_overdue();
-        // The first attempt is made in any case: its failure makes the draft survive a power loss.
-        if (!was_overdue || self.context.tree.databases.cluster().has_recent_quorum())
+        // Only a retry needs a quorum. The first attempt is made even without one, because its failure makes the draft
+        // overdue, and an overdue draft is kept on the disk so that it survives a power loss.
+        let is_worth_trying =
+            !was_overdue || self.context.tree.databases.cluster().has_recent_quorum();
+        if is_worth_trying
             && let Err(error) = self.publisher.publish(&open, Cause::Writeback).await
             && error.is_worth_logging()
         {
@@ -125,8 +147,9 @@ impl Writeback {
         block_on(join_all(
             open_files.iter().map(|open| self.publisher.publish(open, Cause::Writeback)),
         ));
+        // Applications also log their changes of files as records (see `crate::records`), which need a quorum too.
         if block_on(self.context.committer.commit_all()).is_err() {
-            // The changes that no quorum has are synced to the local disk instead. `keep` logs its own failure.
+            // The records that no quorum has are synced to the local disk instead. That call logs its own failure.
             let _ = self.context.committer.keep();
         }
     }
@@ -146,27 +169,38 @@ impl Writeback {
     /// It publishes the draft if that has a long append, many small writes, or too many separate ranges. Otherwise it
     /// uploads the ranges that are full, and waits if the writer is too far ahead.
     pub(super) async fn throttle(&self, writer: &WriterGuard<'_>, open: &Arc<OpenFile>) {
-        let (publishes, filled) = {
+        let (should_publish, full_ranges) = {
             let mut draft = open.draft.lock();
-            let mut filled = std::mem::take(&mut draft.sent.filled);
+            let mut full_ranges = std::mem::take(&mut draft.sent.filled);
             let state = &draft.state;
+            // An overdue draft is left to the background loop. `split_append` is set while only a part of a program's
+            // write has arrived, which must not be committed by itself.
             if state.stage.is_overdue() || !state.is_unpublished() || draft.split_append.is_some() {
                 return;
             }
-            let appended = state.entry.size.saturating_sub(state.base_size);
-            let is_long =
-                state.change == Change::Appended && appended >= UNPUBLISHED_APPEND_BYTES_MAX;
-            filled.retain(|_| state.change != Change::Appended);
-            let is_full = draft.sent.unsent_bytes >= UNSENT_BYTES_MAX && draft.sent.is_empty();
-            let makes_patches = is_full && is_sparse(&mut draft);
-            (is_long || makes_patches || draft.is_scattered(), filled)
+            let only_appends = state.change == Change::Appended;
+            let appended_bytes = state.entry.size.saturating_sub(state.base_size);
+            let is_long_append = only_appends && appended_bytes >= UNPUBLISHED_APPEND_BYTES_MAX;
+            if only_appends {
+                // An append is published in small steps, and not uploaded range by range.
+                full_ranges.clear();
+            }
+            // If the first upload is due but the writes are small and far apart, it is cheaper to publish only their
+            // bytes than to upload whole ranges.
+            let is_first_upload_due =
+                draft.sent.unsent_bytes >= UNSENT_BYTES_MAX && draft.sent.is_empty();
+            let has_many_small_writes = is_first_upload_due && is_sparse(&mut draft);
+            // `is_scattered` says that the draft's list of written byte ranges is running out of room.
+            (is_long_append || has_many_small_writes || draft.is_scattered(), full_ranges)
         };
-        // The next `close` or `fsync` meets the same error, or reports what was set aside.
-        if publishes {
+        // Errors are ignored here, because the next `close` or `fsync` reports them: it meets the same error, or finds
+        // that the writes were moved to `lost+found`.
+        if should_publish {
             let _ = self.publisher.publish_as(writer, open, Cause::Writeback).await;
-        } else if self.context.sender.send_filled(open, filled).await.is_ok()
+        } else if self.context.sender.send_filled(open, full_ranges).await.is_ok()
             && open.draft.lock().sent.unsent_bytes >= UNSENT_BYTES_MAX
         {
+            // The writer is too far ahead, and waits for this upload.
             let _ = self.context.sender.send_ahead(open).await;
         }
     }
@@ -174,22 +208,28 @@ impl Writeback {
     /// Returns the paths of the files that only this node has, because an attempt to publish them failed. It also lists
     /// the directory of each application whose write-behind has left changes uncommitted for too long.
     pub fn unpublished(&self) -> Vec<String> {
-        let one = |open: &Arc<OpenFile>| {
+        let path_if_overdue = |open: &Arc<OpenFile>| {
             let state = &open.draft.lock().state;
-            let path = || {
-                self.context.tree.path(state.entry.id).unwrap_or_else(|_| state.users.path.clone())
-            };
-            (state.stage.is_overdue() && state.is_unpublished())
-                .then(|| String::from_utf8_lossy(&path()).into_owned())
+            if !(state.stage.is_overdue() && state.is_unpublished()) {
+                return None;
+            }
+            // If the tree has no path for the file, use the one that the draft remembers.
+            let path =
+                self.context.tree.path(state.entry.id).unwrap_or_else(|_| state.users.path.clone());
+            Some(String::from_utf8_lossy(&path).into_owned())
         };
-        let overdue = self
+        let old_records = self
             .context
             .committer
             .uncommitted()
             .into_iter()
-            .filter(|it| it.age() >= Some(WRITEBACK_DELAY));
-        let mut paths: Vec<_> = self.context.open_files.all().iter().filter_map(one).collect();
-        paths.extend(overdue.filter(Uncommitted::is_behind).map(|it| it.writer.directory));
+            .filter(|records| records.age() >= Some(WRITEBACK_DELAY));
+        let mut paths: Vec<_> =
+            self.context.open_files.all().iter().filter_map(path_if_overdue).collect();
+        // Write-behind leaves two things uncommitted: the records of changes to files, and the commits of databases.
+        paths.extend(
+            old_records.filter(Uncommitted::is_behind).map(|records| records.writer.directory),
+        );
         paths.extend(self.context.tree.databases.cluster().pending().overdue(WRITEBACK_DELAY));
         paths
     }
@@ -203,6 +243,7 @@ impl Writeback {
         let oldest_ns = self.context.open_files.all().iter().filter_map(first_ns).min();
         let of_drafts = oldest_ns
             .map(|oldest_ns| Duration::from_nanos((now_ns() - oldest_ns).max(0).cast_unsigned()));
+        // Take the oldest of the drafts, the records and the commits of databases. `None` is less than any age.
         of_drafts
             .max(self.context.committer.age())
             .max(self.context.tree.databases.cluster().pending().age())

@@ -46,7 +46,8 @@ impl Connection {
         Arc::new(Self { devices, rings, max_write, left, helper: OnceLock::new(), requests_read })
     }
 
-    /// Adopts the previous daemon's connection from its descriptors. `max_write` is the value that daemon had negotiated.
+    /// Adopts the previous daemon's connection from its descriptors. `max_write` is the value that daemon had
+    /// negotiated.
     ///
     /// # Errors
     /// The connection uses `io_uring`, and this process cannot.
@@ -79,8 +80,12 @@ impl Connection {
     }
 
     /// Lets a watchdog see whether the workers are stuck. Returns `None` if nothing waits for a worker. Otherwise it
-    /// returns a number that stays the same until the workers make progress: the count of requests read, or with rings
-    /// the number of the oldest ping that a thread has not seen. Each call sends a new ping.
+    /// returns a number that stays the same until the workers make progress, so the same number twice means that they
+    /// are stuck.
+    ///
+    /// With devices, the number is the count of requests read. With rings, the kernel does not say whether a request
+    /// waits. So each call sends a numbered ping to the workers, and the result is the oldest ping that one of them has
+    /// not seen.
     pub fn waiting_request(&self) -> Option<u64> {
         if let Some(rings) = &self.rings {
             return rings.ping();
@@ -89,8 +94,9 @@ impl Connection {
         self.devices.first().is_some_and(Device::has_request).then_some(number)
     }
 
-    /// Leaves the connection to the next daemon. Without `io_uring`, each worker reads at most one more request, and
-    /// blocks until that arrives. The next daemon gets all requests that are not answered in time.
+    /// Leaves the connection to the next daemon, and makes the workers end. A worker that is blocked in a read of
+    /// `/dev/fuse` ends only after one more request. The next daemon gets all requests that this one does not answer
+    /// before it exits.
     pub fn leave(&self) {
         self.left.store(true, Ordering::Release);
         self.rings.iter().for_each(Rings::stop);
@@ -120,8 +126,11 @@ impl Connection {
         BackingId { connection: Arc::clone(self), id }
     }
 
-    /// Starts the [helper](super::helper) of the mount at `path`. If this process dies, the next daemon may take
-    /// `resume_timeout` to answer. `maps_own_files` says that this process uses files of the mount itself.
+    /// Starts the [helper](super::helper) of the mount at `path`. If this process dies, the helper gives the next
+    /// daemon `resume_timeout` to take the mount over.
+    ///
+    /// `maps_own_files` says that this process maps files of its own mount. It can then wait for the mount in a page
+    /// fault, so the helper watches it, and fails all requests as soon as it is dying.
     ///
     /// # Errors
     /// The process cannot be started.
@@ -157,13 +166,14 @@ impl Connection {
     /// Makes a system call that may wait for the mount. The helper makes it, so that a killed daemon never waits for
     /// its own answer. If there is no working helper, this process takes that risk rather than fail the call.
     pub(super) fn call(&self, call: &Call) -> io::Result<()> {
-        let result = self.helper.get().and_then(|helper| helper.call(call, &self.devices));
-        result
-            .unwrap_or_else(|| call.make(&self.devices))
-            .map_err(|error| self.normalize_error(error))
+        let result = match self.helper.get().and_then(|helper| helper.call(call, &self.devices)) {
+            Some(helpers_result) => helpers_result,
+            None => call.make(&self.devices),
+        };
+        result.map_err(|error| self.normalize_error(error))
     }
 
-    /// Sends a notification directly, which is safe only for one that never makes the kernel wait for a request.
+    /// Sends a notification without the helper. Use it only for one that never makes the kernel wait for a request.
     pub(super) fn notify(&self, message: &[u8]) -> io::Result<()> {
         self.first_device()?.notify(message).map_err(|error| self.normalize_error(error))
     }
@@ -189,6 +199,7 @@ pub struct BackingId {
 
 impl Drop for BackingId {
     fn drop(&mut self) {
+        // The next daemon takes the registration over.
         if self.connection.is_left() {
             return;
         }

@@ -2,8 +2,8 @@
 //!
 //! [`mount`] calls mount(2) if the process may, and otherwise runs the setuid program fusermount3. Either way it gets a
 //! descriptor of `/dev/fuse`, on which it answers the kernel's first request, INIT. That also decides how the further
-//! requests arrive: over `io_uring` ([`Rings`]), or by reads of one cloned descriptor for each worker thread. The daemon
-//! calls this at its start, unless it inherits a mount from its predecessor.
+//! requests arrive: over `io_uring` ([`Rings`]), or by reads of one cloned descriptor for each worker thread. The
+//! daemon calls this at its start, unless it inherits a mount from its predecessor.
 
 use std::ffi::CString;
 use std::io;
@@ -57,15 +57,19 @@ pub fn mount(path: &Path, options: &MountOptions<'_>) -> io::Result<(Arc<Connect
     };
     let max_write = options.limits.max_write;
     let mut rings = None;
+    // Ask for `io_uring` only if the kernel offers it, and the rings can really be set up.
     let wanted = |offered: Features| {
         if options.io_uring && offered.contains(Features::OVER_IO_URING) {
-            let refused = |error: &io::Error| tracing::info!(%error, "io_uring is not available");
-            rings = Rings::create(max_write).inspect_err(refused).ok();
+            match Rings::create(max_write) {
+                Ok(created) => rings = Some(created),
+                Err(error) => tracing::info!(%error, "io_uring is not available"),
+            }
         }
-        options.wanted.union(if rings.is_some() { Features::OVER_IO_URING } else { Features(0) })
+        if rings.is_some() { options.wanted.union(Features::OVER_IO_URING) } else { options.wanted }
     };
     let agreed = negotiate(&device, wanted, &options.limits)?;
     let mut devices = vec![device];
+    // With rings, one descriptor is enough.
     while rings.is_none() && devices.len() < options.workers {
         devices.push(devices[0].clone_connection()?);
     }
@@ -186,14 +190,15 @@ pub(super) fn negotiate(
         let message = buffer.get(..len).unwrap_or_default();
         let init = request::init(message).ok_or_else(|| io::Error::other("no INIT came first"))?;
         if init.major > MAJOR {
-            // The kernel asks again, with our version (fuse.h, "Protocol changelog").
+            // Answer with our version alone, and zeros in the rest of `struct fuse_init_out`. The kernel then asks
+            // again, in that version (fuse.h, "Protocol changelog").
             answer(device, init.unique, &Body::new().u32(MAJOR).u32(MINOR).bytes(&[0; 56]))?;
             continue;
         }
         if init.major < MAJOR || init.minor < MINOR_MIN {
-            let found =
+            let why =
                 format!("the kernel's FUSE is too old: version {}.{}", init.major, init.minor);
-            return Err(io::Error::new(io::ErrorKind::Unsupported, found));
+            return Err(io::Error::new(io::ErrorKind::Unsupported, why));
         }
         break (init.unique, init.features, init.max_readahead);
     };
@@ -209,6 +214,7 @@ pub(super) fn negotiate(
         .u32(MAJOR)
         .u32(MINOR)
         .u32(readahead)
+        // `flags`: the lower half of the features.
         .u32(agreed.0 as u32)
         .u16(limits.max_background)
         // With this many background requests, the kernel considers the connection congested.
@@ -216,9 +222,12 @@ pub(super) fn negotiate(
         .u32(limits.max_write)
         .u32(TIME_GRANULARITY)
         .u16(pages)
+        // `map_alignment`, which only DAX uses.
         .u16(0)
+        // `flags2`: the upper half of the features.
         .u32((agreed.0 >> 32) as u32)
         .u32(depth)
+        // The remaining fields are not used.
         .bytes(&[0; 24]);
     answer(device, unique, &body)?;
     Ok(agreed)

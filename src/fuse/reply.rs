@@ -1,8 +1,9 @@
 //! Encodes the answers to FUSE requests, and sends them to the kernel.
 //!
 //! The file system gets one [`Reply`] with each request, and consumes it with the method that fits the operation. The
-//! answer goes back the way the request came: to a descriptor of `/dev/fuse`, or to a slot of a core's `io_uring` queue.
-//! [`DirectoryListing`] builds the body of an answer to READDIR or READDIRPLUS.
+//! answer goes back the way the request came: to a descriptor of `/dev/fuse`, or to a slot of a core's `io_uring`
+//! queue. [`DirectoryListing`] builds the body of an answer to READDIR or READDIRPLUS. The layouts are those of
+//! `include/uapi/linux/fuse.h`, and a `.u32(0)` at the end of a group of fields is their padding.
 //!
 //! A daemon that stops can *leave* its connection to the next one, which gets the unanswered requests again.
 
@@ -30,8 +31,8 @@ pub(super) enum Origin {
     Ring { queue: usize, slot: usize },
 }
 
-/// The handle for answering one request, from any thread. If it is dropped without an answer, the kernel gets EIO, unless
-/// the connection is left to the next daemon.
+/// The handle for answering one request, from any thread. If it is dropped without an answer, the kernel gets EIO,
+/// unless the connection is left to the next daemon.
 #[derive(Debug)]
 pub struct Reply {
     connection: Arc<Connection>,
@@ -132,8 +133,11 @@ impl Reply {
     /// Answers a lookup with ENOENT, which the kernel may remember for this time. That is an entry with the inode 0
     /// (`fuse_lookup_name`, fs/fuse/dir.c).
     pub fn absent(self, ttl: &Duration) {
-        let times = Body::new().u64(0).u64(0).u64(ttl.as_secs()).u64(0).u32(ttl.subsec_nanos());
-        self.finish(0, &times.u32(0).bytes(&[0; ATTRIBUTES_BYTES]).0);
+        // The fields of `struct fuse_entry_out` are those of `entry` below. All are zero but the time for the name.
+        let inode_and_generation = Body::new().u64(0).u64(0);
+        let with_seconds = inode_and_generation.u64(ttl.as_secs()).u64(0);
+        let with_nanoseconds = with_seconds.u32(ttl.subsec_nanos()).u32(0);
+        self.finish(0, &with_nanoseconds.bytes(&[0; ATTRIBUTES_BYTES]).0);
     }
 
     /// Sends the value of an extended attribute, or the list of names. `len_max` is the size of the caller's buffer. If
@@ -180,6 +184,7 @@ impl Reply {
             .u32(clamp(stats.f_bsize))
             .u32(name_max)
             .u32(clamp(stats.f_frsize))
+            // Padding and spare fields.
             .bytes(&[0; 28]);
         self.finish(0, &body.0);
     }
@@ -198,6 +203,7 @@ impl Reply {
         self.send(error, body);
     }
 
+    /// Sends an answer the way the request came.
     fn send(&self, error: i32, body: &[u8]) {
         match (self.origin, &self.connection.rings) {
             (Origin::Device(device), _) => self.write(device, error, body),
@@ -208,6 +214,7 @@ impl Reply {
         }
     }
 
+    /// Writes an answer to the descriptor of `/dev/fuse` with the index `device`.
     fn write(&self, device: usize, error: i32, body: &[u8]) {
         let Some(device) = self.connection.devices.get(device) else { return };
         let header = header(self.unique, error, body.len());
@@ -275,8 +282,8 @@ impl DirectoryListing {
         if self.body.0.len() + padded > self.len_max {
             return false;
         }
-        let before = Body(std::mem::take(&mut self.body.0));
-        self.body = before
+        let earlier_names = Body(std::mem::take(&mut self.body.0));
+        self.body = earlier_names
             .inode(inode)
             .u64(next)
             .u32(name.len() as u32)

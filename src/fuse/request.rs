@@ -242,7 +242,7 @@ pub enum Operation<'a> {
 }
 
 impl<'a> Operation<'a> {
-    /// The operation's name for log lines, and the file name that it changes.
+    /// The operation's name for log lines, and the file name that it changes. All that change nothing count as "read".
     pub fn describe(&self) -> (&'static str, Option<&'a OsStr>) {
         match *self {
             Self::Make { name, mode, .. } => match mode & libc::S_IFMT {
@@ -377,10 +377,15 @@ fn operation<'a>(opcode: u32, node: INodeNo, fields: &mut Fields<'a>) -> Option<
             target: fields.name()?,
         },
         // After the mode, MKNOD has `rdev`, `umask` and padding, and MKDIR has `umask`.
-        opcode::MKNOD => make(0, 12, fields)?,
-        opcode::MKDIR => make(libc::S_IFDIR, 4, fields)?,
+        opcode::MKNOD => {
+            // Its mode has the type of the file already.
+            let type_bits = 0;
+            make(type_bits, 3 * size_of::<u32>(), fields)?
+        }
+        opcode::MKDIR => make(libc::S_IFDIR, size_of::<u32>(), fields)?,
         opcode::UNLINK => Operation::Unlink { name: fields.name()? },
         opcode::RMDIR => Operation::RemoveDirectory { name: fields.name()? },
+        // Unlike RENAME2, it has no flags.
         opcode::RENAME => rename(fields, |_| Some(0))?,
         opcode::LINK => Operation::Link { file: INodeNo(fields.u64()?), name: fields.name()? },
         opcode::OPEN => Operation::Open { flags: OpenFlags(fields.u32()?) },
@@ -396,6 +401,7 @@ fn operation<'a>(opcode: u32, node: INodeNo, fields: &mut Fields<'a>) -> Option<
         opcode::SETXATTR..=opcode::REMOVEXATTR => xattr(opcode, fields)?,
         opcode::FLUSH => {
             let handle = FileHandle(fields.u64()?);
+            // Skip an unused field and padding.
             fields.skip(8)?;
             Operation::Flush { handle, owner: LockOwner(fields.u64()?) }
         }
@@ -411,7 +417,7 @@ fn operation<'a>(opcode: u32, node: INodeNo, fields: &mut Fields<'a>) -> Option<
         opcode::CREATE => {
             let flags = OpenFlags(fields.u32()?);
             let mode = fields.u32()?;
-            // The kernel has applied the umask.
+            // Skip `umask`, which the kernel has applied already, and `open_flags`.
             fields.skip(8)?;
             Operation::Create { name: fields.name()?, flags, mode }
         }
@@ -490,9 +496,9 @@ fn io_arguments(fields: &mut Fields<'_>) -> Option<(FileHandle, u64, u32)> {
 /// Parses `struct fuse_write_in` and the data.
 fn write<'a>(fields: &mut Fields<'a>) -> Option<Operation<'a>> {
     let (handle, offset, len) = io_arguments(fields)?;
-    let kind = fields.u32()?;
-    let has_owner = kind & WRITE_HAS_OWNER != 0;
-    let is_mapped = kind & WRITE_IS_CACHED != 0;
+    let write_flags = fields.u32()?;
+    let has_owner = write_flags & WRITE_HAS_OWNER != 0;
+    let is_mapped = write_flags & WRITE_IS_CACHED != 0;
     let owner = LockOwner(fields.u64()?);
     let flags = OpenFlags(fields.u32()?);
     let _padding = fields.u32()?;
@@ -504,13 +510,14 @@ fn write<'a>(fields: &mut Fields<'a>) -> Option<Operation<'a>> {
         flags,
         data,
         is_mapped,
-        clears_set_id: kind & WRITE_CLEARS_SET_ID != 0,
+        clears_set_id: write_flags & WRITE_CLEARS_SET_ID != 0,
     })
 }
 
 /// Parses `struct fuse_release_in`.
 fn release<'a>(fields: &mut Fields<'a>) -> Option<Operation<'a>> {
     let handle = FileHandle(fields.u64()?);
+    // Skip the flags of open(2).
     fields.skip(4)?;
     let has_owner = fields.u32()? & RELEASE_HAS_OWNER != 0;
     let owner = LockOwner(fields.u64()?);
@@ -531,12 +538,13 @@ fn attributes(fields: &mut Fields<'_>) -> Option<Attributes> {
     fields.skip(4)?;
     let handle = FileHandle(fields.u64()?);
     let size = fields.u64()?;
-    // A lock owner comes first, then the seconds of three times, and then their nanoseconds. The mtime is the second of
-    // the three.
+    // Skip `lock_owner` and `atime`.
     fields.skip(8 + 8)?;
     let seconds = fields.u64()?.cast_signed();
+    // Skip `ctime` and `atimensec`.
     fields.skip(8 + 4)?;
     let mtime_ns = seconds.saturating_mul(1_000_000_000).saturating_add(fields.u32()?.into());
+    // Skip `ctimensec`.
     fields.skip(4)?;
     let mode = fields.u32()?;
     fields.skip(4)?;

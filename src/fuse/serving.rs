@@ -53,14 +53,21 @@ pub fn serve(
     let mut threads = Vec::new();
     for device in 0..connection.devices.len() {
         let worker = new_worker();
-        let run = move || (worker.stop_others(worker.read_device(device)), None);
+        let run = move || {
+            let outcome = worker.read_device(device);
+            worker.stop_others();
+            (outcome, None)
+        };
         threads.push(Builder::new().name(format!("fuse-{device}")).spawn(run)?);
     }
     for (core, mut uring) in connection.rings.iter().flat_map(Rings::take_urings).enumerate() {
         let worker = new_worker();
         let path = path.to_owned();
-        let run =
-            move || (worker.stop_others(worker.serve_queue(core, &mut uring, &path)), Some(uring));
+        let run = move || {
+            let outcome = worker.serve_queue(core, &mut uring, &path);
+            worker.stop_others();
+            (outcome, Some(uring))
+        };
         threads.push(Builder::new().name(format!("fuse-core-{core}")).spawn(run)?);
     }
     Ok(Workers { threads })
@@ -88,17 +95,17 @@ struct Worker<F> {
 }
 
 impl<F: Filesystem> Worker<F> {
-    /// Stops the other workers of a connection with rings, and passes the outcome on. No thread can serve the queue of
-    /// another, so they all end together.
-    fn stop_others(&self, outcome: io::Result<()>) -> io::Result<()> {
+    /// Stops the other workers, if the connection has rings. No thread can serve the queue of another, so when one
+    /// ends, all have to.
+    fn stop_others(&self) {
         self.connection.rings.iter().for_each(Rings::stop);
-        outcome
     }
 
     /// Reads and dispatches the requests from the descriptor with this index.
     fn read_device(&self, number: usize) -> io::Result<()> {
         let Some(device) = self.connection.devices.get(number) else { return Ok(()) };
         let rings = self.connection.rings.as_ref();
+        // With rings, this thread waits in poll(2) and not in the read, so that it can be stopped with the others.
         if rings.is_some() {
             device.set_nonblocking()?;
         }
@@ -112,13 +119,15 @@ impl<F: Filesystem> Worker<F> {
                 Err(error) => match error.raw_os_error() {
                     // ENOENT means that the request was interrupted while it was being read.
                     Some(libc::ENOENT | libc::EINTR | libc::EAGAIN) => continue,
+                    // The mount has ended.
                     Some(libc::ENODEV) => return Ok(()),
                     _ => return Err(error),
                 },
             };
             self.connection.requests_read.fetch_add(1, Ordering::Relaxed);
             let message = buffer.get(..len).unwrap_or_default();
-            if !self.dispatch(message, Origin::Device(number)) {
+            let expects_more = self.dispatch(message, Origin::Device(number));
+            if !expects_more {
                 return Ok(());
             }
         }
@@ -144,8 +153,8 @@ impl<F: Filesystem> Worker<F> {
     /// this after it has added buffers. The call goes through the helper process, so that a killed daemon never waits
     /// for its own answer.
     ///
-    /// Nothing can run on a core that is offline. When it is back, the periodic ping wakes its thread, which gets here
-    /// again.
+    /// Nothing can run on a core that is offline, so this does nothing then. The daemon's watchdog wakes the thread of
+    /// each online core periodically, so the thread gets here again when its core is back.
     fn prod(&self, core: usize, path: &Path, is_prodding: &Arc<AtomicBool>) {
         if pin_to_core(core).is_err() || is_prodding.swap(true, Ordering::SeqCst) {
             return;

@@ -1,7 +1,7 @@
 //! The plain values in FUSE requests and answers: error numbers, ids, flags and file attributes.
 //!
-//! Their numbers are those of `include/uapi/linux/fuse.h` and of libc. The parser of requests produces them, and the file
-//! system passes them to the methods of `Reply`.
+//! Their numbers are those of `include/uapi/linux/fuse.h` and of libc. The parser of requests produces them, and the
+//! file system passes them to the methods of `Reply`.
 
 use std::io;
 use std::ops::BitOr;

@@ -1,9 +1,12 @@
 //! [`Transaction`], through which all tables run their SQL during one transaction of the *tree*, the replicated SQLite
 //! database of all ordinary files.
 //!
-//! Besides the connection, it has what the tables share: the acting node and its time, the counter from which all ids
-//! and versions are allocated, a reader for *blocks* (the files outside the tree that hold large content), and the list
-//! of what has changed.
+//! Besides the connection, it has what the tables share:
+//!
+//! - the node on whose behalf the SQL runs, and that node's time;
+//! - the one counter from which all ids and versions ("numbers") are allocated;
+//! - a reader for *blocks*, the files outside the tree that hold large content;
+//! - the list of the names and entries that the transaction has changed.
 
 use std::cell::RefCell;
 use std::ops::Range;
@@ -15,7 +18,8 @@ use rusqlite::{Connection, OptionalExtension, Params, Row};
 use crate::error::{FileError, Result};
 use litefs_py_blocks::{Block, BlockError};
 
-/// How long content stays after its last use, unless all members report sooner that they do not need it.
+/// How long content that no file uses any more is kept, because a program may still be reading it. It is deleted sooner
+/// if all nodes report that none of their programs needs it.
 pub const EXPIRY: Duration = Duration::from_mins(2);
 
 /// Returns the wall-clock time in nanoseconds since 1970.
@@ -29,16 +33,19 @@ pub type BlockReader<'a> = &'a dyn Fn(&Block, usize) -> std::result::Result<Vec<
 /// Runs statements on behalf of one node at one time, allocates numbers, and collects what has changed.
 pub struct Transaction<'a> {
     sql: &'a Connection,
-    /// The node that reads or writes, and its time.
+    /// The id of the node that reads or writes.
     node: i64,
+    /// That node's wall-clock time, which stays the same for the whole transaction.
     now_ns: i64,
+    /// [`EXPIRY`], unless [`Self::with_expiry`] has set another time.
     expiry_ns: i64,
     read_block: BlockReader<'a>,
-    /// The keys of the names and entries that have changed. They are announced, so that no other node shows the old
-    /// state.
+    /// A key for each name and entry that has changed. The committer sends these keys to the other nodes, which then
+    /// stop answering from their caches.
     changed: RefCell<Vec<u64>>,
-    /// The numbers that an earlier transaction has reserved. If this is set, they are used in place of the tree's
-    /// counter, which a [record](crate::records) cannot raise.
+    /// Numbers that an earlier transaction has reserved. If this is set, numbers are taken from here, and the tree's
+    /// counter stays as it is. That is for a change that is replicated as a [record](crate::records): a description
+    /// that the other nodes replay later, and which therefore cannot advance the shared counter.
     reserved: RefCell<Option<Range<i64>>>,
 }
 
@@ -55,7 +62,7 @@ impl<'a> Transaction<'a> {
         }
     }
 
-    /// Returns the same SQLite transaction, for replaying a change that `node` has made at this time.
+    /// Returns another handle on the same SQLite transaction, for replaying a change that `node` made at `now_ns`.
     pub(super) fn as_of(&self, node: i64, now_ns: i64) -> Self {
         Self { expiry_ns: self.expiry_ns, ..Self::new(self.sql, node, now_ns) }
     }
@@ -85,8 +92,9 @@ impl<'a> Transaction<'a> {
         self.expiry_ns
     }
 
-    /// Returns the `expires_ns` of content whose last use ends now. It is odd, which [marks](super::expiry) it as
-    /// replaced.
+    /// Returns the value for the column `expires_ns` of content that files stop using now. The lowest bit of that
+    /// column is a [flag](super::expiry): if it is set, the content was replaced, and may be deleted as soon as no node
+    /// needs it.
     pub(super) fn replaced_stamp(&self) -> i64 {
         (self.now_ns + self.expiry_ns) | 1
     }
@@ -103,7 +111,8 @@ impl<'a> Transaction<'a> {
         self.run("COMMIT", []).map(drop)
     }
 
-    /// Undoes what `work` has changed, unless it returns true. Returns what it returned.
+    /// Runs `work`, which returns whether it has succeeded, and rolls its changes back if it has not. Returns that
+    /// result.
     pub fn under_savepoint(&self, work: impl FnOnce() -> bool) -> Result<bool> {
         self.run("SAVEPOINT change", [])?;
         let has_succeeded = work();
@@ -140,10 +149,13 @@ impl<'a> Transaction<'a> {
     pub fn next_numbers(&self, count: i64) -> Result<Range<i64>> {
         if let Some(reserved) = &mut *self.reserved.borrow_mut() {
             let numbers = reserved.start..reserved.start + count;
+            // A request that is too large uses up the rest of the reservation.
             reserved.start = numbers.end.min(reserved.end);
-            let too_many =
-                || FileError::refused(libc::EIO, "a change needs more numbers than were reserved");
-            return if numbers.end <= reserved.end { Ok(numbers) } else { Err(too_many()) };
+            if numbers.end > reserved.end {
+                let why = "a change needs more numbers than were reserved";
+                return Err(FileError::refused(libc::EIO, why));
+            }
+            return Ok(numbers);
         }
         self.run("UPDATE totals SET last_number = last_number + ?", [count])?;
         let end = self.last_number()? + 1;

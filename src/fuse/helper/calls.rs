@@ -5,8 +5,8 @@
 //! waits only for a pipe. [`Helper`] is the daemon's side, and [`receive`] is the helper's.
 //!
 //! Each [`HelperCommand`] is one packet on the helper's standard input, a `SOCK_SEQPACKET` socket, with descriptors
-//! attached. For a call, the first descriptor is the pipe for the resulting errno. The descriptors of `/dev/fuse` follow
-//! only if the call needs them, because any copy of them keeps a dead mount alive.
+//! attached. For a call, the first descriptor is the pipe for the resulting errno. The descriptors of `/dev/fuse`
+//! follow only if the call needs them, because any copy of them keeps a dead mount alive.
 
 use std::ffi::OsString;
 use std::fs::{self, File};
@@ -40,8 +40,9 @@ pub(crate) enum Call {
     WriteBack(OsString),
     /// stat(2) for this path.
     Stat(OsString),
-    /// statfs(2) for this path, on this core, only to cause a request in that core's `io_uring` queue. The kernel never
-    /// caches statfs, and takes no lock for it.
+    /// statfs(2) for this path, on this core. Its only purpose is to cause a request in that core's `io_uring` queue,
+    /// because the answer makes the kernel deliver requests that it has held back there. The kernel never caches
+    /// statfs, and takes no lock for it.
     Prod(OsString, usize),
 }
 
@@ -80,7 +81,8 @@ pub(crate) struct Helper {
 }
 
 impl Helper {
-    /// Starts the subcommand `mount-helper` of this very executable, even if an upgrade has replaced its file.
+    /// Starts the subcommand `mount-helper` of this very executable, even if an upgrade has replaced its file. If the
+    /// daemon dies, the helper waits `resume_timeout` for the next daemon to take over the mount.
     pub fn start(
         mount: &std::path::Path,
         resume_timeout: Duration,
@@ -113,6 +115,7 @@ impl Helper {
         let (mut answer, answer_writer) = io::pipe().ok()?;
         let devices = if matches!(call, Call::Notify(_)) { devices } else { &[] };
         self.send(Some(call), answer_writer.as_fd(), devices).ok()?;
+        // Now only the helper has the writing end, so the read below ends if the helper dies.
         drop(answer_writer);
         let mut errno = [0; 4];
         answer.read_exact(&mut errno).ok()?;
@@ -122,7 +125,8 @@ impl Helper {
         })
     }
 
-    /// Asks the helper to watch this process, and to fail all requests of the mount once it is dying.
+    /// Asks the helper to watch this process, and to fail all requests of the mount once this process is dying. That
+    /// frees a thread that waits for the mount in a page fault, which the helper cannot take over.
     pub fn watch(&self, devices: &[Device]) -> io::Result<()> {
         self.send(None, File::open("/proc/self/stat")?.as_fd(), devices)
     }

@@ -5,8 +5,8 @@
 //! daemon lives, the helper makes those of its system calls that may wait for the mount, each on a thread. When the
 //! daemon dies, there are two cases:
 //!
-//! - Normally the next daemon resumes the mount, and answers the requests that these calls wait for. If none has come by
-//!   a deadline, the helper fails the requests itself, so that it can exit and the mount can end.
+//! - Normally the next daemon resumes the mount, and answers the requests that these calls wait for. If none has come
+//!   by a deadline, the helper fails the requests itself, so that it can exit and the mount can end.
 //! - A daemon that maps files of its own mount can wait for it in a page fault, which no helper can take over. It asks
 //!   to be *watched*, and the helper fails all requests as soon as that daemon is dying.
 //!
@@ -48,10 +48,14 @@ pub fn run() -> io::Result<()> {
     let seconds = seconds.parse().map_err(|_| not_by_a_node())?;
     // With a name of its own, it survives `killall litefs-py`.
     let _ = rustix::thread::set_name(c"mount-helper");
+
+    // Serve commands for as long as the daemon lives. `watched` is set once the daemon has asked to be watched, and has
+    // its `/proc/<pid>/stat` and its descriptors of `/dev/fuse`.
     let mut running: Vec<RunningCall> = Vec::new();
     let mut watched: Option<(File, Vec<Device>)> = None;
     while !watched.as_ref().is_some_and(|(stat, _)| is_dying(stat)) {
-        let events = wait_for_input(io::stdin(), watched.as_ref().map(|_| WATCH_INTERVAL));
+        let timeout = if watched.is_some() { Some(WATCH_INTERVAL) } else { None };
+        let events = wait_for_input(io::stdin(), timeout);
         if events.is_empty() {
             continue;
         }
@@ -62,29 +66,36 @@ pub fn run() -> io::Result<()> {
             }
             Some(HelperCommand::Watch { stat, devices }) => watched = Some((stat, devices)),
             None if is_daemon_gone() => break,
+            // The packet was incomplete.
             None => {}
         }
     }
 
+    // The daemon is dead or dying. A watched one may be unable to exit until its requests have failed.
     let is_over = || is_daemon_gone() && running.iter().all(|call| call.strong_count() == 0);
     if let Some((_, devices)) = watched {
         return refuse_until(&devices, Path::new(&mount), is_over);
     }
+    // Otherwise the next daemon has until the deadline to answer the requests that the running calls wait for.
     let deadline = Instant::now() + Duration::from_secs(seconds);
     while !is_over() {
-        // If no daemon has come, a notification that waits is all that keeps the connection open.
-        let holding = running.iter().filter_map(Weak::upgrade).find(|devices| !devices.is_empty());
-        if let Some(devices) = holding
+        // Only a call that sends notifications has descriptors of `/dev/fuse`. If no daemon has come, these are all
+        // that keeps the connection open, so the call would wait for ever.
+        let open_devices =
+            running.iter().filter_map(Weak::upgrade).find(|devices| !devices.is_empty());
+        if let Some(devices) = open_devices
             && Instant::now() >= deadline
         {
-            // Only a daemon can answer requests that came over `io_uring`. But only root uses that, and root may abort
-            // the connection with a forced unmount.
+            // The helper cannot answer requests that came over `io_uring`. But only a daemon that runs as root uses
+            // `io_uring`, and root may abort the connection with a forced unmount.
             if std::env::var_os(IO_URING_VARIABLE).is_some()
                 && !devices.iter().any(Device::has_ended)
             {
                 unmount(Path::new(&mount), UnmountFlags::FORCE | UnmountFlags::DETACH)?;
             }
-            refuse_until(&devices, Path::new(&mount), || Arc::strong_count(&devices) == 1)?;
+            // When the call's thread has ended, this function has the last reference to its descriptors.
+            let has_call_ended = || Arc::strong_count(&devices) == 1;
+            refuse_until(&devices, Path::new(&mount), has_call_ended)?;
         }
         thread::sleep(END_INTERVAL);
     }
@@ -95,7 +106,7 @@ pub fn run() -> io::Result<()> {
 fn start_call(call: Call, mut answer: File, devices: Vec<Device>) -> RunningCall {
     let devices = Arc::new(devices);
     let running = Arc::downgrade(&devices);
-    // Without a thread the pipe is closed, and the daemon makes the call itself.
+    // If no thread can be started, the pipe `answer` is closed, and the daemon then makes the call itself.
     let _ = thread::Builder::new().spawn(move || {
         let error = call.make(&devices).err();
         let errno = error.map_or(0, |error| error.raw_os_error().unwrap_or(libc::EIO));
@@ -116,9 +127,10 @@ fn is_dying(stat: &File) -> bool {
     const PF_EXITING: u32 = 0x4;
     const PF_SIGNALED: u32 = 0x400;
     let mut bytes = [0; 512];
-    // A process that cannot be read any more has closed the socket.
+    // If this fails, the process is gone. The result is then false, but the caller finds the socket closed.
     let _ = stat.read_at(&mut bytes, 0);
     let text = String::from_utf8_lossy(&bytes);
+    // The second field is the name, in parentheses. The flags are the seventh field after it.
     let flags = text.rsplit_once(") ").and_then(|(_, fields)| fields.split(' ').nth(6));
     let flags = flags.and_then(|flags| flags.parse::<u32>().ok());
     flags.is_some_and(|flags| flags & (PF_EXITING | PF_SIGNALED) != 0)
@@ -126,21 +138,24 @@ fn is_dying(stat: &File) -> bool {
 
 /// The size of the buffer for reading requests, which is more than the largest one.
 const BUFFER_BYTES: usize = 2 << 20;
+/// How long [`refuse_until`] waits for a new request, before it checks again whether it is done.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// The pause between two rounds of answers to guessed numbers.
 const ROUND_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The kernel numbers its requests in these steps (`FUSE_REQ_ID_STEP`).
 const UNIQUE_STEP: u64 = 2;
 
-/// How many earlier requests are answered in the first round. Each round goes twice as far back, up to the maximum.
+/// How many earlier request numbers the first round answers. Each round goes twice as far back, up to the maximum.
 const DEPTH_MIN: u64 = 64;
 const DEPTH_MAX: u64 = 1 << 20;
 
 /// Fails all requests until `is_over`, or until the mount has ended.
 ///
-/// New requests are read and refused. Those that the dead daemon had read cannot be read again before Linux 6.9. But
-/// their numbers (`unique`) are just below that of the next request, and the kernel harmlessly rejects an answer to a
-/// number that it does not wait for (`fuse_dev_do_write`). So all of these numbers are answered, in rounds that go
+/// New requests are read and refused. The difficulty is those that the dead daemon had read, because they cannot be
+/// read again before Linux 6.9. So their numbers (`unique`) are guessed. They lie a little below the number of the
+/// first new request, and the kernel harmlessly rejects an answer to a number that it does not wait for
+/// (`fuse_dev_do_write`). All numbers around that first one are therefore answered, in rounds that go further and
 /// further back.
 pub(super) fn refuse_until(
     devices: &[Device],
@@ -150,36 +165,41 @@ pub(super) fn refuse_until(
     let Some(first) = devices.first().filter(|first| !is_over() && !first.has_ended()) else {
         return Ok(());
     };
-    let own = first.clone_connection()?;
-    own.set_nonblocking()?;
-    // This causes a request, in case no program makes one.
+    let own_device = first.clone_connection()?;
+    own_device.set_nonblocking()?;
+    // Cause a new request, in case no program makes one, because the guesses start from its number.
     let mount = mount.to_owned();
     let statfs_thread = thread::Builder::new().spawn(move || rustix::fs::statfs(mount).is_ok())?;
     let mut buffer = vec![0; BUFFER_BYTES];
     let mut first_unique = None;
     let mut depth = DEPTH_MIN;
     let mut next_round = Instant::now();
-    while !(own.has_ended() || is_over() && statfs_thread.is_finished()) {
-        wait_for_input(&own, Some(POLL_INTERVAL));
+    while !(own_device.has_ended() || (is_over() && statfs_thread.is_finished())) {
+        // Refuse the next new request.
+        wait_for_input(&own_device, Some(POLL_INTERVAL));
         if let Some(unique) =
-            own.read(&mut buffer).ok().and_then(|len| unique_of(buffer.get(..len)?))
+            own_device.read(&mut buffer).ok().and_then(|len| unique_of(buffer.get(..len)?))
         {
-            refuse(&own, unique);
-            // Keep the first number, because programs that retry would push the daemon's requests out of reach. Skip
-            // interrupts, which have the odd number after that of their request, and resent requests.
+            refuse(&own_device, unique);
+            // Keep only the first number, because programs that retry would move later ones far from the daemon's. An
+            // interrupt (which has an odd number) and a resent request (which has the bit `RESENT`) do not count.
             if first_unique.is_none() && unique.is_multiple_of(UNIQUE_STEP) && unique < RESENT {
                 first_unique = Some(unique);
             }
         }
-        let Some(anchor) = first_unique else { continue };
+
+        // Answer one round of guessed numbers, if that is due.
+        let Some(first_new) = first_unique else { continue };
         if Instant::now() < next_round {
             continue;
         }
-        // A worker may have read a few more requests before it died.
-        let last = anchor + DEPTH_MIN * UNIQUE_STEP;
-        let numbers = (0..DEPTH_MIN + depth).map_while(|back| last.checked_sub(back * UNIQUE_STEP));
+        // Begin somewhat above the first new number, because a worker may have read a few more requests before it died.
+        let highest = first_new + DEPTH_MIN * UNIQUE_STEP;
+        let numbers =
+            (0..DEPTH_MIN + depth).map_while(|steps| highest.checked_sub(steps * UNIQUE_STEP));
         // An answer to 0 would be a notification.
         for unique in numbers.filter(|unique| *unique > 0) {
+            // The kernel accepts an answer only on the descriptor from which the request was read.
             for device in devices {
                 refuse(device, unique);
                 refuse(device, unique | RESENT);
@@ -191,6 +211,7 @@ pub(super) fn refuse_until(
     Ok(())
 }
 
+/// Answers the request with this number with ENOTCONN, if the kernel waits for it on this descriptor.
 fn refuse(device: &Device, unique: u64) {
     let _ = device.write(&[IoSlice::new(&header(unique, -libc::ENOTCONN, 0).0)]);
 }

@@ -1,8 +1,8 @@
 //! The shared memory through which FUSE over `io_uring` delivers requests and takes answers.
 //!
 //! The kernel has one *queue* of requests for each core. The daemon registers buffers with a queue, here called *slots*
-//! (the kernel's ring entries). The kernel writes a request into a slot, and later reads the answer from the same place.
-//! [`Buffers`] owns the memory of all slots, and hands each [`Slot`] to the thread of one queue.
+//! (the kernel's ring entries). The kernel writes a request into a slot, and later reads the answer from the same
+//! place. [`Buffers`] owns the memory of all slots, and hands each [`Slot`] to the thread of one queue.
 //!
 //! ```text
 //! | kernel's header | our own fields | ... | payload (up to max_write) | spare room |
@@ -13,10 +13,10 @@
 //! memory is a memfd that the next daemon inherits, and maps at the same address. Only the pages that were used take
 //! room.
 //!
-//! A daemon can be killed between any two instructions, and the kernel never resends these requests. So answering has two
-//! steps. [`Slot::store_answer`] writes the answer beside the request, and marks it as complete with one atomic store.
-//! [`Slot::publish_answer`] then overwrites the request, and can be repeated. The next daemon therefore finds either an
-//! intact request or a complete answer in each slot.
+//! A daemon can be killed between any two instructions, and the kernel never resends these requests. So answering has
+//! two steps. [`Slot::store_answer`] writes the answer beside the request, and marks it as complete with one atomic
+//! store. [`Slot::publish_answer`] then overwrites the request, and can be repeated. The next daemon therefore finds
+//! either an intact request or a complete answer in each slot.
 //!
 //! `unsafe` is needed to map the file, and to share it with the kernel.
 #![allow(unsafe_code)]
@@ -49,30 +49,37 @@ const ADDRESS: usize = 1 << 37;
 /// The number of slots, and so of requests that can wait for their answers at once, for example for a lock.
 const SLOTS_MAX: usize = 16_384;
 
-/// A slot begins with `struct fuse_uring_req_header`, and has its payload after this many bytes.
+/// The part of a slot before its payload. It is one page.
 const HEAD_BYTES: usize = 4096;
+/// The size of the kernel's `struct fuse_uring_req_header`, with which a slot begins.
 const KERNEL_HEAD_BYTES: usize = 288;
 
 /// The payload is followed by room for an answer that would otherwise overwrite the request.
 const SPARE_BYTES: usize = 60 << 10;
 
-/// How much of a slot is faulted in in advance. The kernel cannot fault in further pages of a process that is being
-/// killed.
+/// How much of a slot is faulted in when it is allocated. While the daemon is being killed, the kernel cannot fault in
+/// pages, and can still write a request only into those that are present.
 const MAPPED_BYTES: usize = HEAD_BYTES + (8 << 10);
 
-/// Offsets in `struct fuse_uring_req_header`. It has a `struct fuse_in_header`, the fixed arguments of the operation, the
-/// number of the request (`commit_id`), and the length of the payload.
+// Offsets in the kernel's header.
+/// The field `unique` of the `struct fuse_in_header` at the offset 0. That struct begins with the request's length.
 const UNIQUE_AT: usize = 8;
+/// The fixed arguments of the operation, and the room for them. Names and data are in the payload.
 const ARGUMENT_AT: usize = 128;
 const ARGUMENT_BYTES_MAX: usize = 128;
+/// The number of the request (`commit_id`).
 const COMMIT_ID_AT: usize = 264;
+/// The length of the payload: first that of the request, and then that of the answer.
 const PAYLOAD_LEN_AT: usize = 272;
+/// The size of `struct fuse_in_header`.
 const IN_HEADER_BYTES: usize = 40;
 
-/// Offsets of our own fields: the slot's queue plus one (0 in an unused slot), the number of the last request that has an
-/// answer, and that answer's errno and the place of its body.
+// Offsets of our own fields.
+/// The number of the slot's queue plus one. It is 0 in a slot that was never allocated.
 const QUEUE_AT: usize = 512;
+/// The number of the last request whose answer is completely stored.
 const ANSWERED_ID_AT: usize = 520;
+/// That answer's errno, the offset of its body from the start of the payload, and the length of the body.
 const ERROR_AT: usize = 528;
 const BODY_OFFSET_AT: usize = 532;
 const BODY_LEN_AT: usize = 536;
@@ -126,6 +133,7 @@ impl Buffers {
         if fstat(&file)?.st_size.unsigned_abs() != len as u64 {
             return Err(io::Error::other("the memory of the requests has another size"));
         }
+        // Slots are allocated in order, so the first one without a queue ends the search.
         let mut slots = Slots::default();
         while slots.used < SLOTS_MAX {
             let mut field = [0; 4];
@@ -180,6 +188,7 @@ impl<'a> Slot<'a> {
     /// Faults in the slot's first pages, and writes the fields that never change.
     fn new(buffers: &'a Buffers, number: usize, queue: usize) -> Self {
         let mut slot = Self { number, buffers };
+        // Write one byte of each page, without changing it.
         for byte in slot.bytes()[..MAPPED_BYTES].iter_mut().step_by(HEAD_BYTES) {
             // SAFETY: the pointer comes from a reference.
             unsafe { std::ptr::write_volatile(byte, *byte) };
@@ -202,10 +211,12 @@ impl<'a> Slot<'a> {
         unsafe { std::slice::from_raw_parts_mut(start, self.buffers.slot_bytes) }
     }
 
+    /// Writes a field at this offset from the start of the slot.
     fn put(&mut self, at: usize, field: &[u8]) {
         self.bytes()[at..at + field.len()].copy_from_slice(field);
     }
 
+    /// Reads a field at this offset from the start of the slot.
     fn field<const BYTES: usize>(&mut self, at: usize) -> [u8; BYTES] {
         self.bytes()[at..].first_chunk().copied().unwrap_or([0; BYTES])
     }
@@ -233,14 +244,16 @@ impl<'a> Slot<'a> {
     /// Returns the request in one piece, as a read of `/dev/fuse` would. For that, its header and fixed arguments are
     /// copied to just before its payload.
     pub fn message(&mut self, delivery: Delivery) -> &[u8] {
-        let len = self.len_at(0);
+        // The total length, in the first field of the header, counts the header, the arguments and the payload.
+        let total_len = self.len_at(0);
         let payload_len = self.len_at(PAYLOAD_LEN_AT);
         let argument_len =
-            len.saturating_sub(IN_HEADER_BYTES + payload_len).min(ARGUMENT_BYTES_MAX);
+            total_len.saturating_sub(IN_HEADER_BYTES + payload_len).min(ARGUMENT_BYTES_MAX);
         let start = HEAD_BYTES - argument_len - IN_HEADER_BYTES;
         self.bytes().copy_within(..IN_HEADER_BYTES, start);
         self.bytes()
             .copy_within(ARGUMENT_AT..ARGUMENT_AT + argument_len, HEAD_BYTES - argument_len);
+        // Mark the copy as the kernel marks a request that it resends over `/dev/fuse`.
         if delivery == Delivery::Resent {
             let unique = self.request_id() | RESENT;
             self.put(start + UNIQUE_AT, &unique.to_ne_bytes());
@@ -250,8 +263,9 @@ impl<'a> Slot<'a> {
 
     /// Stores an answer without touching the request. An answer that does not fit becomes EIO.
     pub fn store_answer(&mut self, error: i32, body: &[u8]) {
-        // Put the body after the request's payload, and so far back that `publish_answer` never overwrites its own
-        // source.
+        // The body goes behind the request's payload. `publish_answer` copies it to the start of the payload, and must
+        // be repeatable, so the offset is also at least the body's length: the source and the target never overlap. If
+        // the request has no payload, the body goes straight to its final place.
         let offset = match self.len_at(PAYLOAD_LEN_AT) {
             0 => 0,
             payload_len => payload_len.max(body.len()),
@@ -263,6 +277,7 @@ impl<'a> Slot<'a> {
         self.put(ERROR_AT, &error.to_ne_bytes());
         self.put(BODY_OFFSET_AT, &(offset as u32).to_ne_bytes());
         self.put(BODY_LEN_AT, &(body.len() as u32).to_ne_bytes());
+        // The release store keeps the writes above before the mark, and the fence keeps `publish_answer` after it.
         let id = self.request_id();
         let mark = with_exposed_provenance_mut(self.address() + ANSWERED_ID_AT);
         // SAFETY: the field is aligned, and part of the slot.

@@ -31,8 +31,10 @@ const COMMIT: u32 = 2;
 /// A queue begins with this many slots, and doubles them whenever none is available.
 const SLOTS_MIN: usize = 4;
 
-/// The `user_data` of the two polls: of the mailbox's eventfd, and of `Uring::anchor`, which never completes. A slot's
-/// command has the slot's number.
+/// The `user_data` tags of the two polls. The command for a slot has the slot's number as its tag.
+///
+/// `WOKEN` is the poll of the mailbox's eventfd. `ANCHOR` is a poll that never completes. It only makes the kernel
+/// cancel all commands at once when this thread exits, so that no request goes to a slot that nobody serves.
 const WOKEN: u64 = u64::MAX;
 const ANCHOR: u64 = u64::MAX - 1;
 
@@ -48,8 +50,8 @@ pub(crate) struct Queue<'a> {
     available: usize,
     /// Whether slots were registered, and the backlog has not been seen empty since.
     may_have_backlog: bool,
-    /// Whether a prod is under way that began after the last registration. Each registration starts a new flag, because
-    /// an earlier prod may have found no slot, and then waits in the backlog itself.
+    /// Whether a prod is under way. Each registration replaces this flag with a new, cleared one, so that a new prod is
+    /// made. An earlier prod may have found no slot, and then waits in the backlog itself.
     is_prodding: Arc<AtomicBool>,
     /// The slots that were committed in this round of the loop.
     committed: Vec<usize>,
@@ -91,25 +93,32 @@ impl<'a> Queue<'a> {
             // Set this before emptying the mailbox, so that whoever adds a later answer wakes this thread.
             mailbox.is_asleep.store(true, Ordering::SeqCst);
             self.commit_answers()?;
+            // `enter(n)` submits the pushed commands, and waits for n completions.
             if self.rings.is_stopped() {
                 return self.uring.enter(0);
             }
             if self.available == 0 {
                 self.grow()?;
             }
+
+            // Only a commit drains the backlog. If there was none in this round, cause a request that leads to one.
             if self.may_have_backlog && self.committed.is_empty() {
-                // The new slots have to be there when the request comes.
+                // The new slots have to be registered before that request comes.
                 self.uring.enter(0)?;
                 prod(&self.is_prodding);
             }
-            // A slot that was just committed is refilled at once if there is a backlog. Do not block, in order to see
-            // that.
+
+            // Submit, and wait for a completion. But if there is a backlog, the kernel refills a committed slot at
+            // once. To see whether it does, do not wait after a commit.
             let is_testing_backlog = self.may_have_backlog && !self.committed.is_empty();
             let min_completions = u32::from(!is_testing_backlog);
             self.uring.enter(min_completions)?;
             mailbox.is_asleep.store(false, Ordering::SeqCst);
-            completions
-                .extend(self.uring.ring.completion().map(|it| (it.user_data(), it.result())));
+            completions.extend(
+                self.uring.ring.completion().map(|entry| (entry.user_data(), entry.result())),
+            );
+
+            // A committed slot without a completion proves that the backlog is empty.
             let stayed_available =
                 |slot: &usize| completions.iter().all(|(tag, _)| *tag != *slot as u64);
             // After an overflow of the completion queue, some completions are not in the list yet.
@@ -118,8 +127,11 @@ impl<'a> Queue<'a> {
                 self.may_have_backlog = false;
             }
             self.committed.clear();
+
+            // Hand the new requests to the handler.
             for (tag, result) in completions.drain(..) {
-                if !self.complete(tag, result, &handle)? {
+                let is_mounted = self.handle_completion(tag, result, &handle)?;
+                if !is_mounted {
                     return Ok(());
                 }
             }
@@ -143,12 +155,13 @@ impl<'a> Queue<'a> {
             }
         }
         self.may_have_backlog = true;
+        // These commits are not used to test the backlog, so the first round prods.
         self.committed.clear();
         Ok(())
     }
 
     /// Handles one completion. Returns whether the mount still exists.
-    fn complete(
+    fn handle_completion(
         &mut self,
         tag: u64,
         result: i32,
@@ -157,14 +170,16 @@ impl<'a> Queue<'a> {
         if tag == WOKEN {
             let Mailbox { wake, ping, .. } = &self.rings.mailboxes[self.core];
             let _ = rustix::io::read(wake, &mut [0; 8]);
-            // Show the daemon's watchdog that this thread is alive.
+            // The daemon's watchdog sets `ping` and wakes this thread. Clearing it shows that the thread is not stuck.
             ping.store(0, Ordering::SeqCst);
             self.uring.poll(wake.as_raw_fd(), WOKEN)?;
         } else if tag != ANCHOR {
             self.available -= 1;
+            // The result is 0 or a negative errno.
             match -result {
                 0 => self.dispatch(tag as usize, Delivery::First, handle),
-                // The previous daemon has given this answer already, and the kernel has dropped the slot since.
+                // This COMMIT repeated an answer that the previous daemon had given, and the kernel has dropped the
+                // slot.
                 libc::ENOENT => self.register(tag as usize)?,
                 libc::ENOTCONN | libc::ECONNABORTED => return Ok(false),
                 errno => return Err(io::Error::from_raw_os_error(errno)),
@@ -202,12 +217,14 @@ impl<'a> Queue<'a> {
         Ok(())
     }
 
+    /// Pushes REGISTER for a slot. Requests may have joined the backlog while no slot was available.
     fn register(&mut self, number: usize) -> io::Result<()> {
         self.may_have_backlog = true;
         self.is_prodding = Arc::default();
         self.submit(REGISTER, number, 0)
     }
 
+    /// Pushes COMMIT for a slot whose answer is stored.
     fn commit(&mut self, number: usize) -> io::Result<()> {
         let Some(slot) = self.slots.get_mut(&number) else { return Ok(()) };
         slot.publish_answer();
@@ -219,12 +236,13 @@ impl<'a> Queue<'a> {
     /// Pushes REGISTER or COMMIT for a slot. `id` is the number of the request that a COMMIT answers.
     fn submit(&mut self, command: u32, number: usize, id: u64) -> io::Result<()> {
         let Some(slot) = self.slots.get(&number) else { return Ok(()) };
-        // `struct fuse_uring_cmd_req`.
+        // `struct fuse_uring_cmd_req` has 8 bytes of flags, then `commit_id`, and then the number of the queue.
         let mut request = [0; 80];
         request[8..16].copy_from_slice(&id.to_ne_bytes());
         request[16..18].copy_from_slice(&(self.core as u16).to_ne_bytes());
         let entry = opcode::UringCmd80::new(Fd(self.device.as_raw_fd()), command)
             .cmd(request)
+            // The slot's two `struct iovec`, for its header and its payload.
             .addr(Some(slot.vectors_address()))
             .len(2)
             .build()

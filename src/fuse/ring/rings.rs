@@ -21,7 +21,9 @@ use super::uring::Uring;
 /// An answer on its way to the thread of its queue, which alone may give it to the kernel.
 #[derive(Debug)]
 pub(crate) struct Answer {
+    /// The number of the slot that has the request.
     pub slot: usize,
+    /// 0, or a negative errno.
     pub error: i32,
     pub body: Vec<u8>,
 }
@@ -34,7 +36,8 @@ pub(super) struct Mailbox {
     pub is_asleep: AtomicBool,
     /// The eventfd that wakes the thread.
     pub wake: OwnedFd,
-    /// The number of the ping that the thread has not seen yet, or 0.
+    /// The number of the oldest [ping](Rings::ping) that the thread has not seen yet, or 0. The thread clears it when
+    /// it wakes.
     pub ping: AtomicU64,
 }
 
@@ -82,8 +85,8 @@ impl Rings {
     }
 
     fn with_buffers(buffers: Buffers) -> io::Result<Self> {
-        // A thread gets the kernel to deliver waiting requests by causing one more on the same core. On a core that the
-        // daemon cannot run on, they would hang.
+        // The kernel delivers requests that found no free slot only after another one is answered in the same queue. So
+        // a queue's thread sometimes causes a request itself, and for that the daemon must be able to run on its core.
         require_all_cores_reachable()?;
         let queues = possible_cores()?;
         Ok(Self {
@@ -120,17 +123,19 @@ impl Rings {
         self.mailboxes.get(queue).into_iter().for_each(Mailbox::wake);
     }
 
-    /// Pings the thread of each core that is online, to find one that is stuck: the kernel does not say whether
-    /// requests wait for it. Returns the number of the oldest earlier ping that a thread has not seen, or `None` if all
-    /// are responsive.
+    /// Finds threads that are stuck, for the daemon's watchdog. The kernel does not say whether requests wait for a
+    /// thread, so this sends a numbered ping to the thread of each online core. Returns the number of the oldest
+    /// earlier ping that a thread has not seen, or `None` if all are responsive.
     pub fn ping(&self) -> Option<u64> {
         let number = self.pings.fetch_add(1, Ordering::Relaxed) + 1;
         let online = online_cores().unwrap_or_else(|_| (0..self.mailboxes.len()).collect());
         let mailboxes = online.into_iter().filter_map(|core| self.mailboxes.get(core));
         let unseen = mailboxes.filter_map(|mailbox| {
-            let sent = mailbox.ping.compare_exchange(0, number, Ordering::SeqCst, Ordering::SeqCst);
+            // This fails, and gives the earlier number, if the thread has not cleared that yet.
+            let exchange =
+                mailbox.ping.compare_exchange(0, number, Ordering::SeqCst, Ordering::SeqCst);
             mailbox.wake();
-            sent.err()
+            exchange.err()
         });
         unseen.min()
     }

@@ -4,9 +4,10 @@
 //! second. At each renewal, the guard calls [`FloatingAddress::hold`], which adds the address with a lifetime that ends
 //! with the lease. So the kernel removes the address even if the guard is killed.
 //!
-//! Before a guard offers to run the application, [`AddressConflict`] checks that no unrelated machine uses the address.
-//! An answer for the address proves that only while the application has no active machine. So a failover never asks:
-//! the last active machine may still answer, or a switch in its name.
+//! Before a guard offers to run the application, [`AddressConflict::check`] makes sure that no unrelated machine uses
+//! the address. It *probes* the network: it asks by ARP or neighbour discovery who has the address. An answer proves a
+//! conflict only while no machine runs the application. So there is no probe during a failover, when the machine that
+//! ran it last may still answer, or a switch in its name.
 //!
 //! # Rules
 //!
@@ -30,14 +31,16 @@ use crate::settings::Settings;
 use litefs_py_base::applications::{ApplicationState, ApplicationStatus};
 use litefs_py_mesh::client_source::allow_any_source;
 
-/// The first renewals all announce the address, because a broadcast may be lost. After them, every tenth one does.
+/// The first renewals all announce the address to the network, so that other machines update their ARP caches even if a
+/// broadcast is lost. After them, every tenth renewal does.
 const FIRST_ANNOUNCEMENTS: u32 = 10;
 const ANNOUNCEMENT_PERIOD: u32 = 10;
 
 /// A renewal can fail because the network is being changed at that moment. Only this many in a row are an error.
 const FAILURES_MAX: u32 = 10;
 
-/// The address of a machine that has lost its grant stays for up to a second longer than its lifetime.
+/// How long a machine that has lost its grant may still answer for the address. The kernel removes an address up to a
+/// second after the end of its lifetime.
 const LINGER_TIME: Duration = Duration::from_secs(2);
 
 /// The value of `--address`. Without a prefix length, it takes that of the machine's own address in its network.
@@ -62,9 +65,10 @@ pub fn address_bits(ip: IpAddr) -> (u128, u8) {
 
 /// Whether `ip` is in the subnet of the address `own`.
 fn is_in_network(ip: IpAddr, own: Address) -> bool {
-    let (ours, len) = address_bits(ip);
-    let (theirs, own_len) = address_bits(own.ip);
-    len == own_len && (ours ^ theirs).unbounded_shr(len.saturating_sub(own.prefix_len).into()) == 0
+    let (bits, width) = address_bits(ip);
+    let (own_bits, own_width) = address_bits(own.ip);
+    let host_width = width.saturating_sub(own.prefix_len);
+    width == own_width && (bits ^ own_bits).unbounded_shr(host_width.into()) == 0
 }
 
 impl std::fmt::Display for AddressSpec {
@@ -88,13 +92,22 @@ impl FromStr for AddressSpec {
     }
 }
 
-/// Of `all` addresses of the machine, its own one in the subnet of `ip`, on this interface or with `None` on any. The
-/// narrowest subnet wins.
+/// Finds among `all` addresses of the machine its regular one in the subnet of the floating `ip`. It looks only at
+/// `interface`, if that is given. The narrowest subnet wins.
 fn own_address(all: &[AssignedAddress], ip: IpAddr, interface: Option<u32>) -> Option<Address> {
     let is_candidate = |own: &Address| {
-        own.ip != ip && is_in_network(ip, *own) && interface.is_none_or(|it| it == own.interface)
+        own.ip != ip
+            && is_in_network(ip, *own)
+            && interface.is_none_or(|index| index == own.interface)
     };
     all.iter().map(|own| own.address).filter(is_candidate).max_by_key(|own| own.prefix_len)
+}
+
+/// The present state of the floating address's interface.
+struct LinkState {
+    link: Link,
+    /// The interface has a regular address in the floating address's subnet, and with it a route to that subnet.
+    has_own_address: bool,
 }
 
 /// A floating address that this machine can take, with the interface for it.
@@ -119,6 +132,7 @@ impl FloatingAddress {
     ) -> Result<Self, GuardError> {
         let failed = |source| GuardError::Address { address: ip, source };
         let socket = open_socket(ip).map_err(failed)?;
+        // The index of the interface that the user has named, if any.
         let named = match interface.map(|name| rustix::net::netdevice::name_to_index(&socket, name))
         {
             Some(Ok(index)) => Some(index),
@@ -126,6 +140,7 @@ impl FloatingAddress {
             None => None,
         };
         let all = netlink::addresses().map_err(failed)?;
+        // A permanent address belongs to the machine's configuration. A guard adds only addresses with a lifetime.
         if all.iter().any(|own| own.address.ip == ip && own.is_permanent) {
             return Err(GuardError::AddressInUse(ip));
         }
@@ -151,18 +166,18 @@ impl FloatingAddress {
         self.ip
     }
 
-    /// The interface as it is now, and whether it has an address of its own in the floating address's subnet.
-    fn link_state(&self) -> io::Result<(Link, bool)> {
+    fn link_state(&self) -> io::Result<LinkState> {
         let link = netlink::link(&self.interface)?;
-        Ok((link, own_address(&netlink::addresses()?, self.ip, Some(link.index)).is_some()))
+        let own = own_address(&netlink::addresses()?, self.ip, Some(link.index));
+        Ok(LinkState { link, has_own_address: own.is_some() })
     }
 
     /// Why clients could not reach the address on this machine. Returns `None` if they could.
     pub fn obstacle(&self) -> Option<String> {
         let what = match self.link_state() {
             Err(error) => format!("cannot be found ({error})"),
-            Ok((link, _)) if !link.has_carrier => "has no carrier".to_owned(),
-            Ok((_, false)) if !self.is_named => {
+            Ok(state) if !state.link.has_carrier => "has no carrier".to_owned(),
+            Ok(state) if !state.has_own_address && !self.is_named => {
                 format!("has no address in the network of {}", self.ip)
             }
             Ok(_) => return None,
@@ -192,7 +207,8 @@ impl FloatingAddress {
         found.map_err(|error| self.failed(error))
     }
 
-    /// Like [`Self::find_conflict`], but it ignores a machine that stops answering as soon as the last active one would.
+    /// Like [`Self::find_conflict`], but a machine counts only if it still answers after [`LINGER_TIME`]. So the
+    /// machine that has just stopped running the application is ignored.
     pub async fn find_lasting_conflict(&self) -> Result<Option<ConflictingHost>, GuardError> {
         if self.find_conflict().await?.is_none() {
             return Ok(None);
@@ -217,26 +233,32 @@ impl FloatingAddress {
         if seconds == 0 {
             return Ok(());
         }
-        match self.renew(seconds) {
-            Ok(()) => self.failures.store(0, Ordering::Relaxed),
-            Err(error) if self.failures.fetch_add(1, Ordering::Relaxed) + 1 >= FAILURES_MAX => {
-                return Err(self.failed(error));
-            }
-            Err(error) => tracing::debug!(%error, "the address was not renewed this time"),
+        let Err(error) = self.renew(seconds) else {
+            self.failures.store(0, Ordering::Relaxed);
+            return Ok(());
+        };
+        let failures = self.failures.fetch_add(1, Ordering::Relaxed) + 1;
+        if failures >= FAILURES_MAX {
+            return Err(self.failed(error));
         }
+        tracing::debug!(%error, "the address was not renewed this time");
         Ok(())
     }
 
     /// Adds the address with this lifetime, and announces it if that is due.
     fn renew(&self, seconds: u32) -> io::Result<()> {
         let is_usable =
-            |(link, has_own): &(Link, bool)| *has_own || (self.is_named && link.has_carrier);
-        // An interface that is being set up is left to its network manager, without the floating address.
-        let Some((link, has_own)) = self.link_state().ok().filter(is_usable) else {
+            |state: &LinkState| state.has_own_address || (self.is_named && state.link.has_carrier);
+        // An interface that is missing or still being set up is left to its network manager, without the floating
+        // address.
+        let Some(LinkState { link, has_own_address }) = self.link_state().ok().filter(is_usable)
+        else {
             return self.withdraw();
         };
         let address = Address { interface: link.index, ip: self.ip, prefix_len: self.prefix_len };
-        address.add(seconds, !has_own)?;
+        let adds_route = !has_own_address;
+        address.add(seconds, adds_route)?;
+        // Nobody would hear an announcement now. They start from the beginning when the carrier is back.
         if !link.has_carrier {
             self.renewals.store(0, Ordering::Relaxed);
             return Ok(());
@@ -282,20 +304,23 @@ pub enum AddressConflict {
     /// No such machine has answered.
     #[default]
     Free,
-    /// This machine had the address at the last check, while the application was stopped.
+    /// That machine answered at the last probe, while the application was stopped. The next check probes again.
     Taken(ConflictingHost),
-    /// This machine had the address when the application wanted it. The guard does not ask again by itself, or it would
-    /// take the address in a moment in which that machine lacks it, for example during a move of its own.
+    /// That machine answered while the application was waiting to start. The guard does not probe again as long as it
+    /// waits. Otherwise it would take the address in a moment in which that machine lacks it, for example because the
+    /// address floats in another cluster, and is just moving there.
     Refused(ConflictingHost),
 }
 
 /// Derives the demand from the application's status, which is `None` if the cluster does not know it.
 fn demand(status: Option<&ApplicationStatus>, settings: &Settings) -> AddressDemand {
     match status {
-        Some(it) if it.node.is_some() && it.options.address == settings.options.address => {
+        Some(status)
+            if status.node.is_some() && status.options.address == settings.options.address =>
+        {
             AddressDemand::Held
         }
-        Some(it) if it.state == ApplicationState::Stopped => AddressDemand::Stopped,
+        Some(status) if status.state == ApplicationState::Stopped => AddressDemand::Stopped,
         _ => AddressDemand::Wanted,
     }
 }
@@ -321,15 +346,20 @@ impl AddressConflict {
         settings: &Settings,
         node: &dyn Node,
     ) -> Result<Self, GuardError> {
-        let Ok(before) = node.other(&settings.name).await else { return Ok(self) };
-        if let Some(next) = self.without_asking(demand(before.as_ref(), settings)) {
+        // `node.other` asks the cluster for an application's status. If that fails, the state stays as it is.
+        let Ok(status_before) = node.other(&settings.name).await else { return Ok(self) };
+        if let Some(next) = self.without_asking(demand(status_before.as_ref(), settings)) {
             return Ok(next);
         }
         let Some(rival) = address.find_lasting_conflict().await? else { return Ok(Self::Free) };
-        let Ok(after) = node.other(&settings.name).await else { return Ok(Self::Taken(rival)) };
-        let has_started =
-            after.as_ref().map_or(0, |it| it.grants) != before.map_or(0, |it| it.grants);
-        Ok(match demand(after.as_ref(), settings) {
+        let Ok(status_after) = node.other(&settings.name).await else {
+            return Ok(Self::Taken(rival));
+        };
+        // `grants` counts how often the application was started on any machine.
+        let grants_before = status_before.map_or(0, |status| status.grants);
+        let grants_after = status_after.as_ref().map_or(0, |status| status.grants);
+        let has_started = grants_after != grants_before;
+        Ok(match demand(status_after.as_ref(), settings) {
             AddressDemand::Held => Self::Free,
             _ if has_started => Self::Free,
             AddressDemand::Stopped => Self::Taken(rival),

@@ -20,8 +20,19 @@ use super::netlink;
 
 const ALL_NODES: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1);
 
-/// The beginning of a request of ARP for Ethernet and IPv4 (RFC 826).
+/// The beginning of an ARP request (RFC 826): the types Ethernet and IPv4, the lengths of their addresses, and the
+/// opcode
+/// 1. The sender's MAC and IP address follow, and then the target's.
 pub const ARP_REQUEST: [u8; 8] = [0, 1, 8, 0, 6, 4, 0, 1];
+
+/// The `ICMPv6` types of neighbour discovery. Both messages have 8 bytes of header, the target address, and options.
+const SOLICITATION: u8 = 135;
+const ADVERTISEMENT: u8 = 136;
+/// The flag of an advertisement that makes it replace a cached MAC address.
+const OVERRIDE_FLAG: u8 = 0x20;
+/// The type and the length (in units of 8 bytes) of the options that carry a MAC address.
+const SOURCE_MAC_OPTION: [u8; 2] = [1, 1];
+const TARGET_MAC_OPTION: [u8; 2] = [2, 1];
 
 /// Opens a non-blocking raw socket for sending ARP or `ICMPv6`, depending on the family of `ip`. That needs
 /// `CAP_NET_RAW`.
@@ -58,7 +69,8 @@ fn gratuitous_arp(ip: Ipv4Addr, hardware: [u8; 6]) -> Vec<u8> {
 /// An unsolicited advertisement with the override flag and the target's link-layer address (RFC 4861, 4.4). The kernel
 /// adds the checksum.
 fn neighbour_advertisement(ip: Ipv6Addr, hardware: [u8; 6]) -> Vec<u8> {
-    [&[136, 0, 0, 0, 0x20, 0, 0, 0][..], &ip.octets(), &[2, 1], &hardware].concat()
+    let header = [ADVERTISEMENT, 0, 0, 0, OVERRIDE_FLAG, 0, 0, 0];
+    [&header[..], &ip.octets(), &TARGET_MAC_OPTION, &hardware].concat()
 }
 
 /// Sends an ARP packet to all machines on the link.
@@ -110,15 +122,18 @@ impl std::fmt::Display for ConflictingHost {
 
 /// An ARP probe. Its sender has no IP address, so that it changes no cache (RFC 5227, 2.1.1).
 fn arp_probe(ip: Ipv4Addr, hardware: [u8; 6]) -> Vec<u8> {
+    // The ten zeros are the sender's IP address and the target's MAC address.
     [&ARP_REQUEST[..], &hardware, &[0; 10], &ip.octets()].concat()
 }
 
 /// A solicitation with the source's link-layer address (RFC 4861, 4.3). The kernel adds the checksum.
 fn neighbour_solicitation(ip: Ipv6Addr, hardware: [u8; 6]) -> Vec<u8> {
-    [&[135, 0, 0, 0, 0, 0, 0, 0][..], &ip.octets(), &[1, 1], &hardware].concat()
+    let header = [SOLICITATION, 0, 0, 0, 0, 0, 0, 0];
+    [&header[..], &ip.octets(), &SOURCE_MAC_OPTION, &hardware].concat()
 }
 
-/// The multicast group to which a solicitation for this address goes (RFC 4291, 2.7.1).
+/// The multicast group to which a solicitation for this address goes: `ff02::1:ff00:0` with the last 24 bits of the
+/// address (RFC 4291, 2.7.1).
 fn solicited_node_group(ip: Ipv6Addr) -> Ipv6Addr {
     Ipv6Addr::from_bits(0xff02 << 112 | 0x1_ff00_0000 | ip.to_bits() & 0xff_ffff)
 }
@@ -127,9 +142,13 @@ fn solicited_node_group(ip: Ipv6Addr) -> Ipv6Addr {
 /// for any other packet.
 fn advertiser(ip: IpAddr, packet: &[u8]) -> Option<ConflictingHost> {
     let hardware = match ip {
+        // The sender's MAC address is at 8..14, and its IP address at 14..18.
         IpAddr::V4(ip) if packet.get(14..18)? == ip.octets() => packet.get(8..14)?,
-        IpAddr::V6(ip) if packet.first() == Some(&136) && packet.get(8..24)? == ip.octets() => {
-            packet.get(24..32)?.strip_prefix(&[2, 1])?
+        // The target address is at 8..24, and the first option follows.
+        IpAddr::V6(ip)
+            if packet.first() == Some(&ADVERTISEMENT) && packet.get(8..24)? == ip.octets() =>
+        {
+            packet.get(24..32)?.strip_prefix(&TARGET_MAC_OPTION)?
         }
         _ => return None,
     };
@@ -154,6 +173,7 @@ pub fn find_conflicting_host(
     interface: u32,
     hardware: [u8; 6],
 ) -> io::Result<Option<ConflictingHost>> {
+    // Unlike the IPv4 socket of `open_socket`, this one also receives ARP. Reads block, for up to `ANSWER_TIME`.
     let socket = if ip.is_ipv4() {
         socket_with(AddressFamily::PACKET, SocketType::DGRAM, SocketFlags::CLOEXEC, Some(eth::ARP))?
     } else {
@@ -166,12 +186,15 @@ pub fn find_conflicting_host(
     let own = netlink::hardware_addresses()?;
     let mut packet = [0; PACKET_BYTES_MAX];
     for _ in 0..PROBES {
-        // Nobody can answer on a link that is down, which the guard reports by itself.
+        // Sending fails on a link that is down. Nobody can answer then, and another check reports the state of the
+        // link.
         let _ = send_probe(&socket, ip, interface, hardware);
         let asked = Instant::now();
         while asked.elapsed() < ANSWER_TIME {
             let Ok((len, _)) = recv(&socket, &mut packet[..], RecvFlags::empty()) else { continue };
-            if let Some(rival) = advertiser(ip, &packet[..len]).filter(|it| !own.contains(&it.0)) {
+            if let Some(rival) = advertiser(ip, &packet[..len])
+                && !own.contains(&rival.0)
+            {
                 return Ok(Some(rival));
             }
         }

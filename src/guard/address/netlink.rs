@@ -1,8 +1,11 @@
-//! Requests to the kernel about interfaces, addresses and routes (`netlink(7)`, `rtnetlink(7)`). They block only briefly.
+//! Requests to the kernel about interfaces, addresses and routes (`netlink(7)`, `rtnetlink(7)`). They block only
+//! briefly.
 //!
-//! They serve three purposes: adding and removing the *floating address*, the IP address that moves with an
-//! application; setting up the loopback interface in the network namespace of a test clone; and [`route_back`], which
-//! lets a proxy connect to a local application from its client's own address.
+//! They serve three purposes:
+//!
+//! - Adding and removing the *floating address*, the IP address that moves from machine to machine with an application.
+//! - Setting up the loopback interface in the network namespace of a *test clone*, an isolated copy of an application.
+//! - [`route_back`], which lets a proxy connect to a local application from its client's own address.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -29,7 +32,7 @@ use rustix::net::{
 /// The kernel puts at most this much of a dump into one datagram (`netlink_recvmsg`).
 const RECEIVE_BYTES: usize = 32 << 10;
 
-/// The metric of a route that the guard adds. The routes of network managers have lower ones, and so win.
+/// The metric of the route to a floating address's subnet. The routes of network managers have lower ones, and so win.
 const ROUTE_METRIC: u32 = 1 << 20;
 
 /// The number of the routing table that delivers everything locally, and the priority of the routing rules that lead
@@ -77,6 +80,7 @@ pub fn request_to<M: NetlinkMessagePayload + NetlinkDeserializable>(
     message.emit(&mut buffer).map_err(io::Error::other)?;
     send(&socket, &buffer, SendFlags::empty())?;
     buffer.resize(RECEIVE_BYTES, 0);
+    // One datagram can have several messages, each aligned to 4 bytes.
     let mut answers = Vec::new();
     loop {
         let (received, _) = recv(&socket, &mut buffer[..], RecvFlags::empty())?;
@@ -91,6 +95,7 @@ pub fn request_to<M: NetlinkMessagePayload + NetlinkDeserializable>(
                 NetlinkPayload::Done(done) if let Some(code @ ..0) = done.code => {
                     return Err(io::Error::from_raw_os_error(-code));
                 }
+                // The acknowledgement is an `Error` with the code 0, and a dump ends with `Done`.
                 NetlinkPayload::Error(_) | NetlinkPayload::Done(_) => return Ok(answers),
                 _ => {}
             }
@@ -108,7 +113,8 @@ pub fn addresses() -> io::Result<Vec<AssignedAddress>> {
         for attribute in attributes {
             match attribute {
                 AddressAttribute::Local(local) => ip = Some(local),
-                // On a point-to-point link, this is the address of the other end.
+                // This counts only if there is no `Local`. On a point-to-point link, it is the address of the other
+                // end.
                 AddressAttribute::Address(address) => ip = ip.or(Some(address)),
                 _ => {}
             }
@@ -182,11 +188,12 @@ pub fn add_to_loopback(ip: IpAddr) -> io::Result<()> {
         .put(u32::MAX, AddressFlags::NoPrefixRoute)
 }
 
-/// Treats the error `numbers` as success, because they mean that there was nothing to do.
-fn done_despite<T>(numbers: &[i32], outcome: io::Result<T>) -> io::Result<()> {
+/// Treats the errors with these `errnos` as success, because they mean that there was nothing to do.
+fn ignore_errors<T>(errnos: &[i32], outcome: io::Result<T>) -> io::Result<()> {
     match outcome {
-        Err(error) if !error.raw_os_error().is_some_and(|it| numbers.contains(&it)) => Err(error),
-        _ => Ok(()),
+        Ok(_) => Ok(()),
+        Err(error) if error.raw_os_error().is_some_and(|errno| errnos.contains(&errno)) => Ok(()),
+        Err(error) => Err(error),
     }
 }
 
@@ -201,18 +208,21 @@ impl Address {
         message
     }
 
-    /// Adds the address, or renews its lifetime. With `adds_route`, its subnet gets a route too. Its preferred lifetime
-    /// is 0, so IPv6 never picks it as a source (RFC 6724, 5, "Avoid deprecated addresses"). IPv4 takes the source from
-    /// the route, which names the interface's own address.
+    /// Adds the address, or renews its lifetime. With `adds_route`, its subnet gets a route too.
     ///
-    /// An IPv4 address is always added as a /32. Among the addresses of one subnet, the first is the primary one: only
-    /// it has a route, and the others are deleted with it (`__inet_del_ifa`, `net/ipv4/devinet.c`).
+    /// The machine should not open connections from this address, because they would break when it moves. Its preferred
+    /// lifetime is 0, so IPv6 never picks it as a source (RFC 6724, 5, "Avoid deprecated addresses"). IPv4 takes the
+    /// source from the route, which names the interface's own address.
+    ///
+    /// An IPv4 address is always added as a /32, so that it never becomes the *primary* (first) address of its subnet.
+    /// Only the primary one has a route, and the kernel deletes the others with it (`__inet_del_ifa`,
+    /// `net/ipv4/devinet.c`).
     pub fn add(&self, valid_seconds: u32, adds_route: bool) -> io::Result<()> {
         let IpAddr::V4(ip) = self.ip else {
-            return self.put(
-                valid_seconds,
-                if adds_route { AddressFlags::empty() } else { AddressFlags::NoPrefixRoute },
-            );
+            // For IPv6, the kernel adds the route itself, unless it is told not to.
+            let flags =
+                if adds_route { AddressFlags::empty() } else { AddressFlags::NoPrefixRoute };
+            return self.put(valid_seconds, flags);
         };
         Self { prefix_len: 32, ..*self }.put(valid_seconds, AddressFlags::NoPrefixRoute)?;
         if adds_route && self.prefix_len < 32 { self.add_route(ip) } else { Ok(()) }
@@ -231,13 +241,13 @@ impl Address {
             RouteAttribute::PrefSource(source.into()),
             RouteAttribute::Priority(ROUTE_METRIC),
         ];
-        done_despite(
+        ignore_errors(
             &[libc::EEXIST],
             request(Message::NewRoute(route), NLM_F_CREATE | NLM_F_APPEND),
         )
     }
 
-    /// Creates or replaces the address, without duplicate address detection.
+    /// Creates or replaces the address, without duplicate address detection. A lifetime of `u32::MAX` means for ever.
     fn put(&self, valid_seconds: u32, flags: AddressFlags) -> io::Result<()> {
         let mut lifetimes = AddressCacheInfo::default();
         lifetimes.ifa_valid = valid_seconds;
@@ -250,7 +260,7 @@ impl Address {
     /// Removes the address. It is no error if the address or its interface is gone.
     pub fn remove(&self) -> io::Result<()> {
         let gone = [libc::EADDRNOTAVAIL, libc::ENODEV];
-        done_despite(&gone, request(Message::DelAddress(self.message()), 0))
+        ignore_errors(&gone, request(Message::DelAddress(self.message()), 0))
     }
 
     /// Removes the entry for this address from the machine's table of neighbours.
@@ -259,7 +269,7 @@ impl Address {
         neighbour.header.family = self.ip.into();
         neighbour.header.ifindex = self.interface;
         neighbour.attributes.push(NeighbourAttribute::Destination(self.ip.into()));
-        done_despite(&[libc::ENOENT], request(Message::DelNeighbour(neighbour), 0))
+        ignore_errors(&[libc::ENOENT], request(Message::DelNeighbour(neighbour), 0))
     }
 }
 
@@ -296,8 +306,8 @@ pub fn route_back(port: SocketAddr) -> io::Result<()> {
     let mut route = kernel_route(port.ip(), RouteScope::Host, RouteType::Local);
     route.attributes = vec![RouteAttribute::Table(LOCAL_TABLE), RouteAttribute::Oif(LOOPBACK)];
     let flags = NLM_F_CREATE | NLM_F_EXCL;
-    done_despite(&[libc::EEXIST], request(Message::NewRoute(route), flags))?;
-    done_despite(&[libc::EEXIST], request(Message::NewRule(rule_of(port)), flags))
+    ignore_errors(&[libc::EEXIST], request(Message::NewRoute(route), flags))?;
+    ignore_errors(&[libc::EEXIST], request(Message::NewRule(rule_of(port)), flags))
 }
 
 /// Removes the rule of [`route_back`]. Fails if there is none.

@@ -1,12 +1,24 @@
 //! Judges the health of a running Compose project by its containers.
 //!
-//! The guard's health monitor calls [`Project::condition`] at each check, and gets the worst [`Condition`] of any
-//! container. `Down` eventually moves the application to another machine, whereas `Degraded` is only reported. The
-//! [`ConditionQuery`] says in which stage the project is: starting, on *trial* as a new release, or running.
+//! The *guard*, the process that supervises the project, calls [`Project::condition`] at each health check, and gets
+//! the worst [`Condition`] of any container. From the best to the worst, those that occur here are:
 //!
-//! A project that `litefs-py app add` has taken over was [`Observed`] then, so it is known which ports each service had
-//! and which health checks were failing already. It is judged against that. A project without an observation is judged
-//! by Docker's health checks and its published ports.
+//! | Condition | Meaning |
+//! |---|---|
+//! | `Up` | All works. |
+//! | `Unknown` | Docker does not answer, or a container's health check has no result yet. |
+//! | `Degraded` | Clients are served, but a part fails. This is only reported. |
+//! | `Crashed` | A container has exited during a *trial*, the first start of a new release. |
+//! | `Down` | Clients are not served. This eventually moves the application to another machine. |
+//! | `Stopped` | Somebody has stopped or paused a container, as a backup does. |
+//!
+//! The [`ConditionQuery`] has the circumstances. Its `stage` says whether the project has yet to become ready
+//! (`awaits_readiness`), and whether Docker's health checks must have passed, and not just not failed
+//! (`awaits_container_checks`). `is_probed` says that the user has given a check of their own, which then decides.
+//!
+//! When `litefs-py app add` takes over a running project, it notes which ports each service has and which health checks
+//! fail already ([`Observed`]). Such a project is judged against that observation. A project without one is judged by
+//! Docker's health checks and its published ports.
 //!
 //! # Rules
 //!
@@ -40,17 +52,16 @@ fn awaits_check_result(container: &Container) -> bool {
     container.pending_check().is_some_and(|interval| interval <= CHECK_INTERVAL_MAX)
 }
 
-/// Whether Docker has restarted the container within the last [`STEADY_TIME`].
+/// Whether Docker has restarted the container within the last [`STEADY_TIME`], going by the age of its main process.
 fn has_just_restarted(container: &Container) -> bool {
-    let started = Stat::read(container.state.pid).map(|stat| stat.start_ticks());
-    let started = started
-        .map(|ticks| Duration::from_millis(ticks * 1000 / rustix::param::clock_ticks_per_second()));
-    container.restart_count > 0
-        && started.is_some_and(|at| since_boot().saturating_sub(at) < STEADY_TIME)
+    let Some(stat) = Stat::read(container.state.pid) else { return false };
+    let ticks_per_second = rustix::param::clock_ticks_per_second();
+    let started_after_boot = Duration::from_millis(stat.start_ticks() * 1000 / ticks_per_second);
+    container.restart_count > 0 && since_boot().saturating_sub(started_after_boot) < STEADY_TIME
 }
 
 /// Describes a container that is not running.
-fn ended(container: &Container) -> String {
+fn describe_exit(container: &Container) -> String {
     format!(
         "{} is {} (exit code {})",
         container.service(),
@@ -64,13 +75,15 @@ fn ended(container: &Container) -> String {
 async fn unobserved_condition(container: &Container, query: ConditionQuery) -> Condition {
     let service = container.service();
     let ports = container.published();
-    let is_unready = query.stage.awaits_readiness()
-        && if ports.is_empty() {
-            awaits_check_result(container)
-        } else {
-            (query.stage.awaits_container_checks() && awaits_check_result(container))
-                || first_in_use(&ports).await.is_none()
-        };
+    let is_unready = if !query.stage.awaits_readiness() {
+        false
+    } else if ports.is_empty() {
+        awaits_check_result(container)
+    } else {
+        // `first_in_use` tries to connect to each port.
+        (query.stage.awaits_container_checks() && awaits_check_result(container))
+            || first_in_use(&ports).await.is_none()
+    };
     if query.is_probed {
         Condition::Up
     } else if container.is_unhealthy() {
@@ -91,7 +104,8 @@ async fn observed_condition(
     query: ConditionQuery,
 ) -> Condition {
     let service = container.service();
-    let is_checked = !observed.unhealthy.contains(service) && !query.is_probed;
+    // Docker's health check does not count if it failed already at the observation, or if the user's check replaces it.
+    let check_counts = !observed.unhealthy.contains(service) && !query.is_probed;
     let by_ports = match observed.ports.get(service) {
         Some(expected) => Condition::from_ports(service, expected, listening, query),
         // The service was not running when the project was observed.
@@ -107,11 +121,13 @@ async fn observed_condition(
         Condition::Down(crashed())
     } else if !matches!(by_ports, Condition::Up) {
         by_ports
-    } else if is_checked && container.is_unhealthy() {
+    } else if check_counts && container.is_unhealthy() {
         Condition::Degraded(format!("the health check of {service} fails"))
     } else if has_just_restarted(container) && !query.stage.awaits_readiness() {
         Condition::Degraded(crashed())
-    } else if is_checked && query.stage.awaits_container_checks() && awaits_check_result(container)
+    } else if check_counts
+        && query.stage.awaits_container_checks()
+        && awaits_check_result(container)
     {
         Condition::Unknown(format!("the health check of {service} has no verdict yet"))
     } else {
@@ -119,13 +135,38 @@ async fn observed_condition(
     }
 }
 
-/// Whether a service had no ports, beside one that had, and so serves no client. Such a tunnel or updater of DNS may
-/// exit for as long as the internet is down, and Docker keeps restarting it. Another machine would do no better.
+/// Whether a service was observed without ports while another one had some, so that it serves no client. Examples are a
+/// tunnel and an updater of DNS. They may exit for as long as the internet is down, and Docker keeps restarting them.
+/// Another machine would do no better.
 fn is_sidecar(service: &str, observed: Option<&Observed>) -> bool {
     observed.is_some_and(|observed| {
         observed.ports.get(service).is_some_and(BTreeSet::is_empty)
             && observed.ports.values().any(|ports| !ports.is_empty())
     })
+}
+
+/// Refines the condition `Down` of a container: a failed sidecar only degrades the project, and an exit during a trial
+/// is a crash of the new release. Other conditions stay as they are.
+fn refine_failure(
+    condition: Condition,
+    container: &Container,
+    observed: Option<&Observed>,
+    query: ConditionQuery,
+) -> Condition {
+    let Condition::Down(why) = condition else { return condition };
+    // A container that Compose has not replaced or started yet still shows how the previous release has ended.
+    let is_on_trial = query.stage == Stage::Trial && container.has_started_since(query.started_ms);
+    // `is_lasting` says that Docker restarts the container after any exit.
+    if container.is_lasting() && is_sidecar(container.service(), observed) {
+        Condition::Degraded(why)
+    } else if is_on_trial && container.state.status == "exited" {
+        // There is no count of restarts, because it stays exited.
+        Condition::Crashed(None, why)
+    } else if is_on_trial && container.restart_count > 0 {
+        Condition::Crashed(Some(container.restart_count), why)
+    } else {
+        Condition::Down(why)
+    }
 }
 
 impl Project {
@@ -152,95 +193,109 @@ impl Project {
         self.docker.has_event(&filters, since_ms, Some(now_ms)).await
     }
 
-    /// With `--every-machine`, a port of this service to which clients are forwarded, and on which it is not
-    /// `listening`. Docker's proxy accepts a connection to that all the same, so the client would not be sent to
-    /// another machine.
+    /// For a project that runs on every machine, returns a port of this service to which the guard forwards clients,
+    /// but on which the service is not `listening`. Docker's proxy would accept a connection to that port all the same,
+    /// so the client would not be sent to another machine.
     fn closed_client_port(
         &self,
         service: &str,
         listening: &BTreeMap<String, BTreeSet<Port>>,
     ) -> Option<u16> {
         let is_open = |number: &u16| {
-            listening.get(service).into_iter().flatten().any(|it| it.number == *number)
+            listening.get(service).into_iter().flatten().any(|port| port.number == *number)
         };
         self.client_ports.get(service)?.iter().copied().find(|number| !is_open(number))
     }
 
+    /// The condition of one container by itself. `listening` has the open ports of each service. The first arm that
+    /// applies decides.
+    async fn container_condition(
+        &self,
+        container: &Container,
+        listening: &BTreeMap<String, BTreeSet<Port>>,
+        observed: Option<&Observed>,
+        query: ConditionQuery,
+    ) -> Condition {
+        let service = container.service();
+        match observed {
+            Some(_) if container.state.status == "paused" || self.was_stopped(container).await => {
+                Condition::Stopped(format!("somebody has stopped {service}"))
+            }
+            _ if !container.is_running() => Condition::Down(describe_exit(container)),
+            _ if let Some(port) = self.closed_client_port(service, listening) => {
+                Condition::Down(format!("{service} does not listen on port {port}"))
+            }
+            Some(observed) => {
+                let no_ports = BTreeSet::new();
+                let ports = listening.get(service).unwrap_or(&no_ports);
+                observed_condition(container, ports, observed, query).await
+            }
+            None => unobserved_condition(container, query).await,
+        }
+    }
+
     /// The worst condition of any of the project's services. `observed` is `None` for a project without an observation.
     pub async fn condition(&self, observed: Option<&Observed>, query: ConditionQuery) -> Condition {
-        let nothing = || Condition::Down("no container is running".to_owned());
-        let is_empty = self.processes().is_empty();
-        if is_empty && observed.is_none() {
-            return nothing();
+        // Find the containers that were created under the guard's control. For an observed project, that is worthwhile
+        // even if nothing runs, because somebody may have stopped them.
+        let nothing_runs = || Condition::Down("no container is running".to_owned());
+        let has_no_process = self.processes().is_empty();
+        if has_no_process && observed.is_none() {
+            return nothing_runs();
         }
-        let mut started = match ProjectContainers::find(&self.docker, &self.name).await {
-            Ok(started) => started,
-            Err(_) if is_empty => return nothing(),
+        let mut containers = match ProjectContainers::find(&self.docker, &self.name).await {
+            Ok(containers) => containers,
+            Err(_) if has_no_process => return nothing_runs(),
             Err(error) => return Condition::Unknown(error.to_string()),
         };
-        started.0.retain(Container::is_guarded);
-        let mut known = observed.map_or_default(Observed::port_numbers);
-        known.extend(self.client_ports.values().flatten());
-        let ports =
-            if observed.is_none() && known.is_empty() { [].into() } else { started.ports(&known) };
+        containers.0.retain(Container::is_guarded);
+
+        // Find their open ports, if any are expected. The expected numbers count even in the range of ephemeral ports.
+        let mut expected_numbers = observed.map_or_default(Observed::port_numbers);
+        expected_numbers.extend(self.client_ports.values().flatten());
+        let listening = if observed.is_none() && expected_numbers.is_empty() {
+            BTreeMap::new()
+        } else {
+            containers.ports(&expected_numbers)
+        };
+
         let mut worst = Condition::Up;
-        let is_once = |service: &String| self.once.contains(service);
-        for service in self.services().filter(|it| query.is_active || !is_once(it)) {
-            // A service of `--once` runs only on the active machine. The others serve their clients without it, so its
-            // failure only degrades the project.
-            let weigh = |condition| match condition {
-                Condition::Down(why) | Condition::Stopped(why) if is_once(service) => {
+        for service in self.services() {
+            // In a project that runs on every machine, the services of `--once` run only on one, the active machine.
+            // Clients are served without them, so their failure only degrades the project.
+            let is_active_only = self.once.contains(service);
+            if is_active_only && !query.is_active {
+                continue;
+            }
+            let soften = |condition| match condition {
+                Condition::Down(why) | Condition::Stopped(why) if is_active_only => {
                     Condition::Degraded(why)
                 }
                 other => other,
             };
-            // A service that is not lasting, such as a migration, may exit with 0.
-            let is_lasting = self.lasting.contains(service)
-                || observed.is_some_and(|it| it.ports_of(service).next().is_some());
-            let its = || started.0.iter().filter(|one| one.serves(service));
-            if its().next().is_none() {
-                worst =
-                    worst.or_worse(weigh(Condition::Down(format!("{service} has no container"))));
+            // A service must keep running if Docker always restarts it, or if it had ports. Any other one, such as a
+            // migration, may exit with 0.
+            let must_keep_running = self.lasting.contains(service)
+                || observed.is_some_and(|observed| observed.ports_of(service).next().is_some());
+            let of_service: Vec<&Container> =
+                containers.0.iter().filter(|container| container.serves(service)).collect();
+            if of_service.is_empty() {
+                let missing = Condition::Down(format!("{service} has no container"));
+                worst = worst.or_worse(soften(missing));
             }
-            for one in its().filter(|one| is_lasting || !one.has_succeeded()) {
-                let condition = match observed {
-                    Some(_) if one.state.status == "paused" || self.was_stopped(one).await => {
-                        Condition::Stopped(format!("somebody has stopped {service}"))
-                    }
-                    _ if !one.is_running() => Condition::Down(ended(one)),
-                    _ if let Some(port) = self.closed_client_port(service, &ports) => {
-                        Condition::Down(format!("{service} does not listen on port {port}"))
-                    }
-                    Some(observed) => {
-                        observed_condition(
-                            one,
-                            ports.get(service).unwrap_or(&[].into()),
-                            observed,
-                            query,
-                        )
-                        .await
-                    }
-                    None => unobserved_condition(one, query).await,
-                };
-                // Until Compose replaces or starts it, a container shows how the release before has ended.
-                let is_on_trial =
-                    query.stage == Stage::Trial && one.has_started_since(query.started_ms);
-                worst = worst.or_worse(match condition {
-                    Condition::Down(why) if one.is_lasting() && is_sidecar(service, observed) => {
-                        Condition::Degraded(why)
-                    }
-                    Condition::Down(why) if is_on_trial && one.state.status == "exited" => {
-                        Condition::Crashed(None, why)
-                    }
-                    Condition::Down(why) if is_on_trial && one.restart_count > 0 => {
-                        Condition::Crashed(Some(one.restart_count), why)
-                    }
-                    other => weigh(other),
-                });
+            for container in of_service {
+                if !must_keep_running && container.has_succeeded() {
+                    continue;
+                }
+                let condition =
+                    self.container_condition(container, &listening, observed, query).await;
+                let condition = refine_failure(condition, container, observed, query);
+                worst = worst.or_worse(soften(condition));
             }
         }
-        if is_empty && !matches!(worst, Condition::Crashed(..)) {
-            worst.or_worse(nothing())
+        // A crash is kept, because it says more than that nothing runs.
+        if has_no_process && !matches!(worst, Condition::Crashed(..)) {
+            worst.or_worse(nothing_runs())
         } else {
             worst
         }

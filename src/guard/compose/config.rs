@@ -1,9 +1,9 @@
 //! A Compose file in its canonical form, as `docker compose config` prints it (compose-go, `types/types.go`).
 //!
-//! The guard reads the user's project into these types, and writes its own override file with them. The fields have the
-//! names and meanings of the Compose specification. Only the keys that litefs-py acts on have fields. The others are
-//! kept in `rest`, so nothing is lost when a project is written again. [`known_keys`](super::known_keys) lists all that
-//! a project may have.
+//! The *guard*, the process that supervises a project, reads the user's project into these types, and writes its own
+//! override file with them. The fields have the names and meanings of the Compose specification. Only the keys that
+//! litefs-py acts on have fields. The others are kept in `rest`, so nothing is lost when a project is written again.
+//! [`known_keys`](super::known_keys) lists all keys that a project may have.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -297,11 +297,13 @@ impl Config {
         for service in self.services.values_mut() {
             // An optional dependency may be in a profile that is not active.
             service.depends_on.retain(|name, _| names.contains(name));
+            // A limit needs both of its values. One that was not printed is 0.
             for limit in service.ulimits.values_mut().filter_map(Value::as_object_mut) {
                 for kind in ["soft", "hard"] {
                     limit.entry(kind).or_insert(0.into());
                 }
             }
+            // The keys of each device in `blkio_config` have to be in lower case.
             let lists = service.blkio_config.iter_mut().flat_map(Map::values_mut);
             for device in
                 lists.filter_map(Value::as_array_mut).flatten().filter_map(Value::as_object_mut)
@@ -324,12 +326,13 @@ impl Config {
                     *mode = number.into();
                 }
             }
-            // Their content is already merged into the service, or they matter only to commands that a guard does not
-            // run.
+            // Compose has merged `env_file` and `label_file` into the service already. The other keys, and `build`,
+            // matter only to commands that a guard does not run.
             for key in ["develop", "env_file", "label_file", "pull_policy"] {
                 service.rest.remove(key);
             }
             service.build = None;
+            // Compose has printed only the services whose profiles are active.
             service.profiles.clear();
         }
     }
@@ -370,20 +373,21 @@ impl Service {
     /// Whether it asks for a GPU, by `gpus`, by a reservation, or by a device with a CDI name.
     pub fn needs_gpu(&self) -> bool {
         let resources = self.deploy.as_ref().and_then(|deploy| deploy.resources.as_ref());
-        let is_named = |device: &Device| device.source().is_relative();
+        let has_cdi_name = |device: &Device| device.source().is_relative();
         self.gpus.is_some()
             || resources.is_some_and(|it| it.pointer("/reservations/devices/0").is_some())
-            || self.devices.iter().any(is_named)
+            || self.devices.iter().any(has_cdi_name)
     }
 
-    /// Whether its later containers should get the random host name of the present one. A program that controls Docker
-    /// finds its own container by that name, so it needs the new one.
+    /// Whether the random host name of its present container should be given to all later ones. That is not done for a
+    /// program that controls Docker, because such a program finds its own container by the host name.
     pub fn keeps_hostname(&self) -> bool {
         self.has_random_hostname() && self.replicas() == 1 && !self.has_docker_socket()
     }
 
     /// Whether Docker would give it a new host name with each new container.
     fn has_random_hostname(&self) -> bool {
+        // A mode with a colon, `service:NAME` or `container:NAME`, shares the network of another container.
         let has_own_network =
             self.network_mode.as_deref().is_none_or(|mode| mode != "host" && !mode.contains(':'));
         self.hostname.is_none() && self.uts.is_none() && has_own_network

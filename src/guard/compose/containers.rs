@@ -58,6 +58,7 @@ pub struct Container {
     pub host_config: HostConfig,
     pub mounts: Vec<Mount>,
     pub network_settings: NetworkSettings,
+    /// The storage driver's details about its layers.
     graph_driver: Value,
 }
 
@@ -280,6 +281,7 @@ impl Container {
     /// The numbers that could be its ports: those that it publishes, and those in its variables and its command.
     pub fn named_numbers(&self) -> impl Iterator<Item = u16> {
         let ContainerConfig { env, cmd, entrypoint, .. } = &self.config;
+        // The keys of the bindings are the container's ports, such as `80/tcp`.
         let published = self.host_config.port_bindings.iter().flat_map(BTreeMap::keys);
         let words = [env, cmd, entrypoint].into_iter().flatten().flatten();
         published.chain(words).flat_map(|text| numbers_in(text))

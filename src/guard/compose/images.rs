@@ -1,8 +1,9 @@
 //! The container images of a Compose project on this machine, and whether they may run on the application's data.
 //!
 //! A tag such as `latest` can mean another image on each machine, and an older version may damage data that a newer one
-//! has migrated. So before each start, the guard [`record`]s the images in the application's replicated directory. A
-//! machine whose images are older than the recorded ones fails [`check_age`], and does not take over.
+//! has migrated. So before each start, the *guard* (the process that supervises the project) [`record`]s the images in
+//! the application's replicated directory. A machine whose images are older than the recorded ones fails [`check_age`],
+//! and does not take over.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -75,7 +76,7 @@ impl Image {
         Ok(docker.get(&path).await?.map(Self::with_content))
     }
 
-    /// Computes the field `content`.
+    /// Fills in the field `content`, the hash that identifies the image in any image store.
     pub(super) fn with_content(self) -> Self {
         let ContainerConfig { env, cmd, entrypoint, user, labels, .. } =
             self.config.clone().unwrap_or_default();
@@ -105,7 +106,8 @@ impl Image {
         std::iter::once(&self.id).chain(&self.content).chain(self.repo_digests.iter().flatten())
     }
 
-    /// Whether both have an identifier in common. So the builds of one release for two architectures are the same.
+    /// Whether the two have an identifier in common. The builds of one release for two architectures count as the same,
+    /// because they share a digest in the registry.
     pub fn is_same_as(&self, other: &Self) -> bool {
         self.names().any(|name| other.names().any(|it| it == name))
     }
@@ -123,8 +125,8 @@ impl Image {
         !self.is_same_as(other) && (was_replaced || was_built_earlier)
     }
 
-    /// Fails unless this machine can make a container of the image, which is tried. The architecture may be wrong, and
-    /// with containerd's store, Docker lists images that lack their layers (moby, issue 49473).
+    /// Fails unless this machine can make a container of the image. It finds that out by creating and removing one,
+    /// because with containerd's store, Docker also lists images that lack their layers (moby, issue 49473).
     pub(super) async fn check_usable(
         &self,
         docker: &Docker,
@@ -134,22 +136,27 @@ impl Image {
             GuardError::Obstacle(format!("it cannot run the image of {service}: {why}"))
         };
         let version: serde_json::Value = docker.get("/version").await?.unwrap_or_default();
-        let own = version["Arch"].as_str().unwrap_or_default();
-        let its = self.architecture.as_str();
-        let emulators = fs::read_dir("/proc/sys/fs/binfmt_misc").into_iter().flatten().flatten();
-        let is_emulated =
-            emulators.into_iter().any(|it| it.file_name().to_string_lossy().starts_with("qemu"));
-        if !(own == its
-            || its.is_empty()
-            || matches!((own, its), ("amd64", "386") | ("arm64", "arm"))
-            || is_emulated)
-        {
-            return Err(unusable(format!("that is for {its}, and this machine is {own}")));
+        let machine_arch = version["Arch"].as_str().unwrap_or_default();
+        let image_arch = self.architecture.as_str();
+        let runs_natively = machine_arch == image_arch
+            || image_arch.is_empty()
+            || matches!((machine_arch, image_arch), ("amd64", "386") | ("arm64", "arm"));
+        // If QEMU is registered with the kernel, any architecture is taken to work.
+        let has_emulator = fs::read_dir("/proc/sys/fs/binfmt_misc")
+            .into_iter()
+            .flatten()
+            .flatten()
+            .any(|format| format.file_name().to_string_lossy().starts_with("qemu"));
+        if !runs_natively && !has_emulator {
+            return Err(unusable(format!(
+                "that is for {image_arch}, and this machine is {machine_arch}"
+            )));
         }
         let mut create = tool::command("docker");
         create.args(["create", "--pull=never", "--network=none", "--entrypoint=true", &self.id]);
         let container =
             tool::output_async(create).await.map_err(|error| unusable(error.to_string()))?;
+        // `v=1` also removes the container's anonymous volumes.
         docker.delete(&format!("/containers/{container}?v=1")).await
     }
 }
@@ -200,7 +207,7 @@ pub fn record(images: &Images, data: &Path) -> io::Result<()> {
         let mut new = image.clone();
         if let Some(last) = all.remove(service) {
             if last.is_same_as(image) {
-                // A record that litefs-py 0.5 has written has no content hash.
+                // Keep the entry with its history, and only add the content hash, which litefs-py 0.5 did not record.
                 new = Image { content: new.content, ..last };
             } else {
                 new.replaced =

@@ -1,10 +1,15 @@
 //! Finds data in a container's writable layer. That is not replicated, and every new container begins without it, so a
 //! failover would lose it.
 //!
-//! `litefs-py app add` asks the user about such data, and the guard keeps looking for it while the project runs. Not
-//! every changed file is data. What a container writes as it starts, the next one writes again, and logs, caches and
-//! temporary files need no care. Anything else is data, and so is a database or a private key that was written at the
-//! start. All functions here block the calling thread.
+//! `litefs-py app add` asks the user about such data, and the *guard*, which supervises the project, keeps looking for
+//! it while the project runs ([`Layer::left_behind`]). A changed file is data unless one of these holds:
+//!
+//! - The user has decided about its path, with `--replicate` or `--local`.
+//! - Its path says that it is a log, a cache or temporary ([`ChangedFile::disposable_path`]).
+//! - It was written while the container started, so that the next container would write it again. That does not hold
+//!   for a database or a private key, which would be a different one each time.
+//!
+//! All functions here block the calling thread.
 
 use std::collections::BTreeSet;
 use std::fs::{self, Metadata};
@@ -40,7 +45,7 @@ pub struct ChangedFile {
     pub path: PathBuf,
     /// Where this machine can read it, and its metadata. It is `None` if only `docker diff` lists the path, which may
     /// then also be an empty directory.
-    seen: Option<HostFile>,
+    on_host: Option<HostFile>,
 }
 
 /// A file of a container, as this machine sees it.
@@ -49,7 +54,8 @@ struct HostFile {
     metadata: Metadata,
 }
 
-/// Finds the upper directory of `/` in the text of `proc_pid_mountinfo(5)`.
+/// Finds the upper directory of `/` in the text of `proc_pid_mountinfo(5)`. The fifth field of a line is the mount
+/// point, and the last one has the options of the file system.
 fn upper_directory(mounts: &str) -> Option<PathBuf> {
     let root = mounts.lines().find(|line| line.split(' ').nth(4) == Some("/"))?;
     let upper =
@@ -57,7 +63,8 @@ fn upper_directory(mounts: &str) -> Option<PathBuf> {
     Some(PathBuf::from(upper)).filter(|upper| upper.is_absolute())
 }
 
-/// The paths that the output of `docker diff` lists as added or changed, without the directories above those.
+/// The paths that the output of `docker diff` lists as added or changed, without the directories above those. Each line
+/// has a letter (`D` for deleted) and a path.
 fn leaves(diff: &str) -> Vec<PathBuf> {
     let all = || diff.lines().filter_map(|line| line.split_once(' '));
     let above: BTreeSet<_> = all().filter_map(|(_, path)| Path::new(path).parent()).collect();
@@ -73,24 +80,25 @@ pub fn directories_of<'a>(files: impl Iterator<Item = &'a ChangedFile>) -> BTree
 impl ChangedFile {
     /// The size of the file, or 0 if it cannot be read.
     pub fn bytes(&self) -> u64 {
-        self.seen.as_ref().map_or(0, |seen| seen.metadata.len())
+        self.on_host.as_ref().map_or(0, |file| file.metadata.len())
     }
 
     fn is_database(&self) -> bool {
-        self.seen.as_ref().is_some_and(|seen| is_database(&seen.path))
+        self.on_host.as_ref().is_some_and(|file| is_database(&file.path))
     }
 
     /// The outermost path at or above this file whose name says that it is temporary, a log or a cache. Returns `None`
     /// if there is none, or if the file is a database.
     pub fn disposable_path(&self) -> Option<&Path> {
-        let says_so = |path: &&Path| {
+        // The first two tests cover fixed paths such as devices and temporary files, and extensions such as `.pid`.
+        let looks_disposable = |path: &&Path| {
             let name = path.file_name().unwrap_or_default().to_string_lossy().to_lowercase();
             belongs_to_the_machine(path)
                 || is_runtime_file(path)
                 || name.contains("cache")
                 || ["tmp", "temp", "log", "logs"].contains(&name.as_str())
         };
-        let outermost = self.path.ancestors().filter(says_so).last()?;
+        let outermost = self.path.ancestors().filter(looks_disposable).last()?;
         if self.is_database() { None } else { Some(outermost) }
     }
 
@@ -102,35 +110,33 @@ impl ChangedFile {
 
     /// Whether it is a database, or looks like a secret because only its owner may read it. A new container would make
     /// another database or another key, and not the same again. Files such as `/etc/shadow` do not count.
-    fn is_unique(&self) -> bool {
+    fn is_irreplaceable(&self) -> bool {
         let is_secret = |HostFile { metadata, .. }: &HostFile| {
             metadata.len() > 0 && metadata.mode() & 0o044 == 0
         };
-        let is_of_accounts = self.path.parent() == Some(Path::new("/etc"));
-        self.is_database() || (self.seen.as_ref().is_some_and(is_secret) && !is_of_accounts)
+        let is_directly_in_etc = self.path.parent() == Some(Path::new("/etc"));
+        self.is_database() || (self.on_host.as_ref().is_some_and(is_secret) && !is_directly_in_etc)
     }
 
     /// When the file was written in a container that was `created` at this time. If its modification time is older, it
     /// is a file of the image with a new owner, or a copy that has kept its time, so its ctime is taken.
-    fn changed(&self, created: SystemTime) -> Option<SystemTime> {
-        let metadata = &self.seen.as_ref()?.metadata;
-        let entered = Duration::new(
+    fn written_at(&self, created: SystemTime) -> Option<SystemTime> {
+        let metadata = &self.on_host.as_ref()?.metadata;
+        let ctime = Duration::new(
             metadata.ctime().try_into().ok()?,
             metadata.ctime_nsec().try_into().ok()?,
         );
-        Some(
-            metadata
-                .modified()
-                .ok()
-                .filter(|it| *it >= created)
-                .unwrap_or(SystemTime::UNIX_EPOCH + entered),
-        )
+        match metadata.modified() {
+            Ok(mtime) if mtime >= created => Some(mtime),
+            _ => Some(SystemTime::UNIX_EPOCH + ctime),
+        }
     }
 }
 
 impl Layer {
     /// Locates the layer of a container.
     pub fn for_container(container: &Container) -> Self {
+        // A stopped container has no mount table. Docker's description of it then has to do.
         let table = format!("/proc/{}/mountinfo", container.state.pid);
         let table = fs::read_to_string(table).unwrap_or_default();
         let mounted = parse_mounts(table.as_bytes()).into_iter().map(|mount| mount.point);
@@ -138,56 +144,60 @@ impl Layer {
         Self {
             container: container.clone(),
             upper: upper_directory(&table).or_else(|| container.upper_directory()),
+            // All but `/`, which is the layer itself.
             mount_points: mounted.chain(declared).filter(|it| it.parent().is_some()).collect(),
         }
     }
 
     /// The regular files that the container has added or changed. Without an upper directory, it asks `docker diff`.
     pub fn files(&self) -> io::Result<Vec<ChangedFile>> {
-        // The engine mounts its own init without listing that.
-        let is_own = |path: &PathBuf| {
-            !self.mount_points.iter().any(|it| path.starts_with(it))
+        // Docker mounts its `docker-init` into a container without listing that mount.
+        let is_in_layer = |path: &PathBuf| {
+            !self.mount_points.iter().any(|mount_point| path.starts_with(mount_point))
                 && !path.ends_with("sbin/docker-init")
         };
         let mut files = Vec::new();
         if let Some(upper) = &self.upper {
-            for (within, metadata) in walk(upper)? {
-                let path = Path::new("/").join(&within);
-                if is_own(&path) {
-                    let seen = HostFile { path: join(upper, &within), metadata };
-                    files.push(ChangedFile { path, seen: Some(seen) });
+            for (relative, metadata) in walk(upper)? {
+                let path = Path::new("/").join(&relative);
+                if is_in_layer(&path) {
+                    let on_host = HostFile { path: join(upper, &relative), metadata };
+                    files.push(ChangedFile { path, on_host: Some(on_host) });
                 }
             }
         } else {
             let root = PathBuf::from(format!("/proc/{}/root", self.container.state.pid));
-            for path in
-                leaves(&tool::docker(&["diff", &self.container.id])?).into_iter().filter(is_own)
-            {
-                let here = root.join(path.strip_prefix("/").unwrap_or(&path));
-                let seen =
-                    here.symlink_metadata().ok().map(|metadata| HostFile { path: here, metadata });
-                files.push(ChangedFile { path, seen });
+            let diff = tool::docker(&["diff", &self.container.id])?;
+            for path in leaves(&diff).into_iter().filter(is_in_layer) {
+                let host_path = root.join(path.strip_prefix("/").unwrap_or(&path));
+                let metadata = host_path.symlink_metadata().ok();
+                let on_host = metadata.map(|metadata| HostFile { path: host_path, metadata });
+                files.push(ChangedFile { path, on_host });
             }
         }
-        files.retain(|file| file.seen.as_ref().is_none_or(|seen| seen.metadata.is_file()));
+        files.retain(|file| file.on_host.as_ref().is_none_or(|it| it.metadata.is_file()));
         Ok(files)
     }
 
     /// Whether the container has written a file during its last start, and a new one would write it again. That start
-    /// lasted until [`START_TIME`] after it began, or after the container was `ready` if that is known.
+    /// is taken to end [`START_TIME`] after the container was started, or after it was `ready` if that is later.
     pub fn is_of_last_start(&self, file: &ChangedFile, ready: Option<SystemTime>) -> bool {
         let Container { created, state, .. } = &self.container;
-        let end = state.started_at.0.max(ready.unwrap_or(SystemTime::UNIX_EPOCH)) + START_TIME;
+        // The start begins where the previous run has ended. `finished_at` is that time only while the container runs.
+        // Once it has stopped, it is the end of the last run, so the start of that run is taken.
         let has_stopped = state.finished_at.0 > state.started_at.0;
-        let earlier_end = if has_stopped { state.started_at.0 } else { state.finished_at.0 };
-        let start = created.0.max(earlier_end)..=end;
-        !file.is_unique() && file.changed(created.0).is_some_and(|time| start.contains(&time))
+        let previous_run_end = if has_stopped { state.started_at.0 } else { state.finished_at.0 };
+        let begin = created.0.max(previous_run_end);
+        let end = state.started_at.0.max(ready.unwrap_or(SystemTime::UNIX_EPOCH)) + START_TIME;
+        !file.is_irreplaceable()
+            && file.written_at(created.0).is_some_and(|time| (begin..=end).contains(&time))
     }
 
     /// Like [`Self::is_of_last_start`], for the start right after the container's creation.
     pub fn is_of_first_start(&self, file: &ChangedFile) -> bool {
         let created = self.container.created.0;
-        !file.is_unique() && file.changed(created).is_some_and(|time| time <= created + START_TIME)
+        !file.is_irreplaceable()
+            && file.written_at(created).is_some_and(|time| time <= created + START_TIME)
     }
 
     /// The directories with data that a failover would leave behind, apart from the `decided` paths. `ready` is the

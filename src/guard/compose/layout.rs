@@ -1,5 +1,7 @@
 //! Decides for each volume of a Compose project whether it moves to the replicated mount or stays on each machine.
 //!
+//! After a failover, the project finds only what is on the mount. A volume that stays is called *local*.
+//!
 //! What the project owns moves by default: writable directories inside its own directory, plain named volumes and
 //! anonymous volumes. About other writable paths and volumes, the user has to decide with `--replicate` or `--local`
 //! (the [`Choices`]), and [`Layout::plan`] fails until then. Each moved volume becomes a [`Place`], a directory inside
@@ -87,15 +89,20 @@ pub fn choose_written_files(model: &Model, choices: &mut Choices) {
         if !(choices.files.contains(&source) || source.is_file()) || choices.is_local(&source) {
             continue;
         }
-        let is_own = source.starts_with(model.directory()) || !is_system_file(&source);
-        if !entry.read_only && is_own && !is_database(&source) && !choices.is_replicated(&source) {
+        let is_project_data = source.starts_with(model.directory()) || !is_system_file(&source);
+        if !entry.read_only
+            && is_project_data
+            && !is_database(&source)
+            && !choices.is_replicated(&source)
+        {
             choices.replicate.push(source.clone());
         }
         choices.files.insert(source);
     }
 }
 
-/// Gives the services an anonymous volume for each path inside their containers that the user has given to `--replicate`.
+/// Gives the services an anonymous volume for each path inside their containers that the user has given to
+/// `--replicate`.
 pub(super) fn add_chosen_volumes(model: &mut Model, choices: &Choices) {
     for ContainerPath { service, path } in &choices.in_containers {
         if let Some(Service { volumes, .. }) = model.config.services.get_mut(service)
@@ -123,6 +130,7 @@ impl Layout {
         choices: &Choices,
         mount: &Path,
     ) -> Result<Self, GuardError> {
+        // Find the bind mounts that move: the writable directories in the project, and those of `--replicate`.
         // Docker creates a missing source as a directory.
         let is_data = |path: &PathBuf| {
             path.starts_with(model.directory())
@@ -137,6 +145,8 @@ impl Layout {
         let is_outermost = |path: &&PathBuf| !path.ancestors().skip(1).any(|it| all.contains(it));
         let directories: BTreeSet<_> = all.iter().filter(is_outermost).cloned().collect();
         choices.check(&directories.iter().map(PathBuf::as_path).collect::<Vec<_>>(), mount)?;
+
+        // Decide about each volume.
         let mut planner = Planner {
             model,
             choices,
@@ -145,11 +155,13 @@ impl Layout {
             layout: Self::default(),
         };
         for (name, service) in &model.config.services {
-            planner.service(name, service, image_volumes.get(name).map_or(&[], Vec::as_slice))?;
+            let of_image = image_volumes.get(name).map_or(&[][..], Vec::as_slice);
+            planner.plan_service(name, service, of_image)?;
         }
         let unset = |name| format!("the variable {name} is not set, so it is empty");
         planner.layout.notes.extend(model.unset_variables.iter().map(unset));
         planner.check_choices()?;
+        // This fails if any path is undecided, and lists those for the user.
         undecided("the project", planner.undecided)?;
         Ok(planner.layout)
     }
@@ -167,7 +179,9 @@ impl Layout {
             let mut entry = entry.clone();
             let path = Text::from_path(&path_of(place));
             if let Origin::Directory(_) = origin {
-                // Without the mount, the start has to fail. The mount has no labels of SELinux.
+                // If the replicated mount is missing, the container's start has to fail, so Docker must not create the
+                // path. Other options are dropped, such as relabelling for SELinux, whose labels the mount does not
+                // store.
                 let propagation = entry.bind.and_then(|bind| bind.propagation);
                 entry.bind =
                     Some(Bind { create_host_path: Some(false), propagation, ..Bind::default() });
@@ -188,7 +202,8 @@ impl Layout {
     }
 }
 
-/// Fails if the service would have processes or containers that the guard cannot kill.
+/// Fails if the service would have processes or containers that the guard cannot kill. The guard is the process that
+/// supervises the project, and it kills the project through its control group before another machine takes over.
 fn check_confinable(name: &str, service: &Service) -> Result<(), GuardError> {
     let why = if service.cgroup_parent.is_some() {
         "cgroup_parent, but the guard needs that to kill it; remove the line"
@@ -205,7 +220,7 @@ fn check_confinable(name: &str, service: &Service) -> Result<(), GuardError> {
 
 impl Planner<'_> {
     /// Decides about the volumes of one service, including those that only its image declares, and adds notes about it.
-    fn service(
+    fn plan_service(
         &mut self,
         name: &str,
         service: &Service,
@@ -217,12 +232,15 @@ impl Planner<'_> {
         for entry in &service.volumes {
             covered.push(entry.target.path());
             match (entry.bind_source(), &entry.source) {
-                (Some(source), _) => self.bind(name, entry, source)?,
+                (Some(source), _) => self.plan_bind(name, entry, source)?,
+                // Other types, such as tmpfs, have nothing to replicate.
                 _ if entry.kind != VolumeKind::Volume => {}
-                (None, Some(volume)) => self.volume(name, entry, volume.escaped())?,
-                (None, None) => self.anonymous(name, service, entry.clone())?,
+                (None, Some(volume)) => self.plan_named_volume(name, entry, volume.escaped())?,
+                (None, None) => self.plan_anonymous_volume(name, service, entry.clone())?,
             }
         }
+        // A `VOLUME` of the image becomes an anonymous volume, unless the path is also covered by a tmpfs, or by a
+        // volume that `volumes_from` borrows from another service.
         covered.extend(
             service.tmpfs.iter().filter_map(|one| one.split(':').next()).map(PathBuf::from),
         );
@@ -232,7 +250,7 @@ impl Planner<'_> {
             .filter_map(|one| self.model.config.services.get(one.split(':').next()?));
         covered.extend(lenders.flat_map(|lender| &lender.volumes).map(|entry| entry.target.path()));
         for target in image_volumes.iter().filter(|target| !covered.contains(target)) {
-            self.anonymous(
+            self.plan_anonymous_volume(
                 name,
                 service,
                 Volume { target: Text::from_path(target), ..Volume::default() },
@@ -254,12 +272,12 @@ impl Planner<'_> {
     }
 
     /// Notes that a volume moves to the mount.
-    fn add(&mut self, service: &str, entry: Volume, place: Place, origin: Origin) {
+    fn move_to_mount(&mut self, service: &str, entry: Volume, place: Place, origin: Origin) {
         self.layout.moved.push(Moved { service: service.to_owned(), entry, place, origin });
     }
 
     /// Notes that a volume stays on each machine. `source` is its path or its name.
-    fn leave(&mut self, entry: &Volume, source: PathBuf) {
+    fn keep_local(&mut self, entry: &Volume, source: PathBuf) {
         if self.choices.is_local(&source) {
             self.layout.local_targets.push(entry.target.path());
         }
@@ -267,75 +285,96 @@ impl Planner<'_> {
     }
 
     /// Decides about a bind mount of the path `source`.
-    fn bind(&mut self, service: &str, entry: &Volume, source: PathBuf) -> Result<(), GuardError> {
-        let within = source.strip_prefix(self.model.directory()).ok();
-        let is_inner = source.ancestors().skip(1).any(|above| self.directories.contains(above));
-        let is_undecided = !entry.read_only && !self.choices.is_local(&source);
-        if is_undecided && !is_inner && is_database(&source) {
+    fn plan_bind(
+        &mut self,
+        service: &str,
+        entry: &Volume,
+        source: PathBuf,
+    ) -> Result<(), GuardError> {
+        let path_in_project = source.strip_prefix(self.model.directory()).ok();
+        let is_below_replicated =
+            source.ancestors().skip(1).any(|above| self.directories.contains(above));
+        // A container can write there, and the user has not said with `--local` that a failover may lose that.
+        let may_hold_data = !entry.read_only && !self.choices.is_local(&source);
+        if may_hold_data && !is_below_replicated && is_database(&source) {
             return Err(GuardError::Input(format!(
                 "{} is a database that is bound by itself; bind its directory, or give --local to leave it on each machine",
                 source.display()
             )));
         }
-        if is_inner || self.directories.contains(&source) {
+        if is_below_replicated || self.directories.contains(&source) {
             let mut place = self.choices.place_of(&source);
-            if let Some(within) = within {
-                place.directory = Path::new(PROJECT_DIRECTORY).join(within).components().collect();
-                self.layout.notes.extend(place.is_file.then(|| format!(
-                    "{service} may write {}, so that is data, which git cannot replace; if it only reads it, add :ro",
-                    source.display()
-                )));
+            if let Some(relative) = path_in_project {
+                place.directory =
+                    Path::new(PROJECT_DIRECTORY).join(relative).components().collect();
+                if place.is_file {
+                    self.layout.notes.push(format!(
+                        "{service} may write {}, so that is data, which git cannot replace; if it only reads it, add :ro",
+                        source.display()
+                    ));
+                }
             }
-            self.add(service, entry.clone(), place, Origin::Directory(source));
+            self.move_to_mount(service, entry.clone(), place, Origin::Directory(source));
             return Ok(());
         }
-        if is_undecided {
+        // It stays local. If it may hold data, the user has to decide about a directory outside the project, and gets a
+        // note about a file inside it.
+        if may_hold_data {
             let is_directory = fs::metadata(&source).map_or(true, |metadata| metadata.is_dir());
-            if within.is_none() && is_directory && !belongs_to_the_machine(&source) {
+            if path_in_project.is_none() && is_directory && !belongs_to_the_machine(&source) {
                 self.undecided.insert(source.clone());
-            } else if within.is_some() {
+            } else if path_in_project.is_some() {
                 self.layout.notes.push(format!(
                     "what {service} writes to {0} is not replicated; give --replicate {0} if that matters",
                     source.display()
                 ));
             }
         }
-        self.leave(entry, source);
+        self.keep_local(entry, source);
         Ok(())
     }
 
     /// Decides about the named volume that the Compose file declares as `key`.
-    fn volume(&mut self, service: &str, entry: &Volume, key: &str) -> Result<(), GuardError> {
+    fn plan_named_volume(
+        &mut self,
+        service: &str,
+        entry: &Volume,
+        key: &str,
+    ) -> Result<(), GuardError> {
         let volume = self.model.config.volumes.get(key).cloned().unwrap_or_default();
         let has_driver = volume.driver.as_ref().is_some_and(|driver| driver != "local");
-        let bound = volume.bound_directory();
+        // The options of the local driver can make a volume a bind mount of this directory.
+        let bound_directory = volume.bound_directory();
         let is_plain = !has_driver && volume.driver_opts.is_empty();
-        let is_chosen = self.choices.is_replicated(key.as_ref());
-        if is_chosen && (has_driver || !(is_plain || bound.is_some())) {
+        let is_on_local_disk = is_plain || (!has_driver && bound_directory.is_some());
+        let is_chosen_to_move = self.choices.is_replicated(key.as_ref());
+        let is_chosen_to_stay = self.choices.is_local(key.as_ref());
+        if is_chosen_to_move && !is_on_local_disk {
             return Err(GuardError::Input(format!(
                 "cannot replicate the volume {key}, because its files are not on this machine's disk; give --local {key}"
             )));
         }
-        if self.choices.is_local(key.as_ref()) || !(is_chosen || (is_plain && !volume.external)) {
+        let moves_by_default = is_plain && !volume.external;
+        if is_chosen_to_stay || !(is_chosen_to_move || moves_by_default) {
             let is_in_memory =
                 volume.driver_opts.get("type").is_some_and(|it| it.escaped() == "tmpfs");
-            if !entry.read_only && !self.choices.is_local(key.as_ref()) && !is_in_memory {
+            if !entry.read_only && !is_chosen_to_stay && !is_in_memory {
                 self.undecided.insert(key.into());
             }
-            self.leave(entry, key.into());
+            self.keep_local(entry, key.into());
             return Ok(());
         }
         let place = Place {
-            original: bound,
+            original: bound_directory,
             ..Place::new(format!("the volume {key}"), Path::new("volumes").join(key))
         };
         let name = volume.name.unwrap_or_else(|| key.to_owned());
-        self.add(service, entry.clone(), place, Origin::Volume(name));
+        self.move_to_mount(service, entry.clone(), place, Origin::Volume(name));
         Ok(())
     }
 
     /// Decides about an anonymous volume of the service `name`.
-    fn anonymous(
+    fn plan_anonymous_volume(
         &mut self,
         name: &str,
         service: &Service,
@@ -344,7 +383,7 @@ impl Planner<'_> {
         let target = normalize(&entry.target.path());
         if self.choices.is_local(&target) {
             self.layout.anonymous.insert(target.clone());
-            self.leave(&entry, target);
+            self.keep_local(&entry, target);
             return Ok(());
         }
         if service.replicas() > 1 {
@@ -353,11 +392,13 @@ impl Planner<'_> {
                 target.display()
             )));
         }
-        // One volume can be mounted inside another, but their files are separate. So the whole path becomes one name.
+        // One volume can be mounted inside another, but their files are separate. So their directories on the mount
+        // must not be nested, and the whole path is escaped into one name.
         let flat = target.to_string_lossy().replace('%', "%25").replace('/', "%2F");
         let directory = Path::new("anonymous").join(name).join(flat);
         let place = Place::new(format!("the volume {} of {name}", target.display()), directory);
-        self.add(name, entry, place, Origin::Anonymous { service: name.to_owned(), target });
+        let origin = Origin::Anonymous { service: name.to_owned(), target };
+        self.move_to_mount(name, entry, place, origin);
         Ok(())
     }
 

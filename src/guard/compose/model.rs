@@ -30,8 +30,8 @@ const OVERRIDE_NAMES: [&str; 4] = [
     "docker-compose.override.yaml",
 ];
 
-/// The directory of the guards' override files. They survive a reboot, so that `docker compose up` keeps failing until
-/// the cluster lets this machine run the project.
+/// The directory of the guards' override files. With such a file, a container starts only while the cluster lets this
+/// machine run the project. The files survive a reboot, so that a `docker compose up` by hand is refused then too.
 pub const OVERRIDES: &str = "/var/lib/litefs-py-compose";
 
 /// Docker's default for `stop_grace_period`.
@@ -54,7 +54,7 @@ pub struct Invocation {
 /// A project as Compose understands it.
 #[derive(Debug, Clone)]
 pub struct Model {
-    /// How it was read. It names all Compose files that were read, and no directory.
+    /// How it was read, with the complete list of Compose files ([`Invocation::expanded`]).
     pub invocation: Invocation,
     pub config: Config,
     /// The variables that the files use, but that are not set. Compose has replaced them by empty strings.
@@ -105,14 +105,18 @@ pub(super) fn is_generated(file: &Path) -> bool {
 
 /// The user's own override file, which Compose would load together with this file.
 fn own_override(file: &Path) -> Option<PathBuf> {
-    let mut all = OVERRIDE_NAMES.iter().map(|name| file.with_file_name(name));
-    all.find(|one| has_default_name(file) && one.is_file() && !is_generated(one))
+    if !has_default_name(file) {
+        return None;
+    }
+    let mut candidates = OVERRIDE_NAMES.iter().map(|name| file.with_file_name(name));
+    candidates.find(|candidate| candidate.is_file() && !is_generated(candidate))
 }
 
 /// The files that `COMPOSE_FILE` lists in the `.env` beside a file. Returns `None` if that is not set.
 fn listed_files(file: &Path) -> Option<Vec<PathBuf>> {
     let variables = text::decode(&fs::read(file.with_file_name(".env")).ok()?).ok()?;
     let mut lines = variables.lines().map(|line| line.trim().trim_start_matches("export "));
+    // The last assignment wins. Its value may have quotes around it, and a comment behind it.
     let list = lines.rfind(|line| line.starts_with("COMPOSE_FILE="))?.split_once('=')?.1;
     let list = list.split(" #").next()?.trim().trim_matches(['"', '\'']);
     Some(list.split(':').map(|name| normalize(&file.with_file_name("").join(name))).collect())
@@ -138,10 +142,16 @@ fn unset_variables(warnings: &str) -> BTreeSet<String> {
 /// Parses a duration as Go prints it, such as `1m30s`. Units below a second count as nothing.
 fn go_duration(text: &str) -> Option<Duration> {
     let mut seconds = 0.0;
-    let units = text.split(|one: char| !one.is_alphabetic()).filter(|unit| !unit.is_empty());
-    for (number, unit) in text.split(char::is_alphabetic).filter(|it| !it.is_empty()).zip(units) {
-        let factor = [("h", 3600.0), ("m", 60.0), ("s", 1.0)].into_iter().find(|it| it.0 == unit);
-        seconds += number.parse::<f64>().ok()? * factor.map_or(0.0, |it| it.1);
+    let numbers = text.split(char::is_alphabetic).filter(|number| !number.is_empty());
+    let units = text.split(|symbol: char| !symbol.is_alphabetic()).filter(|unit| !unit.is_empty());
+    for (number, unit) in numbers.zip(units) {
+        let unit_seconds = match unit {
+            "h" => 3600.0,
+            "m" => 60.0,
+            "s" => 1.0,
+            _ => 0.0,
+        };
+        seconds += number.parse::<f64>().ok()? * unit_seconds;
     }
     Duration::try_from_secs_f64(seconds).ok()
 }
@@ -178,11 +188,13 @@ impl Model {
         command.args(["config", "--format=json"]);
         let mut command = tokio::process::Command::from(command);
         let output = command.kill_on_drop(true).output().await;
+        // Keep the warnings, which name the unset variables. `output` is an error if the command could not be run.
         let stderr =
             output.iter().map(|it| String::from_utf8_lossy(&it.stderr)).collect::<String>();
         let printed = match tool::check_output(command.as_std(), output) {
             Ok(printed) => printed,
             Err(error) => {
+                // Find out whether the project is at fault, or Compose is not installed.
                 let mut version = Invocation::default().command();
                 version.arg("version");
                 let missing = "--compose needs Docker with the plugin Compose, version 2 or later";
@@ -211,6 +223,7 @@ impl Model {
         let public = all.filter(|one| {
             one.protocol == Protocol::Tcp && !one.host_ip.is_some_and(|ip| ip.is_loopback())
         });
+        // The lowest rank wins, and false is less than true.
         let rank = |target: u16| (target < 1024 && ![80, 443].contains(&target), target != 80);
         let numbered = public.filter_map(|one| Some((one.port()?.number, one.target)));
         numbered.min_by_key(|(_, target)| rank(*target)).map(|(number, _)| number)

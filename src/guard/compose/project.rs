@@ -8,9 +8,17 @@
 //!   Docker refuses to start the container.
 //! - It runs in the project's control group, by which the guard can kill it without Docker.
 //!
-//! A container that was created without the override is *unguarded*, and the guard stops it. The guard
-//! [resolves](Project::resolve) and [installs](Project::install) the project once, and each run is framed by
-//! [`Project::open`] and [`Project::kill`].
+//! A container that was created without the override is *unguarded*, and the guard stops it.
+//!
+//! The guard reads the project and builds the override with [`Project::resolve`], and writes it with
+//! [`Project::install`]. Each run then begins with [`Project::open`], and ends with [`Project::kill`].
+//!
+//! Two variants matter here:
+//!
+//! - A project that was added with `litefs-py app add` has to be the same on all machines. So the guard runs it from a
+//!   stored *copy* of its files, and not from the user's directory. The user's own commands still read that directory.
+//! - With `--every-machine`, the project runs on all machines at the same time. The services that `--once` names are
+//!   *active-only*: they run only on one of them, the active machine, and have a permit of their own.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, DirBuilder};
@@ -41,7 +49,7 @@ use crate::tool::{self, docker};
 
 /// The name of the permit. Docker's error names this file when it refuses a start, so the name explains why.
 const PERMIT_FILE: &str = "only-litefs-py-starts-this-application";
-/// The permit of the services that run only on the active machine.
+/// The permit of the active-only services.
 const ONCE_PERMIT_FILE: &str = "only-the-active-machine-starts-this-service";
 /// Where the containers mount their permit.
 const PERMIT_TARGET: &str = "/.litefs-py-permit";
@@ -55,7 +63,8 @@ pub enum RetireScope {
     All,
 }
 
-/// A Compose project, with all that is needed to start and to kill it. It is serialized for the guard's watchdog process.
+/// A Compose project, with all that is needed to start and to kill it. It is serialized for the guard's watchdog
+/// process.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Project {
     pub docker: Docker,
@@ -65,19 +74,20 @@ pub struct Project {
     files: Vec<PathBuf>,
     #[serde(default)]
     env_files: Vec<PathBuf>,
-    /// The user's own Compose file, if the guard runs a copy of the project.
+    /// The user's own Compose file, if `files` are a stored copy.
     original_file: Option<PathBuf>,
     /// The directory that has the permits. It is emptied at a boot.
     guard_directory: PathBuf,
     pub(crate) cgroup: Cgroup,
-    /// The name of the image of each service that has containers.
+    /// The name of each service's image, by the name of the service. A service with no replicas is left out.
     pub(super) images: BTreeMap<String, String>,
     /// The services whose containers should never exit.
     pub(super) lasting: Vec<String>,
-    /// The services of `--once`. In a project that runs on every machine, these run only on the one *active* machine.
+    /// The active-only services, which `--once` names.
     #[serde(default)]
     pub(crate) once: Vec<String>,
-    /// If the project runs on every machine, these are the ports inside each service's container that `--to` leads to.
+    /// If the project runs on every machine, the ports inside each service's container to which the guard forwards
+    /// clients.
     #[serde(skip)]
     pub(super) client_ports: BTreeMap<String, BTreeSet<u16>>,
     /// How long `docker compose stop` may take.
@@ -104,21 +114,29 @@ impl Project {
         invocation: &Invocation,
         original_file: Option<&Path>,
     ) -> Result<(Self, Model, Layout), GuardError> {
-        // This comes first, because an engine that is refused may not even be able to read the files.
+        // Check the engine first. One that is not supported, such as the snap, may be unable to read the project's
+        // files, and its error would hide the real reason.
         let docker = Docker::find().await?;
         let cgroup = Cgroup::new(&settings.name, docker.has_systemd_driver().await?);
         let mut model = Model::read(invocation).await?;
-        // `app add` has checked an added project, and one that an earlier release of litefs-py has added keeps running.
+        // Refuse keys of unknown effect, unless the project was added (and so has an installation). `app add` has
+        // checked that one already, and what an earlier release of litefs-py has accepted must keep running.
         if settings.installation.is_none() {
             model.config.check_keys()?;
         }
+        // A path inside a container that the user has given to `--replicate` becomes an anonymous volume.
         add_chosen_volumes(&mut model, &settings.choices);
+
+        // Decide which volumes move to the mount, including those that only the images declare.
         let services = &model.config.services;
-        let running = services.iter().filter(|(_, service)| service.replicas() > 0);
-        let names = running.map(|(name, _)| (name.clone(), model.config.image(name))).collect();
-        let found = images::find_all(&docker, &names).await?;
-        let volumes = found.iter().map(|(name, image)| (name.clone(), image.volumes())).collect();
-        let mut layout = Layout::plan(&model, &volumes, &settings.choices, &settings.mount)?;
+        let with_containers = services.iter().filter(|(_, service)| service.replicas() > 0);
+        let image_names =
+            with_containers.map(|(name, _)| (name.clone(), model.config.image(name))).collect();
+        let inspected = images::find_all(&docker, &image_names).await?;
+        let image_volumes =
+            inspected.iter().map(|(name, image)| (name.clone(), image.volumes())).collect();
+        let mut layout = Layout::plan(&model, &image_volumes, &settings.choices, &settings.mount)?;
+
         let lasting = services.iter().filter(|(_, service)| service.is_lasting());
         let mut project = Self {
             docker,
@@ -128,22 +146,25 @@ impl Project {
             original_file: original_file.map(Path::to_owned),
             guard_directory: guard_directory(&settings.name),
             cgroup,
-            images: names,
+            images: image_names,
             lasting: lasting.map(|(name, _)| name.clone()).collect(),
             once: settings.once.clone(),
             client_ports: client_ports(&model, settings),
             stop_timeout: model.stop_timeout(),
             override_file: layout.override_file(|place| settings.data().join(&place.directory)),
         };
-        project.check_once(&model)?;
+        project.check_active_only_services(&model)?;
         if let Some(command) = &settings.release_command {
+            // This fails if the project has no service in which the command could run.
             command.service_in(&project)?;
         }
+
+        // So far, the override has only the moved volumes. Complete it.
         project.confine(&model, settings);
-        if let Some(tree) = SealedTree::from_settings(settings) {
-            project.seal(&model, &layout, &tree);
+        if let Some(sealed_tree) = SealedTree::from_settings(settings) {
+            project.seal(&model, &layout, &sealed_tree);
         }
-        project.find_originals(&mut layout, settings).await?;
+        project.find_usual_paths(&mut layout, settings).await?;
         Ok((project, model, layout))
     }
 
@@ -152,8 +173,8 @@ impl Project {
         self.images.keys()
     }
 
-    /// Fails unless the other machines can do without the services that run once.
-    fn check_once(&self, model: &Model) -> Result<(), GuardError> {
+    /// Fails unless the machines that are not active can do without the active-only services.
+    fn check_active_only_services(&self, model: &Model) -> Result<(), GuardError> {
         let refuse = |why| Err(GuardError::Usage(why));
         if let Some(unknown) = self.once.iter().find(|name| !self.images.contains_key(*name)) {
             return refuse(format!("--once {unknown}: the services are {}", list(self.services())));
@@ -185,8 +206,8 @@ impl Project {
         format!("com.docker.compose.project={}", self.name)
     }
 
-    /// Adds the permit, the control group, the guard's label and the observed host name to each service in the
-    /// override. The restart policies stay, so Docker restarts a container that crashes, as long as the permit exists.
+    /// Adds the permit, the control group and the guard's label to each service in the override. The restart policies
+    /// stay, so Docker restarts a container that crashes, as long as the permit exists.
     fn confine(&mut self, model: &Model, settings: &Settings) {
         for name in model.config.services.keys() {
             let file = if self.once.contains(name) { ONCE_PERMIT_FILE } else { PERMIT_FILE };
@@ -196,65 +217,86 @@ impl Project {
             service.cgroup_parent = Some(self.cgroup.parent.clone());
             service.labels = [(GUARDED_LABEL.to_owned(), Text::new(&settings.name))].into();
             service.volumes.push(Volume { read_only: true, ..permit });
+            // Keep the host name that the service's container had when `app add` looked at it.
             service.hostname =
                 settings.mode.observation().and_then(|it| it.hostnames.get(name).cloned());
         }
     }
 
-    /// For a test clone, makes the override take the machine's files from a *sealed* copy: a read-only one in which no
-    /// Unix socket can be connected. So the clone cannot reach what its original uses.
-    fn seal(&mut self, model: &Model, layout: &Layout, tree: &SealedTree) {
-        let own = tree.source_for(model.directory());
-        let sealed =
-            |path: PathBuf| Some(tree.source_for(&path)).filter(|it| !it.starts_with(&own));
+    /// Isolates a test clone, which is a second instance of an application for trying things out. `sealed_tree` is a
+    /// read-only view of the machine's files in which no Unix socket can be connected. The override takes the clone's
+    /// bind mounts, secrets and configs from there, so that it cannot reach what the real application uses.
+    fn seal(&mut self, model: &Model, layout: &Layout, sealed_tree: &SealedTree) {
+        // Paths in the directory from which the guard runs the project belong to the clone, and stay as they are.
+        let project_directory = sealed_tree.source_for(model.directory());
+        let sealed_path = |path: PathBuf| {
+            let sealed = sealed_tree.source_for(&path);
+            if sealed.starts_with(&project_directory) { None } else { Some(sealed) }
+        };
         for (name, entry) in model.config.mounts() {
-            let is_moved = layout.moved.iter().any(|it| it.service == *name && it.entry == *entry);
-            if !is_moved && let Some(source) = entry.bind_source().and_then(sealed) {
+            // A volume that has moved to the replicated mount is in the override already.
+            let is_moved =
+                layout.moved.iter().any(|moved| moved.service == *name && moved.entry == *entry);
+            if !is_moved && let Some(source) = entry.bind_source().and_then(sealed_path) {
                 let bind = Volume::strict_bind(&source, entry.target.clone());
                 let service = self.override_file.services.entry(name.clone()).or_default();
                 service.volumes.push(Volume { read_only: true, ..bind });
             }
         }
         let Config { secrets, configs, .. } = &mut self.override_file;
-        for (all, changed) in [(&model.config.secrets, secrets), (&model.config.configs, configs)] {
-            changed.extend(all.iter().filter_map(|(key, one)| {
-                let file = Some(Text::from_path(&sealed(one.file.as_ref()?.path())?));
-                Some((key.clone(), Resource { file, ..Resource::default() }))
-            }));
+        for (declared, overrides) in
+            [(&model.config.secrets, secrets), (&model.config.configs, configs)]
+        {
+            for (key, resource) in declared {
+                if let Some(file) = &resource.file
+                    && let Some(sealed) = sealed_path(file.path())
+                {
+                    let file = Some(Text::from_path(&sealed));
+                    overrides.insert(key.clone(), Resource { file, ..Resource::default() });
+                }
+            }
         }
     }
 
-    /// Fills in for each place where this machine has its files without litefs-py: in the user's own directory, or in
-    /// the directory of a Docker volume.
-    async fn find_originals(
+    /// Fills in the *usual path* of each place (its field `original`): where this machine has the files without
+    /// litefs-py. That is in the user's project directory, or the directory of a Docker volume.
+    async fn find_usual_paths(
         &self,
         layout: &mut Layout,
         settings: &Settings,
     ) -> Result<(), GuardError> {
         let unguarded = self.unguarded().await?;
-        let copy = self.directories().next().unwrap_or(Path::new("/"));
-        let usual = match self.directories().last() {
-            Some(own) if settings.mode.policy().replaces_original => own,
-            _ => copy,
+        // If the guard runs a stored copy, a bind such as `./data` points into that copy. But if the application takes
+        // the place of the user's project, which a test clone does not, its files are at `./data` in the user's
+        // directory.
+        let running_directory = self.directories().next().unwrap_or(Path::new("/"));
+        let usual_directory = match self.directories().last() {
+            Some(users_directory) if settings.mode.policy().replaces_original => users_directory,
+            _ => running_directory,
         };
         for moved in &mut layout.moved {
             let place = &mut moved.place;
             match &moved.origin {
+                // A bind from outside the project has its usual path already.
                 Origin::Directory(source) => {
-                    if let Ok(within) = source.strip_prefix(copy) {
-                        let original = crate::tree::join(usual, within);
-                        place.is_file |= settings.choices.files.contains(&original);
-                        place.original = Some(original);
+                    if let Ok(relative) = source.strip_prefix(running_directory) {
+                        let usual_path = crate::tree::join(usual_directory, relative);
+                        place.is_file |= settings.choices.files.contains(&usual_path);
+                        place.original = Some(usual_path);
                     }
                 }
+                // The Compose file binds this volume to a directory, which is its usual path.
                 Origin::Volume(_) if place.original.is_some() => {}
                 Origin::Volume(name) => {
                     place.volume = Some(name.clone());
                     self.locate_volume(name, place).await?;
                 }
+                // Only a container that the user has started knows the random name of an anonymous volume.
                 Origin::Anonymous { service, target } => {
-                    let mut its = unguarded.iter().filter(|one| one.serves(service));
-                    if let Some(name) = its.find_map(|one| one.mount_at(target)?.name.as_ref()) {
+                    let mut of_service = unguarded.iter().filter(|one| one.serves(service));
+                    if let Some(name) =
+                        of_service.find_map(|one| one.mount_at(target)?.name.as_ref())
+                    {
                         self.locate_volume(name, place).await?;
                     }
                 }
@@ -263,7 +305,7 @@ impl Project {
         Ok(())
     }
 
-    /// Sets the original path of a place to the directory of the Docker volume `name`, if that exists. Fails if its
+    /// Sets the usual path of a place to the directory of the Docker volume `name`, if that volume exists. Fails if its
     /// files are not on the local disk.
     async fn locate_volume(&self, name: &str, place: &mut Place) -> Result<(), GuardError> {
         let Some(found) = self.docker.get::<DockerVolume>(&format!("/volumes/{name}")).await?
@@ -272,6 +314,7 @@ impl Project {
         };
         let options = found.options.unwrap_or_default();
         match (options.get("o"), options.get("device")) {
+            // The volume is only another name for the directory `device`.
             (Some(flags), Some(device)) if flags.split(',').any(|flag| flag == "bind") => {
                 place.original = Some(device.into());
                 place.volume = None;
@@ -287,8 +330,8 @@ impl Project {
         Ok(())
     }
 
-    /// Creates the Docker volume of a place under its usual name, unless it exists. Docker would otherwise make an
-    /// empty one for whoever names it.
+    /// Creates the Docker volume that a place stands for, unless it exists, and sets the place's usual path. The guard
+    /// can then take that path over. Otherwise Docker would create a new, empty volume for any container that names it.
     pub async fn create_volume(&self, place: &mut Place) -> Result<(), GuardError> {
         let Some(name) = place.volume.clone() else { return Ok(()) };
         let key = place.directory.file_name().unwrap_or_default().to_string_lossy();
@@ -298,14 +341,15 @@ impl Project {
         self.locate_volume(&name, place).await
     }
 
-    /// The first Compose file that the guard runs, and then the user's own if the guard runs a copy.
-    fn user_files(&self) -> impl Iterator<Item = &PathBuf> {
+    /// The Compose files beside which the override is linked: the first one that the guard runs, and then the user's
+    /// own if the guard runs a stored copy.
+    fn main_files(&self) -> impl Iterator<Item = &PathBuf> {
         self.files.first().into_iter().chain(&self.original_file)
     }
 
-    /// The project's directories. That of the files which the guard runs comes first, and the user's own last.
+    /// The project's one or two directories. The one from which the guard runs it comes first, and the user's own last.
     pub fn directories(&self) -> impl Iterator<Item = &Path> {
-        self.user_files().filter_map(|file| file.parent())
+        self.main_files().filter_map(|file| file.parent())
     }
 
     fn override_path(&self) -> PathBuf {
@@ -322,7 +366,8 @@ impl Project {
         .command()
     }
 
-    /// Whether the guard has created this container, and not the user. That shows in the first Compose file of its label.
+    /// Whether the guard has created this container, and not the user. Compose labels a container with the files that
+    /// it was created from, so the first of those is compared.
     pub(super) fn has_made(&self, container: &Container) -> bool {
         container.listed_paths("project.config_files").next()
             == self.files.first().map(PathBuf::as_path)
@@ -342,7 +387,7 @@ impl Project {
     /// Links the override into the project's directories, so that the user's own `docker compose` commands load it.
     /// This call blocks.
     pub fn link_override(&self) {
-        let links = self.user_files().filter_map(|file| override_link(file));
+        let links = self.main_files().filter_map(|file| override_link(file));
         for link in links.filter(|link| fs::read_link(link).ok() != Some(self.override_path())) {
             // Without the link, `docker compose up` starts unguarded containers, which the guard then stops.
             let _ = fs::remove_file(&link);
@@ -353,12 +398,13 @@ impl Project {
     /// Removes the override, and the containers and volumes that the guards have made for the project `name`. The
     /// volumes on the mount keep their files. This call blocks.
     pub fn uninstall(name: &str, user_file: &Path) -> io::Result<()> {
-        // They may be missing.
+        // The link and the override may be missing.
         let _ = override_link(user_file).map(fs::remove_file);
         let _ = fs::remove_file(Path::new(OVERRIDES).join(format!("{name}.yaml")));
         let project = format!("--filter=label=com.docker.compose.project={name}");
         let guarded = format!("--filter=label={GUARDED_LABEL}");
         let containers = match docker(&["ps", "--all", "--quiet", &project, &guarded]) {
+            // Docker is not installed.
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
             listed => listed?,
         };
@@ -392,7 +438,8 @@ impl Project {
         fs::write(self.guard_directory.join(PERMIT_FILE), "")
     }
 
-    /// Lets the containers of the services that run once start too. This call blocks.
+    /// Lets the containers of the active-only services start too. This call blocks.
+    // RENAME permit_once -> permit_active_only_services
     pub fn permit_once(&self) -> io::Result<()> {
         fs::write(self.guard_directory.join(ONCE_PERMIT_FILE), "")
     }
@@ -413,6 +460,7 @@ impl Project {
     }
 
     /// Inspects the image of each service. Fails if one is missing.
+    // RENAME images -> inspect_images
     pub async fn images(&self) -> Result<Images, GuardError> {
         images::find_all(&self.docker, &self.images).await
     }
@@ -463,8 +511,9 @@ impl Project {
 
     /// Stops the unguarded containers, and returns the services of those that ran.
     ///
-    /// `has_taken_paths` says that the guard has moved this machine's old data away from its usual paths. Containers
-    /// that are not of the guard's own services then cannot reach old data, so they may run.
+    /// `has_taken_paths` says that the guard has moved this machine's old data away from the usual paths. No container
+    /// can reach old data then, so those of `docker compose run` and of services that the guard does not run are left
+    /// alone.
     pub async fn retire_unguarded(
         &self,
         which: RetireScope,
@@ -496,9 +545,9 @@ impl Project {
         Ok(all)
     }
 
-    /// Restarts the always-running containers of others that mount one of the places, such as that of a backup. A
-    /// container keeps seeing what was at a path when it started, so it would miss the data that the guard has mounted
-    /// there since.
+    /// Restarts the containers outside the project that mount one of the places and are always restarted anyway, such
+    /// as that of a backup. A container keeps seeing what was at a path when it started, so it would miss the data that
+    /// the guard has mounted there since.
     pub async fn restart_readers(&self, places: &[Place]) -> Result<(), GuardError> {
         for reader in self.neighbours().await?.iter().filter(|one| one.is_lasting()) {
             if reader
@@ -520,13 +569,15 @@ impl Project {
         Ok(())
     }
 
-    /// The project's containers, whether they are guarded and running or not.
+    /// All containers of the project: guarded and unguarded, running and stopped.
+    // RENAME started -> all_containers
     pub async fn started(&self) -> Result<ProjectContainers, GuardError> {
         ProjectContainers::find(&self.docker, &self.name).await
     }
 }
 
-/// The ports inside each service's container that `--to` leads to, if the project runs on every machine.
+/// The ports inside each service's container to which the guard forwards clients, if the project runs on every machine.
+/// `settings.to` has the addresses of the option `--to`, which name the published ports.
 fn client_ports(model: &Model, settings: &Settings) -> BTreeMap<String, BTreeSet<u16>> {
     let is_target = |published: &&Published| {
         let is_to = |port: Port| settings.to.iter().any(|to| to.port() == port.number);

@@ -1,11 +1,17 @@
-//! Reads a Compose project without Docker, as far as that concerns the machines that run it.
+//! A partial parser of Compose projects that works without Docker.
 //!
-//! `litefs-py seed`, which prepares the machines of a cluster, needs that because it runs on any computer. `app add`
-//! learns from it which files Compose reads, which Compose itself does not tell.
+//! It has two users. `litefs-py seed`, which prepares the machines of a cluster, may run on a computer without Docker.
+//! And `litefs-py app add` needs to know which files Compose reads, which Compose itself does not tell.
 //!
-//! [`read`] follows the Compose specification: it replaces [`Variables`], follows `include` and `extends`, [`merge`]s
-//! what the files say about each service, and expands the short forms. It keeps only keys such as images, volumes,
-//! ports and devices. All functions here block the calling thread.
+//! [`read`] follows the Compose specification, in two passes:
+//!
+//! 1. [`Reader::load`] parses each file, replaces its [`Variables`], and follows `include` and `extends`. It collects
+//!    each definition of a service as a [`Part`].
+//! 2. [`Reader::add_service`] [`merge`]s the parts of each service into a [`Service`], and checks it.
+//!
+//! The result is a [`Config`], the typed form of a Compose file. It has only the keys that say what a machine must
+//! provide, such as images, volumes, ports and devices. Its strings of the type [`Text`] are kept as a Compose file has
+//! them, with `$` doubled (`escaped`), and `plain` undoes that. All functions here block the calling thread.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -21,15 +27,17 @@ use crate::observation::Protocol;
 use crate::places::normalize;
 use litefs_py_config::parse_documents;
 
-/// Files that include or extend each other more deeply than this do so in a circle.
+/// Files that include or extend each other more deeply than this are taken to form a cycle.
 const DEPTH_MAX: usize = 16;
 
-/// YAML's tags do not survive the parser, so a key whose value replaces the earlier ones gets this suffix instead.
-const REPLACES: &str = "!";
+/// The suffix of a key whose value replaces the earlier values instead of being merged with them. Compose marks that
+/// with the YAML tags `!override` and `!reset`, which the parser drops. So before parsing, `ports: !override` is
+/// rewritten to `ports!:`, and [`apply_replacing_keys`] acts on the suffix.
+const REPLACING_SUFFIX: &str = "!";
 
 /// The result of [`read`].
 pub struct Reading {
-    /// The project, with only the keys that concern the machines.
+    /// The merged project, with the options that it was read with.
     pub model: Model,
     /// All files that Compose needs to read the project.
     pub files: BTreeSet<PathBuf>,
@@ -66,6 +74,23 @@ fn read_text(file: &Path) -> Result<String, GuardError> {
     litefs_py_base::text::decode(&bytes).map_err(|error| refuse(file, error))
 }
 
+/// Carries out the keys of a service's `definition` that have [`REPLACING_SUFFIX`]. Each is removed from the service's
+/// `earlier_parts`. Its new value, if it has one, is stored in `definition` under the key without the suffix.
+fn apply_replacing_keys(definition: &mut Value, earlier_parts: &mut [Part]) {
+    let keys: Vec<String> =
+        definition.as_object().into_iter().flatten().map(|(key, _)| key.clone()).collect();
+    for marked_key in &keys {
+        let Some(key) = marked_key.strip_suffix(REPLACING_SUFFIX) else { continue };
+        for earlier in earlier_parts.iter_mut().filter_map(|part| part.definition.as_object_mut()) {
+            earlier.remove(key);
+        }
+        let new_value = definition[marked_key.as_str()].clone();
+        if !new_value.is_null() {
+            definition[key] = new_value;
+        }
+    }
+}
+
 impl Reader {
     /// Replaces the variables in all strings of a value. Fails with the name of a required variable that has no value.
     fn interpolate(&mut self, value: &mut Value) -> Result<(), String> {
@@ -86,8 +111,8 @@ impl Reader {
         }
         self.files.insert(file.to_owned());
         let marked = read_text(file)?
-            .replace(": !override", &format!("{REPLACES}:"))
-            .replace(": !reset", &format!("{REPLACES}:"));
+            .replace(": !override", &format!("{REPLACING_SUFFIX}:"))
+            .replace(": !reset", &format!("{REPLACING_SUFFIX}:"));
         let mut documents = parse_documents(&marked).map_err(|error| refuse(file, error))?;
         let required =
             |name| refuse(file, format!("the variable {name} is required; put it into .env"));
@@ -108,10 +133,13 @@ impl Reader {
     ) -> Result<Vec<Part>, GuardError> {
         let own = &document["services"][name];
         let mut parts = Vec::new();
+        // `extends` is the name of a service, or a mapping with `service` and an optional `file`. The depth limit cuts
+        // a cycle within one file off silently. For a cycle across files, `documents` fails.
         if depth <= DEPTH_MAX
-            && let Some(base) = text(&own["extends"]).or(text(&own["extends"]["service"]))
+            && let Some(base) = scalar(&own["extends"]).or(scalar(&own["extends"]["service"]))
         {
-            if let Some(file) = text(&own["extends"]["file"]).map(|file| locate(directory, &file)) {
+            if let Some(file) = scalar(&own["extends"]["file"]).map(|file| locate(directory, &file))
+            {
                 for other in self.documents(&file, depth + 1)? {
                     parts.extend(self.parts(
                         &other,
@@ -131,63 +159,64 @@ impl Reader {
     /// Adds a file and those that it includes to the project. Its paths are relative to `directory`.
     fn load(&mut self, file: &Path, directory: &Path, depth: usize) -> Result<(), GuardError> {
         for document in self.documents(file, depth)? {
-            for include in items(&document["include"]) {
-                for path in items(include.get("path").unwrap_or(include)).iter().filter_map(text) {
-                    let included = locate(directory, &path);
-                    let its_directory = included.parent().unwrap_or(directory);
-                    self.load_variables(&[], its_directory)?;
-                    self.load(&included, its_directory, depth + 1)?;
-                }
-            }
+            self.load_includes(&document, directory, depth)?;
+            // An included file cannot name the project.
             if depth == 0
-                && let Some(name) = text(&document["name"])
+                && let Some(name) = scalar(&document["name"])
             {
                 self.config.name = name;
             }
             for (name, _) in document["services"].as_object().into_iter().flatten() {
-                let parts = self.parts(&document, name, directory, depth)?;
-                let all = self.services.entry(name.clone()).or_default();
-                for Part { definition: mut part, directory } in parts {
-                    // A key with the tag `!override` or `!reset` discards the earlier values instead of being merged
-                    // with them.
-                    let keys: Vec<_> = part
-                        .as_object()
-                        .into_iter()
-                        .flatten()
-                        .map(|(key, _)| key.clone())
-                        .collect();
-                    for key in keys.iter().filter_map(|key| key.strip_suffix(REPLACES)) {
-                        for earlier in
-                            all.iter_mut().filter_map(|earlier| earlier.definition.as_object_mut())
-                        {
-                            earlier.remove(key);
-                        }
-                        if let Some(value) =
-                            part.get(format!("{key}{REPLACES}")).filter(|it| !it.is_null()).cloned()
-                        {
-                            part[key] = value;
-                        }
-                    }
-                    all.push(Part { definition: part, directory });
+                let new_parts = self.parts(&document, name, directory, depth)?;
+                let service_parts = self.services.entry(name.clone()).or_default();
+                for mut part in new_parts {
+                    apply_replacing_keys(&mut part.definition, service_parts);
+                    service_parts.push(part);
                 }
             }
-            let Config { volumes, networks, secrets, configs, .. } = &mut self.config;
-            for (key, all) in [
-                ("volumes", volumes),
-                ("networks", networks),
-                ("secrets", secrets),
-                ("configs", configs),
-            ] {
-                let declared = document[key].as_object().into_iter().flatten();
-                let files = declared
-                    .clone()
-                    .filter_map(|(_, one)| text(&one["file"]))
-                    .filter(|it| !it.starts_with('/'));
-                self.relative_paths.extend(files.map(|file| locate(directory, &file)));
-                all.extend(declared.map(|(name, one)| (name.clone(), resource(one, directory))));
+            self.add_resources(&document, directory);
+        }
+        Ok(())
+    }
+
+    /// Loads the files under a document's `include`, each with the `.env` of its own directory.
+    fn load_includes(
+        &mut self,
+        document: &Value,
+        directory: &Path,
+        depth: usize,
+    ) -> Result<(), GuardError> {
+        for include in items(&document["include"]) {
+            // An entry is a path, or a mapping whose `path` has one or several.
+            for path in items(include.get("path").unwrap_or(include)).iter().filter_map(scalar) {
+                let included = locate(directory, &path);
+                let included_directory = included.parent().unwrap_or(directory);
+                self.load_variables(&[], included_directory)?;
+                self.load(&included, included_directory, depth + 1)?;
             }
         }
         Ok(())
+    }
+
+    /// Adds the volumes, networks, secrets and configs that a document declares. Each replaces an earlier one of its
+    /// name.
+    fn add_resources(&mut self, document: &Value, directory: &Path) {
+        let Config { volumes, networks, secrets, configs, .. } = &mut self.config;
+        for (section, resources) in [
+            ("volumes", volumes),
+            ("networks", networks),
+            ("secrets", secrets),
+            ("configs", configs),
+        ] {
+            for (name, declaration) in document[section].as_object().into_iter().flatten() {
+                if let Some(file) = scalar(&declaration["file"])
+                    && !file.starts_with('/')
+                {
+                    self.relative_paths.insert(locate(directory, &file));
+                }
+                resources.insert(name.clone(), resource(declaration, directory));
+            }
+        }
     }
 
     /// Loads the variables of `env_files`. Without any, it loads the `.env` in `directory` if that exists.
@@ -224,27 +253,11 @@ impl Reader {
         if service.image.is_none() && service.build.is_none() && service.provider.is_none() {
             return Err(format!("the service {name} has neither image nor build"));
         }
-        for Part { definition: part, directory } in parts {
-            let short = |entry: &Value| Some(entry.as_str()?.split(':').next()?.to_owned());
-            let sources = items(&part["volumes"])
-                .iter()
-                .filter_map(|entry| short(entry).or(text(&entry["source"])));
-            self.relative_paths.extend(
-                sources.filter(|it| it.starts_with(['.', '~'])).map(|it| locate(directory, &it)),
-            );
-            for (key, entry) in ["env_file", "label_file"]
-                .iter()
-                .flat_map(|key| items(&part[key]).iter().map(move |it| (key, it)))
-            {
-                let Some(given) = text(entry).or(text(&entry["path"])) else { continue };
-                let file = locate(directory, &given);
-                if file.exists() || (given.starts_with('/') && entry["required"] != false) {
-                    self.files.insert(file);
-                } else if entry["required"] != false {
-                    return Err(format!("the {key} {given} of {name} is missing"));
-                }
-            }
+        for part in parts {
+            self.note_relative_binds(part);
+            self.note_env_and_label_files(&name, part)?;
         }
+        // Each named volume has to be declared. An empty name comes from a variable that is not set.
         let named = service.volumes.iter().filter(|entry| entry.kind == VolumeKind::Volume);
         let mut sources = named.filter_map(|entry| entry.source.as_ref());
         if sources.clone().any(|source| source.escaped().is_empty()) {
@@ -260,6 +273,41 @@ impl Reader {
             ));
         }
         self.config.services.insert(name, service);
+        Ok(())
+    }
+
+    /// Adds to `relative_paths` the sources of a part's bind mounts that begin with `.` or `~`.
+    fn note_relative_binds(&mut self, part: &Part) {
+        for entry in items(&part.definition["volumes"]) {
+            // The short syntax is `SOURCE:TARGET`.
+            let source = match entry.as_str() {
+                Some(short) => short.split(':').next().map(str::to_owned),
+                None => scalar(&entry["source"]),
+            };
+            if let Some(source) = source
+                && source.starts_with(['.', '~'])
+            {
+                self.relative_paths.insert(locate(&part.directory, &source));
+            }
+        }
+    }
+
+    /// Adds to `files` what a part of the service `name` lists under `env_file` and `label_file`. Fails if a required
+    /// file with a relative path is missing.
+    fn note_env_and_label_files(&mut self, name: &str, part: &Part) -> Result<(), String> {
+        for key in ["env_file", "label_file"] {
+            for entry in items(&part.definition[key]) {
+                let Some(given) = scalar(entry).or(scalar(&entry["path"])) else { continue };
+                let file = locate(&part.directory, &given);
+                let is_required = entry["required"] != false;
+                // An absolute path need not exist on this computer, which may not be the one that runs the project.
+                if file.exists() || (is_required && given.starts_with('/')) {
+                    self.files.insert(file);
+                } else if is_required {
+                    return Err(format!("the {key} {given} of {name} is missing"));
+                }
+            }
+        }
         Ok(())
     }
 }
@@ -329,6 +377,18 @@ fn split_name(text: &str) -> (&str, &str) {
     )
 }
 
+/// Splits the text after a `$` into the expression and the rest. The expression is what stands in braces, or else the
+/// name of a variable. It is empty if there is neither.
+fn split_expression(after_dollar: &str) -> (&str, &str) {
+    if let Some(after_brace) = after_dollar.strip_prefix('{')
+        && let Some(end) = closing_brace(after_brace)
+    {
+        (&after_brace[..end], &after_brace[end + 1..])
+    } else {
+        split_name(after_dollar)
+    }
+}
+
 impl Variables {
     /// Adds the variables in the text of a file such as `.env`.
     pub fn load(&mut self, text: &str) {
@@ -340,6 +400,7 @@ impl Variables {
             let value = value.trim();
             let quoted =
                 |quote: char| Some(value.strip_prefix(quote)?.split(quote).next()?.to_owned());
+            // A value in single quotes is literal. In double quotes or without any, its variables are replaced.
             let value = quoted('\'').unwrap_or_else(|| {
                 let bare = || value.split(" #").next().unwrap_or_default().trim().to_owned();
                 self.replace(&quoted('"').unwrap_or_else(bare)).unwrap_or_default()
@@ -352,29 +413,28 @@ impl Variables {
         self.values.get(name).map(String::as_str)
     }
 
-    /// Replaces each `$NAME`, `${...}` and `$$` in a text. Fails with the name of a required variable that has no value.
+    /// Replaces each `$NAME`, `${...}` and `$$` in a text. Fails with the name of a required variable that has no
+    /// value.
     pub fn replace(&mut self, text: &str) -> Result<String, String> {
         let mut replaced = String::new();
         let mut rest = text;
-        while let Some((before, after)) = rest.split_once('$') {
-            replaced += before;
-            let braced = after
-                .strip_prefix('{')
-                .and_then(|inner| Some(inner.split_at(closing_brace(inner)?)));
-            let (expression, behind) =
-                braced.map_or_else(|| split_name(after), |(inner, behind)| (inner, &behind[1..]));
+        while let Some((literal, after_dollar)) = rest.split_once('$') {
+            replaced += literal;
+            let (expression, after_expression) = split_expression(after_dollar);
             if expression.is_empty() {
+                // Both `$$` and a lone `$` stand for one dollar sign.
                 replaced.push('$');
-                rest = after.strip_prefix('$').unwrap_or(after);
+                rest = after_dollar.strip_prefix('$').unwrap_or(after_dollar);
             } else {
                 replaced += &self.evaluate(expression)?;
-                rest = behind;
+                rest = after_expression;
             }
         }
         Ok(replaced + rest)
     }
 
-    /// The value of an expression such as `NAME` or `NAME:-default`. With the colon, an empty value counts as unset.
+    /// The value of an expression: `NAME`, `NAME-default`, `NAME+alternative` or `NAME?error`, as in a shell. With a
+    /// colon before the operator, an empty value counts as unset.
     fn evaluate(&mut self, expression: &str) -> Result<String, String> {
         let (name, operation) = split_name(expression);
         let value = self
@@ -406,7 +466,7 @@ pub fn items(value: &Value) -> &[Value] {
 }
 
 /// A scalar as a string, even if YAML has made a number or a boolean of it. Returns `None` for anything else.
-pub fn text(value: &Value) -> Option<String> {
+pub fn scalar(value: &Value) -> Option<String> {
     match value {
         Value::String(text) => Some(text.clone()),
         Value::Number(_) | Value::Bool(_) => Some(value.to_string()),
@@ -415,7 +475,7 @@ pub fn text(value: &Value) -> Option<String> {
 }
 
 fn is_true(value: &Value) -> bool {
-    text(value).is_some_and(|text| text == "true")
+    scalar(value).is_some_and(|text| text == "true")
 }
 
 /// Resolves a path that a Compose file in `directory` names. `~` is the home of root, who adds the project.
@@ -427,6 +487,7 @@ pub fn locate(directory: &Path, path: &str) -> PathBuf {
 /// Parses an entry of a service's `volumes`, in the short or the long syntax. Returns `None` if it has no target.
 fn volume(entry: &Value, directory: &Path) -> Option<Volume> {
     let (kind, source, target, read_only) = if let Some(short) = entry.as_str() {
+        // The short syntax is `TARGET`, or `SOURCE:TARGET[:MODES]`.
         let parts: Vec<_> = short.split(':').collect();
         let source = if parts.len() > 1 { Some(parts[0].to_owned()) } else { None };
         let is_path = source.as_ref().is_some_and(|source| source.starts_with(['.', '/', '~']));
@@ -435,7 +496,7 @@ fn volume(entry: &Value, directory: &Path) -> Option<Volume> {
         (kind, source, (*parts.get(1).or(parts.first())?).to_owned(), read_only)
     } else {
         let kind = serde_json::from_value(entry["type"].clone()).unwrap_or_default();
-        (kind, text(&entry["source"]), text(&entry["target"])?, is_true(&entry["read_only"]))
+        (kind, scalar(&entry["source"]), scalar(&entry["target"])?, is_true(&entry["read_only"]))
     };
     let resolved = |source: String| match kind {
         VolumeKind::Bind => Text::from_path(&locate(directory, &source)),
@@ -452,7 +513,8 @@ fn volume(entry: &Value, directory: &Path) -> Option<Volume> {
 
 /// Parses an entry of a service's `ports`, in the short or the long syntax. Returns `None` for a range.
 fn port(entry: &Value) -> Option<Published> {
-    let (host_ip, published, target, protocol) = if let Some(short) = text(entry) {
+    let (host_ip, published, target, protocol) = if let Some(short) = scalar(entry) {
+        // The short syntax is `[[HOST_IP:]PUBLISHED:]TARGET[/PROTOCOL]`.
         let (numbers, protocol) = short.split_once('/').unwrap_or((&short, "tcp"));
         let mut parts = numbers.rsplitn(3, ':').map(str::to_owned);
         let target = parts.next()?;
@@ -460,10 +522,10 @@ fn port(entry: &Value) -> Option<Published> {
         (parts.next(), published, target, Some(protocol.to_owned()))
     } else {
         (
-            text(&entry["host_ip"]),
-            text(&entry["published"]),
-            text(&entry["target"])?,
-            text(&entry["protocol"]),
+            scalar(&entry["host_ip"]),
+            scalar(&entry["published"]),
+            scalar(&entry["target"])?,
+            scalar(&entry["protocol"]),
         )
     };
     Some(Published {
@@ -475,7 +537,8 @@ fn port(entry: &Value) -> Option<Published> {
     })
 }
 
-/// Lays what one file says about a service over what the earlier ones have said. Its paths are relative to `directory`.
+/// Merges one `part` of a service into what the earlier parts have said. Single values replace earlier ones, and lists
+/// are extended. A volume replaces one with the same target. The part's paths are relative to `directory`.
 pub fn merge(service: &mut Service, part: &Value, directory: &Path) {
     for (key, field) in [
         ("image", &mut service.image),
@@ -483,7 +546,7 @@ pub fn merge(service: &mut Service, part: &Value, directory: &Path) {
         ("cgroup_parent", &mut service.cgroup_parent),
         ("runtime", &mut service.runtime),
     ] {
-        *field = text(&part[key]).or(field.take());
+        *field = scalar(&part[key]).or(field.take());
     }
     for (key, field) in [
         ("pre_start", &mut service.pre_start),
@@ -494,7 +557,7 @@ pub fn merge(service: &mut Service, part: &Value, directory: &Path) {
         *field = part.get(key).cloned().or(field.take());
     }
     if let Some(build) = part.get("build") {
-        let context = text(build).or(text(&build["context"])).unwrap_or_else(|| ".".to_owned());
+        let context = scalar(build).or(scalar(&build["context"])).unwrap_or_else(|| ".".to_owned());
         let is_remote = context.contains("://") || context.starts_with("git@");
         let context = if is_remote {
             Text::new(&context)
@@ -516,10 +579,11 @@ pub fn merge(service: &mut Service, part: &Value, directory: &Path) {
         service.volumes.push(entry);
     }
     service.ports.extend(items(&part["ports"]).iter().filter_map(port));
-    let devices =
-        items(&part["devices"]).iter().filter_map(|entry| text(entry).or(text(&entry["source"])));
+    let devices = items(&part["devices"])
+        .iter()
+        .filter_map(|entry| scalar(entry).or(scalar(&entry["source"])));
     service.devices.extend(devices.map(|source| Device::Short(Text::new(&source))));
-    service.profiles.extend(items(&part["profiles"]).iter().filter_map(text));
+    service.profiles.extend(items(&part["profiles"]).iter().filter_map(scalar));
     service.privileged |= is_true(&part["privileged"]);
 }
 
@@ -527,13 +591,13 @@ pub fn merge(service: &mut Service, part: &Value, directory: &Path) {
 pub fn resource(declared: &Value, directory: &Path) -> Resource {
     let options = declared["driver_opts"].as_object().into_iter().flatten();
     Resource {
-        name: text(&declared["name"]).or(text(&declared["external"]["name"])),
+        name: scalar(&declared["name"]).or(scalar(&declared["external"]["name"])),
         external: is_true(&declared["external"]) || declared["external"].is_object(),
-        driver: text(&declared["driver"]),
+        driver: scalar(&declared["driver"]),
         driver_opts: options
-            .filter_map(|(key, value)| Some((key.clone(), Text::new(&text(value)?))))
+            .filter_map(|(key, value)| Some((key.clone(), Text::new(&scalar(value)?))))
             .collect(),
-        file: text(&declared["file"]).map(|file| Text::from_path(&locate(directory, &file))),
+        file: scalar(&declared["file"]).map(|file| Text::from_path(&locate(directory, &file))),
         ..Resource::default()
     }
 }
