@@ -1,15 +1,17 @@
 //! A TCP proxy that accepts clients on every machine, and relays them to the application wherever that runs.
 //!
-//! The *guard*, which supervises the application on each machine, has one [`Forwarder`] for the ports of `--listen`.
-//! The application's processes on one machine are an *instance*, and its *epoch* is the serial number of the *grant*
-//! (the leader's permission) under which it runs. A local instance is connected directly, and a remote one by a tunnel
-//! through the *node*, the litefs-py daemon on this machine.
+//! The *guard*, the process that supervises the application on each machine, has one [`Forwarder`] for the ports of
+//! `--listen`. The application's processes on one machine are an *instance*. An instance runs under a *grant* of the
+//! Raft leader, whose serial number, the *epoch*, identifies the instance here. Each client takes these steps:
 //!
-//! A connection belongs to one epoch, and is closed when that ends, so that no client waits for a frozen machine. While
-//! there is no instance, new connections wait. Nothing is read from a client before an instance has accepted its
-//! connection, so no byte is ever sent twice.
+//! 1. [`Forwarder::serve`] accepts it.
+//! 2. [`Forwarder::connect`] tries the instances of the present [`Route`] until one accepts the connection. The local
+//!    instance is connected directly, and a remote one by a tunnel through the *node*, the litefs-py daemon on this
+//!    machine. While there is no instance, the client waits. Nothing is read from it yet, so no byte is ever sent twice.
+//! 3. [`Forwarder::forward`] relays the bytes. It closes the connection when the instance's grant ends, so that no
+//!    client waits for a frozen machine.
 //!
-//! If the application runs on every machine, a connection goes to the instance on this one, and otherwise to any other
+//! With `--every-machine`, all machines have an instance. A connection goes to the local one, and otherwise to any other
 //! that is ready. That instance's node first catches up with all commits, so the client finds what it has written
 //! elsewhere.
 //!
@@ -44,23 +46,24 @@ use litefs_py_mesh::open_requests::{OpenRequests, RequestTracker};
 use litefs_py_mesh::output_gate::{Counters, OutputGate};
 use litefs_py_mesh::relay::{Side, relay};
 
-/// How long a connection waits for an instance. The time of an update, a rollback or a restore does not count.
-const HOLD_TIMEOUT: Duration = Duration::from_mins(1);
+/// How long a client waits for an instance. The time of an update, a rollback or a restore does not count.
+const WAIT_TIMEOUT: Duration = Duration::from_mins(1);
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 
-/// If an instance has not accepted a connection within this time, the next one is asked too.
+/// If an instance has not accepted a connection within this time, the next one is tried in parallel.
 const NEXT_INSTANCE_DELAY: Duration = Duration::from_millis(200);
 
-/// The last answers of an instance that has ended may still be on their way.
+/// A connection stays open this long after the end of its remote instance, whose last answers may still be on their way.
 const LINGER_TIME: Duration = Duration::from_millis(250);
 
-/// How many tunnels are being opened at a time. They must not crowd out the guard's reports in the node's API.
-const OPENING_MAX: usize = 32;
+/// The limit on concurrent requests to the node, for tunnels and for catching up. They must not crowd out the guard's
+/// reports in the node's API, which renew the grant.
+const NODE_REQUESTS_MAX: usize = 32;
 
 /// The descriptors that clients cannot take, because the guard needs them for its reports, checks and processes.
 const RESERVED_DESCRIPTORS: usize = 64;
 
-/// Keep-alive probes find a client that has vanished.
+/// After this time of silence, TCP keep-alive probes begin, which find a client that has vanished.
 const CLIENT_IDLE_TIME: Duration = Duration::from_mins(1);
 
 /// The instances to which connections can go at present.
@@ -90,14 +93,18 @@ enum Candidate {
 }
 
 impl Route {
-    /// The instances that are asked for a new connection, in this order.
+    /// The instances that are tried for a new connection, in this order: the local one, and then the remote ones that
+    /// are ready, at random. Without `every_machine`, a local instance is the only candidate.
     fn candidates(&self, every_machine: bool) -> Vec<Candidate> {
-        // A machine that was paused may learn of a later epoch before its own instance is killed.
-        let is_valid = |own: &u64| every_machine || self.remote.iter().all(|it| it.epoch < *own);
-        let local = self.local.filter(is_valid);
-        let ready =
-            self.remote.iter().filter(|it| it.is_ready && (every_machine || local.is_none()));
-        let mut remote: Vec<_> = ready.map(|it| Candidate::Remote(it.epoch)).collect();
+        // A machine that was paused may learn of a later epoch elsewhere before its own instance is killed. That old
+        // instance must get no clients.
+        let is_current = |local_epoch: &u64| {
+            every_machine || self.remote.iter().all(|remote| remote.epoch < *local_epoch)
+        };
+        let local = self.local.filter(is_current);
+        let may_use_remote = every_machine || local.is_none();
+        let ready = self.remote.iter().filter(|remote| remote.is_ready && may_use_remote);
+        let mut remote: Vec<_> = ready.map(|remote| Candidate::Remote(remote.epoch)).collect();
         remote.shuffle(&mut rand::rng());
         local.map(Candidate::Local).into_iter().chain(remote).collect()
     }
@@ -105,7 +112,8 @@ impl Route {
 
 /// Where one connection has gone.
 enum Destination {
-    /// To the instance on this machine. The [`Exchange`] tracks whether the connection has an open request.
+    /// To the instance on this machine. The tracker notes whether the client waits for an answer, which delays a planned
+    /// stop.
     Local(RequestTracker),
     /// To the instance of this epoch on another machine.
     Remote { epoch: u64 },
@@ -113,33 +121,36 @@ enum Destination {
 
 /// The forwarder's part of the guard's settings. It changes when the application is updated.
 #[derive(Default)]
-struct Ports {
-    /// Each of these leads to the address at the same position of `to`.
+struct ForwarderSettings {
+    /// The guard's own ports. Each leads to the address at the same position of `targets`.
     listen: Vec<SocketAddr>,
-    to: Vec<SocketAddr>,
+    /// The addresses on which the local instance listens (`--to`).
+    targets: Vec<SocketAddr>,
     /// Each connection to the instance begins with a PROXY header that names the client.
     proxy_protocol: bool,
     /// The application runs on all machines at once.
     every_machine: bool,
     /// The node has to catch up with all commits before the instance on this machine gets a connection.
-    has_barrier: bool,
+    must_catch_up: bool,
 }
 
 /// Relays the clients of this machine's ports. Other parts of the guard keep its public fields up to date.
 pub struct Forwarder {
     node: Arc<dyn Node>,
-    ports: watch::Sender<Ports>,
+    settings: watch::Sender<ForwarderSettings>,
     pub route: watch::Sender<Route>,
-    /// The source addresses from which the local instance can be connected. With `None`, the kernel chooses one.
+    /// The source addresses for connections to the local instance. Where possible, that is the client's own address, so
+    /// that the application sees who is calling. With `None`, the kernel chooses one.
     pub sources: watch::Sender<Option<ClientSources>>,
-    /// The networks whose clients could not reach the local instance from their own addresses.
+    /// The networks for which a firewall has dropped such a connection from the client's own address. Their clients are
+    /// connected from an address of this machine instead.
     pub(super) dropped_clients: DroppedClients,
     /// The output gate of the last instance on this machine that had one.
     pub(super) gate: watch::Sender<Option<Arc<GuardGate>>>,
-    /// The requests that this process has forwarded to the instance on its own machine.
+    /// The forwarded requests that the local instance has not answered yet.
     pub(super) requests: Arc<OpenRequests>,
-    /// Limits the concurrent requests to the node to [`OPENING_MAX`].
-    opening: Semaphore,
+    /// Limits the concurrent requests to the node to [`NODE_REQUESTS_MAX`].
+    node_requests: Semaphore,
     /// Has one slot for each connection that the file descriptors allow. Further clients wait in the listen backlog.
     slots: Arc<Semaphore>,
 }
@@ -149,7 +160,7 @@ pub struct Forwarder {
 pub fn listen(address: SocketAddr, is_shared: bool) -> Result<TcpListener, GuardError> {
     let opened = open_port_with(address, |socket| {
         sockopt::set_socket_reuseport(socket, is_shared)?;
-        // The floating address is on the machine only while the instance is.
+        // The port may be on the floating IP address that follows the application, which this machine may not have yet.
         sockopt::set_ip_freebind(socket, !address.ip().is_unspecified())
     });
     opened.and_then(TcpListener::from_std).map_err(|source| GuardError::Listen { address, source })
@@ -163,36 +174,37 @@ impl Forwarder {
         let slots = descriptors.saturating_sub(RESERVED_DESCRIPTORS) / 2;
         Arc::new(Self {
             node,
-            ports: watch::Sender::default(),
+            settings: watch::Sender::default(),
             route,
             sources: watch::Sender::default(),
             dropped_clients: DroppedClients::default(),
             gate: watch::Sender::default(),
             requests: Arc::default(),
-            opening: Semaphore::new(OPENING_MAX),
+            node_requests: Semaphore::new(NODE_REQUESTS_MAX),
             slots: Arc::new(Semaphore::new(slots.clamp(1, Semaphore::MAX_PERMITS))),
         })
     }
 
-    /// Takes over the ports and options of a new guard.
+    /// Applies the ports and options of the application, at the start and after each update.
     pub fn configure(&self, settings: &Settings) {
         let Settings { listen, to, options, every_machine, .. } = settings;
         self.sources.send_replace(None);
-        self.ports.send_replace(Ports {
+        self.settings.send_replace(ForwarderSettings {
             listen: listen.clone(),
-            to: to.clone(),
+            targets: to.clone(),
             proxy_protocol: options.proxy_protocol,
             every_machine: *every_machine,
-            // A barrier needs a quorum.
-            has_barrier: *every_machine && !options.keep_running,
+            // Catching up needs a quorum, and `--keep-running` asks to serve clients even without one.
+            must_catch_up: *every_machine && !options.keep_running,
         });
     }
 
-    /// Accepts clients for ever, and forwards each in a task of its own. `port` is the address of the listener.
-    pub async fn serve(self: Arc<Self>, listener: Arc<TcpListener>, port: SocketAddr) {
-        // A listener takes a slot too, for its own descriptor and the next client's. One slot has to stay for a client.
+    /// Accepts clients for ever, and forwards each in a task of its own.
+    pub async fn serve(self: Arc<Self>, listener: Arc<TcpListener>, listen_address: SocketAddr) {
+        // The listener holds a slot too, for its own descriptor and that of an accepted client that still waits for a
+        // slot. It does not take the last slot, or no client could ever be served.
         let has_room = self.slots.available_permits() > 1;
-        let _own_slot = has_room.then(|| self.slots.try_acquire());
+        let _listener_slot = has_room.then(|| self.slots.try_acquire());
         loop {
             let Ok((client, _)) = listener.accept().await else {
                 // There may be no free file descriptor.
@@ -202,7 +214,7 @@ impl Forwarder {
             let slot = Arc::clone(&self.slots).acquire_owned().await;
             let forwarder = Arc::clone(&self);
             tokio::spawn(async move {
-                if let Err(error) = forwarder.forward(client, port).await {
+                if let Err(error) = forwarder.forward(client, listen_address).await {
                     tracing::debug!(%error, "a connection ended early");
                 }
                 drop(slot);
@@ -210,56 +222,59 @@ impl Forwarder {
         }
     }
 
-    /// Connects one client to an instance, and relays its bytes until either side or the epoch ends.
-    async fn forward(&self, client: TcpStream, port: SocketAddr) -> io::Result<()> {
+    /// Connects one client to an instance, and relays its bytes until either side closes or the instance's grant ends.
+    async fn forward(&self, client: TcpStream, listen_address: SocketAddr) -> io::Result<()> {
         client.set_nodelay(true)?;
         sockopt::set_socket_keepalive(&client, true)?;
         sockopt::set_tcp_keepidle(&client, CLIENT_IDLE_TIME)?;
         let client_ip = client.peer_addr()?.ip();
         let (mut instance, destination) = tokio::select! {
             biased;
-            connected = self.connect(port, client_ip) => connected,
-            () = self.until_hold_timeout() => return Err(io::ErrorKind::TimedOut.into()),
+            connected = self.connect(listen_address, client_ip) => connected,
+            () = self.until_wait_timeout() => return Err(io::ErrorKind::TimedOut.into()),
         };
-        if self.ports.borrow().proxy_protocol {
+        if self.settings.borrow().proxy_protocol {
             let header = proxy_header(client.peer_addr()?, client.local_addr()?);
             instance.send(&header).await?;
         }
-        let (exchange, remote_epoch) = match destination {
-            Destination::Local(exchange) => (Some(exchange), None),
+        let (tracker, remote_epoch) = match destination {
+            Destination::Local(tracker) => (Some(tracker), None),
             Destination::Remote { epoch } => (None, Some(epoch)),
         };
-        // A local instance closes its connections by ending. A remote one may be frozen, or behind a network partition.
+        // A remote instance may be frozen or behind a network partition, so the relay ends when its epoch leaves the
+        // route. For the local instance, this never completes, because the kernel closes its connections when it ends.
         let epoch_ends = async {
             let is_over = |route: &Route| {
-                remote_epoch.is_some_and(|epoch| route.remote.iter().all(|it| it.epoch != epoch))
+                remote_epoch
+                    .is_some_and(|epoch| route.remote.iter().all(|remote| remote.epoch != epoch))
             };
-            self.until(is_over).await;
+            self.until_route(is_over).await;
             sleep(LINGER_TIME).await;
         };
-        relay(Side::Tcp(client), instance, exchange, epoch_ends).await;
+        relay(Side::Tcp(client), instance, tracker, epoch_ends).await;
         Ok(())
     }
 
     /// Waits until the route fulfils a condition.
-    async fn until(&self, is_so: impl FnMut(&Route) -> bool) {
+    async fn until_route(&self, condition: impl FnMut(&Route) -> bool) {
         // The sender lives as long as `self`.
-        let _ = self.route.subscribe().wait_for(is_so).await;
+        let _ = self.route.subscribe().wait_for(condition).await;
     }
 
-    /// Returns when a waiting client should be given up, because there has been no operation for [`HOLD_TIMEOUT`].
-    async fn until_hold_timeout(&self) {
-        while timeout(HOLD_TIMEOUT, self.until(|route| route.has_operation)).await.is_ok() {
-            self.until(|route| !route.has_operation).await;
+    /// Returns when a client has waited for [`WAIT_TIMEOUT`]. During an operation such as an update, the client waits
+    /// without a limit, and the time begins anew after it.
+    async fn until_wait_timeout(&self) {
+        while timeout(WAIT_TIMEOUT, self.until_route(|route| route.has_operation)).await.is_ok() {
+            self.until_route(|route| !route.has_operation).await;
         }
     }
 
     /// Tries until an instance has accepted a connection. It starts over whenever the instances change.
-    async fn connect(&self, port: SocketAddr, client: IpAddr) -> (Side, Destination) {
+    async fn connect(&self, listen_address: SocketAddr, client: IpAddr) -> (Side, Destination) {
         loop {
             let route = self.route.borrow().clone();
             let attempt = async {
-                let connected = self.connect_by(&route, port, client).await;
+                let connected = self.try_candidates(&route, listen_address, client).await;
                 if connected.is_none() {
                     sleep(RETRY_DELAY).await;
                 }
@@ -267,62 +282,69 @@ impl Forwarder {
             };
             tokio::select! {
                 connected = attempt => if let Some(connected) = connected { return connected },
-                () = self.until(|now| now.local != route.local || now.remote != route.remote) => {}
+                () = self.until_route(|now| now.local != route.local || now.remote != route.remote) => {}
             }
         }
     }
 
-    /// Returns the first connection that an instance of this route accepts, or `None` if all have refused.
-    async fn connect_by(
+    /// Returns the first connection that an instance of this route accepts, or `None` if all have refused. If the route
+    /// has no instance, it never returns.
+    async fn try_candidates(
         &self,
         route: &Route,
-        port: SocketAddr,
+        listen_address: SocketAddr,
         client: IpAddr,
     ) -> Option<(Side, Destination)> {
-        let mut waiting = route.candidates(self.ports.borrow().every_machine).into_iter();
-        let Some(first) = waiting.next() else { return std::future::pending().await };
-        let mut attempts = FuturesUnordered::from_iter([self.connect_to(first, port, client)]);
+        let mut untried = route.candidates(self.settings.borrow().every_machine).into_iter();
+        let Some(first) = untried.next() else { return std::future::pending().await };
+        let mut attempts =
+            FuturesUnordered::from_iter([self.try_candidate(first, listen_address, client)]);
         while !attempts.is_empty() {
             if let Ok(Some(Some(connected))) = timeout(NEXT_INSTANCE_DELAY, attempts.next()).await {
                 return Some(connected);
             }
-            attempts.extend(waiting.next().map(|next| self.connect_to(next, port, client)));
+            // An attempt has failed or is slow, so the next candidate joins those that are still under way.
+            attempts.extend(
+                untried.next().map(|next| self.try_candidate(next, listen_address, client)),
+            );
         }
         None
     }
 
-    /// Makes one attempt to connect to one instance. Returns `None` if that fails, or if `port` is no longer configured.
-    async fn connect_to(
+    /// Makes one attempt to connect to one instance. Returns `None` if that fails, or if an update has removed
+    /// `listen_address` from the settings.
+    async fn try_candidate(
         &self,
         candidate: Candidate,
-        port: SocketAddr,
+        listen_address: SocketAddr,
         client: IpAddr,
     ) -> Option<(Side, Destination)> {
-        let (port, to, has_barrier) = {
-            let ports = self.ports.borrow();
-            let position = ports.listen.iter().position(|at| *at == port)?;
-            (position, *ports.to.get(position)?, ports.has_barrier)
+        // The machines may have different addresses, so a port is known to all by its position in the list.
+        let (port_index, target, must_catch_up) = {
+            let settings = self.settings.borrow();
+            let index = settings.listen.iter().position(|address| *address == listen_address)?;
+            (index, *settings.targets.get(index)?, settings.must_catch_up)
         };
         match candidate {
             Candidate::Local(epoch) => {
-                if has_barrier {
-                    let _permit = self.opening.acquire().await;
+                if must_catch_up {
+                    let _permit = self.node_requests.acquire().await;
                     self.node.barrier().await.ok()?;
                 }
                 let sources = self.sources.borrow().clone();
                 let gate = self.gate.borrow().clone().filter(|gate| gate.epoch == epoch);
-                let exchange = self.requests.track();
+                let tracker = self.requests.track();
                 let connecting =
-                    connect_for(Some(client), to, sources.as_ref(), &self.dropped_clients);
+                    connect_for(Some(client), target, sources.as_ref(), &self.dropped_clients);
                 let instance = connecting.await.ok()?;
                 Some((
                     Side::instance(instance, gate.map(|gate| gate as _)),
-                    Destination::Local(exchange),
+                    Destination::Local(tracker),
                 ))
             }
             Candidate::Remote(epoch) => {
-                let _permit = self.opening.acquire().await;
-                let tunnel = self.node.connect(epoch, port, client).await.ok()?;
+                let _permit = self.node_requests.acquire().await;
+                let tunnel = self.node.connect(epoch, port_index, client).await.ok()?;
                 Some((tunnel, Destination::Remote { epoch }))
             }
         }
@@ -333,9 +355,10 @@ const SETTLE_RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// The output gate for the clients of the instance on this machine.
 ///
-/// The node counts the application's changes that have been *made*, and those that are *settled*, which means that a
-/// quorum has them. A relay takes the first count as its *mark*, and sends its bytes when the second has reached that.
-/// The gate asks the node only while a change is unsettled, and all connections share one request.
+/// The node counts the changes that the application has *made*, and those that are *settled*, which means that a quorum
+/// has them. When an answer of the instance arrives, its relay notes the first count as the answer's `mark`. The answer
+/// goes on to the client when the second count has reached that mark. The gate asks the node only while a change is
+/// unsettled, and all connections share one request.
 pub struct GuardGate {
     node: Arc<dyn Node>,
     /// The epoch of the instance whose answers it holds.
@@ -402,6 +425,7 @@ impl OutputGate for GuardGate {
         Box::pin(async move {
             let mut confirmed = self.confirmed.subscribe();
             let is_confirmed = async { confirmed.wait_for(|number| *number >= mark).await.is_ok() };
+            // Another connection may be asking the node already, and its answer can cover this mark too.
             tokio::select! {
                 biased;
                 is_settled = is_confirmed => is_settled,

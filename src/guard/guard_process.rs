@@ -4,9 +4,10 @@
 //! the application). An update ends that guard, and the same process starts the next one. [`GuardProcess`] holds what
 //! must not be interrupted meanwhile: the listening ports with the clients that wait there, and the signal handlers.
 //!
-//! If the application runs on every machine, a [`KeptGrant`] also keeps renewing the *grant*, this machine's expiring
-//! permission to run the application, between the two guards. The floating IP address belongs to the grant, and moving
-//! it would break the connections of its clients. They are forwarded to the other machines meanwhile.
+//! A guard may run the application only while it has a *grant*, a permission of the Raft leader that expires unless it
+//! is renewed. If the application runs on every machine at once, a [`KeptGrant`] goes on renewing it between the two
+//! guards. The reason is the floating IP address, which one of the machines has for as long as its grant lasts. Moving
+//! that address would break the connections of its clients, which are instead forwarded to the other machines meanwhile.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -38,7 +39,7 @@ pub struct GuardProcess {
     pub(super) signals: Signals,
     /// Relays accepted clients to wherever the application runs.
     pub(super) forwarder: Arc<Forwarder>,
-    /// The limit of open files that the application gets.
+    /// The limit of open files that this process had before it raised its own. The application gets this one.
     pub(super) open_files: Option<u64>,
     /// The grant that the last guard has left for the next one.
     pub(super) kept_grant: Option<KeptGrant>,
@@ -58,7 +59,7 @@ struct OpenPort {
 /// previous limit, or `None` if there was none.
 fn raise_open_files() -> Option<u64> {
     let limit = getrlimit(Resource::Nofile);
-    // With the lower limit, further clients wait in the backlog.
+    // If this fails, the lower limit stays, and further clients wait in the listen backlog.
     let _ = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit });
     limit.current
 }
@@ -70,6 +71,7 @@ async fn notify_systemd() {
     let Some(limit) = sd_notify::watchdog_enabled() else { return };
     loop {
         let _ = sd_notify::notify(&[NotifyState::Watchdog]);
+        // Several messages fit into the limit, so a late one does no harm.
         sleep(limit / 3).await;
     }
 }
@@ -90,39 +92,42 @@ impl GuardProcess {
         })
     }
 
-    /// Opens the ports of these settings, and closes all others.
+    /// Opens the ports of these settings, and closes all others. `floating_address` is the application's, if it has one.
     pub(super) async fn listen(
         &mut self,
         settings: &Settings,
-        address: Option<&FloatingAddress>,
+        floating_address: Option<&FloatingAddress>,
     ) -> Result<(), GuardError> {
-        let unwanted = self.listeners.extract_if(.., |at, _| !settings.listen.contains(at));
+        let unwanted =
+            self.listeners.extract_if(.., |address, _| !settings.listen.contains(address));
         for (_, OpenPort { accepting, .. }) in unwanted.collect::<Vec<_>>() {
             accepting.abort();
-            // Its port is free once it has ended.
+            // The task has the listener too, so the port is free only once the task has ended.
             let _ = accepting.await;
         }
         self.forwarder.configure(settings);
-        for at in &settings.listen {
-            if !self.listeners.contains_key(at) {
-                let listener = Arc::new(forwarder::listen(*at, settings.shares_machine)?);
-                let accepting = Arc::clone(&self.forwarder).serve(Arc::clone(&listener), *at);
+        for address in &settings.listen {
+            if !self.listeners.contains_key(address) {
+                // In a `litefs-py dev` cluster, the guards of all nodes are on one machine, and share each port.
+                let listener = Arc::new(forwarder::listen(*address, settings.shares_machine)?);
+                let accepting = Arc::clone(&self.forwarder).serve(Arc::clone(&listener), *address);
                 self.listeners
-                    .insert(*at, OpenPort { listener, accepting: tokio::spawn(accepting) });
+                    .insert(*address, OpenPort { listener, accepting: tokio::spawn(accepting) });
             }
         }
-        let Some(address) = address else { return Ok(()) };
-        self.listeners.values().try_for_each(|port| address.keep_answering(&port.listener))
+        // Let accepted connections send their last answers even after the floating address has left this machine.
+        let Some(floating_address) = floating_address else { return Ok(()) };
+        self.listeners.values().try_for_each(|port| floating_address.keep_answering(&port.listener))
     }
 
-    /// Tells systemd that the guard has started, and from then on that it is alive.
+    /// Tells systemd that the guard has started, and from then on that it is alive. A further call does nothing.
     pub fn tell_systemd(&mut self) {
         if !std::mem::replace(&mut self.has_notified_systemd, true) {
             tokio::spawn(notify_systemd());
         }
     }
 
-    /// Waits between two guards. Returns whether a signal has ended the wait, so that the process has to exit.
+    /// Waits for `time` between two guards. Returns true at once if a signal such as SIGTERM asks the process to exit.
     pub async fn is_stopped_within(&mut self, time: Duration) -> bool {
         let stop = async { while !matches!(self.signals.receive().await, SignalAction::Stop) {} };
         timeout(time, stop).await.is_ok()
@@ -132,31 +137,32 @@ impl GuardProcess {
 /// The grant is left to expire if no definition is installed within this time.
 const INSTALL_TIME_MAX: Duration = Duration::from_mins(1);
 
-/// A grant that a background task keeps renewing, after its instance has been stopped for the next definition.
+/// A grant that a background task keeps renewing, while the application is stopped here for its next definition.
 pub struct KeptGrant {
     /// The serial number of the grant.
     epoch: u64,
     renewing: JoinHandle<()>,
 }
 
-/// Extends the lifetime of the floating address at each renewal of the grant, for as long as this is the active
-/// machine, whether it has an instance or not.
+/// Keeps the floating address on this machine, for as long as the leader has chosen it as the *active* one, whether the
+/// application runs here or not. The address has a lifetime in the kernel, which each renewal of the grant extends.
 pub async fn hold_address(heartbeat: &Heartbeat, address: Option<&FloatingAddress>) -> Infallible {
     let mut renewals = heartbeat.renewal.subscribe();
     loop {
         // The sender lives as long as `heartbeat`.
         let _ = renewals.changed().await;
-        if let (Some(address), Some(until)) = (address, heartbeat.active_until())
-            && let Err(error) = address.hold(until.saturating_sub(since_boot()))
+        if let (Some(address), Some(grant_end)) = (address, heartbeat.active_until())
+            && let Err(error) = address.hold(grant_end.saturating_sub(since_boot()))
         {
-            // The guard also reports the missing interface, and the leader then chooses another machine.
+            // If the interface is missing, the guard reports that separately, and the leader chooses another machine.
             tracing::debug!("{error}");
         }
     }
 }
 
 impl KeptGrant {
-    /// Takes over the renewals from a guard that has ended. `node` is the name of this machine's node.
+    /// Takes over the renewals from a guard that has ended. `node` is the name of this machine's node, and `heartbeat`
+    /// is that guard's link to the leader.
     pub fn keep(
         epoch: u64,
         node: String,
@@ -165,6 +171,7 @@ impl KeptGrant {
         address: Option<FloatingAddress>,
     ) -> Self {
         let renewing = tokio::spawn(async move {
+            // The reports renew the grant, and `follow` tells the forwarder where the application runs.
             tokio::select! {
                 _ = heartbeat.send_reports() => {}
                 _ = heartbeat.follow(&node, &forwarder) => {}
@@ -175,7 +182,7 @@ impl KeptGrant {
         Self { epoch, renewing }
     }
 
-    /// Leaves the grant to the next guard, and returns its epoch.
+    /// Stops renewing, so that the next guard can go on with the grant. Returns the grant's serial number.
     pub async fn pass_on(self) -> u64 {
         self.renewing.abort();
         // It has either been cancelled, or has ended by itself.

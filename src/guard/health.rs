@@ -1,10 +1,11 @@
 //! Health checks: whether the application on this machine, its *instance*, is ready for clients.
 //!
-//! There are two sources, and the guard's monitor combines them. A [`Condition`] is what systemd, Docker and the kernel
-//! say about the instance. A [`Check`] runs the user's [`Probe`]: a TCP connection, an HTTP request or a shell command.
+//! The *guard*, the process that supervises the application, combines two sources:
 //!
-//! How strictly a condition is judged depends on the [`Stage`] of the instance, and on what `litefs-py app add` has
-//! *observed* of the application when it was added, such as its ports.
+//! - A [`Condition`] is what systemd, Docker and the kernel say about the instance. This file defines it, and the code
+//!   for each kind of application determines it. How strictly depends on the instance's [`Stage`], and on what
+//!   `litefs-py app add` has *observed* when it took the application over, such as its ports.
+//! - A [`Check`] runs the user's [`Probe`]: a TCP connection, an HTTP request or a shell command.
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;
@@ -30,6 +31,7 @@ use super::observation::{Port, list};
 use litefs_py_mesh::relay::Stream;
 use litefs_py_mesh::{http, unverified_tls};
 
+/// How long [`first_in_use`] waits for each address.
 const PORT_CHECK_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The settings of the health check, from the `--health` options.
@@ -44,11 +46,12 @@ pub struct Health {
     pub failures_max: u32,
 }
 
-/// An instance is steady when it has been fully working for this long without an interruption.
+/// An instance is *steady*, and counts as proof that the application works on this machine, when it has been fully
+/// working for this long without an interruption.
 pub const STEADY_TIME: Duration = Duration::from_secs(5);
 
-/// What systemd, Docker and the kernel say about an instance, from the best to the worst. Each text says why it is not
-/// up.
+/// What systemd, Docker and the kernel say about an instance. Each text says why it is not up. The order of the
+/// variants matters: it goes from the best to the worst, and [`Self::or_worse`] relies on that.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Condition {
     /// It is fully working.
@@ -57,10 +60,10 @@ pub enum Condition {
     Unknown(String),
     /// It serves clients, but not all of it works as it was observed to.
     Degraded(String),
-    /// Somebody is restarting it, so it gets the time of a start. A stop looks the same until it has ended.
+    /// Somebody is restarting it, so it gets as much time as for a start. A stop looks the same until it is complete.
     Restarting(String),
-    /// A container of a new release has exited, and no other part is still on its way up. The number says how often
-    /// Docker has restarted it, and `None` means that it stays exited.
+    /// During [`Stage::Trial`], a container has exited, and no other container is still on its way up. The number says
+    /// how often Docker has restarted the container, and `None` means that it stays exited.
     Crashed(Option<u32>, String),
     /// It does not serve clients.
     Down(String),
@@ -72,11 +75,13 @@ pub enum Condition {
 #[derive(Debug, Clone, Copy)]
 pub struct ConditionQuery {
     pub stage: Stage,
-    /// The user has given a URL or a command as the check, and that decides whether the instance is down.
+    /// The user has given a URL or a command as the probe. That probe then decides whether the instance is down, and
+    /// missing ports do not.
     pub is_probed: bool,
     /// The Unix time at which the instance was started.
     pub started_ms: u64,
-    /// The services that run only on the active machine have been started here.
+    /// The services of `--once` have been started here, and have to be checked too. Those run on a single machine, while
+    /// the rest of the application runs on all.
     pub is_active: bool,
 }
 
@@ -85,13 +90,13 @@ pub struct ConditionQuery {
 pub enum Stage {
     /// It has been started, and has not been ready yet.
     Starting,
-    /// It is the first start of a new release, which is ready only when all of it works.
+    /// It is the first start of a new version, which is ready only when all of it works.
     Trial,
-    /// It is ready, but not steady yet.
+    /// It is ready, and is being watched until it is steady (see [`STEADY_TIME`]).
     Proving,
     /// It is ready, and gets the periodic checks.
     Running,
-    /// It was ready, and somebody has stopped or restarted it.
+    /// It was ready, and somebody has stopped or restarted it. The guard waits for it to come back.
     Returning,
 }
 
@@ -101,7 +106,8 @@ impl Stage {
         matches!(self, Self::Starting | Self::Trial | Self::Returning)
     }
 
-    /// Whether a container's own health check has to have passed, and not only not to have failed.
+    /// Whether a container's own health check has to have passed. In the other stages, it is enough that the check has
+    /// not failed.
     pub fn awaits_container_checks(self) -> bool {
         matches!(self, Self::Trial | Self::Proving)
     }
@@ -122,8 +128,10 @@ impl Condition {
         listening: &BTreeSet<Port>,
         query: ConditionQuery,
     ) -> Self {
-        let missing: Vec<_> =
-            expected.iter().filter(|port| !listening.iter().any(|it| it.replaces(port))).collect();
+        let missing: Vec<_> = expected
+            .iter()
+            .filter(|port| !listening.iter().any(|open| open.replaces(port)))
+            .collect();
         let why = format!("{name} does not listen on {}", list(&missing));
         if missing.is_empty() {
             Self::Up
@@ -183,9 +191,10 @@ impl FromStr for HealthUrl {
         };
         let authority = uri.authority().ok_or(BadUrl)?;
         let host = authority.host().to_owned();
+        // The default is only for a URL without a port. One with an invalid port, such as 99999, is refused.
         let is_without_port = authority.as_str().ends_with(&host);
         let port = uri.port_u16().or(is_without_port.then_some(default_port)).ok_or(BadUrl)?;
-        // RFC 7617, 2.
+        // A login in the URL becomes Basic authentication, with an empty password if it has none (RFC 7617, 2).
         let authorization = authority.as_str().rsplit_once('@').map(|(login, _)| {
             let login = if login.contains(':') { login.to_owned() } else { format!("{login}:") };
             format!("Basic {}", STANDARD.encode(percent_decode_str(&login).collect::<Vec<u8>>()))
@@ -222,7 +231,7 @@ impl Drop for ProcessGroup {
     fn drop(&mut self) {
         let group = self.0;
         if kill_process_group(group, Signal::KILL).is_ok() {
-            // The guard adopts orphans, so it has to reap them.
+            // The guard is a subreaper, so the command's orphans become its children, and it has to reap them.
             tokio::task::spawn_blocking(
                 move || while waitpgid(group, WaitOptions::empty()).is_ok() {},
             );
@@ -230,18 +239,18 @@ impl Drop for ProcessGroup {
     }
 }
 
-/// The source addresses of the health checks of a new release. The guard uses them to tell its checks from clients,
-/// which must not reach that release yet.
+/// The source addresses from which health checks have connected during [`Stage::Trial`]. No client may reach the
+/// application then, and this list lets the guard tell its own checks from clients.
 pub type ProbeSources = tokio::sync::watch::Sender<Vec<SocketAddr>>;
 
 /// One run of the user's probe against an instance.
 pub struct Check<'a> {
     /// Collects the source address of the check's connection, if the caller needs that.
-    pub checks: Option<&'a ProbeSources>,
+    pub sources: Option<&'a ProbeSources>,
     pub health: &'a Health,
     /// The addresses on which the application listens (`--to`).
-    pub to: &'a [SocketAddr],
-    /// Connections to `to` begin with a header of the PROXY protocol.
+    pub app_addresses: &'a [SocketAddr],
+    /// Connections to `app_addresses` begin with a header of the PROXY protocol.
     pub proxy_protocol: bool,
     /// The variables that a command gets.
     pub environment: &'a [(&'static str, OsString)],
@@ -250,14 +259,14 @@ pub struct Check<'a> {
 impl Check<'_> {
     /// Runs the probe. Fails if the instance is unhealthy, or does not answer within the timeout.
     pub async fn run(&self) -> io::Result<()> {
-        let late = |_| io::Error::other(format!("no answer within {:?}", self.health.timeout));
-        tokio::time::timeout(self.health.timeout, self.probe()).await.map_err(late)?
+        let no_answer = |_| io::Error::other(format!("no answer within {:?}", self.health.timeout));
+        tokio::time::timeout(self.health.timeout, self.probe()).await.map_err(no_answer)?
     }
 
     async fn probe(&self) -> io::Result<()> {
-        match (&self.health.probe, self.to.first()) {
+        match (&self.health.probe, self.app_addresses.first()) {
             (Probe::Port, None) => Ok(()),
-            (Probe::Port, Some(to)) => self.connect(&to.to_string()).await.map(drop),
+            (Probe::Port, Some(address)) => self.connect(&address.to_string()).await.map(drop),
             (Probe::Command(command), _) => self.execute(command).await,
             (Probe::Url(url), _) => {
                 let stream = self.connect(&url.address).await?;
@@ -270,14 +279,15 @@ impl Check<'_> {
         }
     }
 
+    /// Connects to `host:port`, notes the source address, and sends the PROXY header if that port expects one.
     async fn connect(&self, address: &str) -> io::Result<TcpStream> {
         let mut stream = TcpStream::connect(address).await?;
         let server = stream.peer_addr()?;
-        if let Some(checks) = self.checks {
-            let own = stream.local_addr()?;
-            checks.send_modify(|all| all.push(own));
+        if let Some(sources) = self.sources {
+            let source = stream.local_addr()?;
+            sources.send_modify(|known| known.push(source));
         }
-        if self.proxy_protocol && self.to.iter().any(|to| to.port() == server.port()) {
+        if self.proxy_protocol && self.app_addresses.iter().any(|app| app.port() == server.port()) {
             stream.write_all(proxy_header(stream.local_addr()?, server).as_bytes()).await?;
         }
         Ok(stream)
@@ -294,6 +304,7 @@ impl Check<'_> {
             .stderr(Stdio::null())
             .process_group(0)
             .spawn()?;
+        // This kills whatever the command has left running, also when the timeout cancels this future.
         let _group = child.id().and_then(|id| Pid::from_raw(id.cast_signed())).map(ProcessGroup);
         let status = child.wait().await?;
         if status.success() {
@@ -319,7 +330,8 @@ impl HealthUrl {
         // Unless the body is read to its end, the application would log a broken connection.
         while let Some(Ok(_)) = response.frame().await {}
         let status = response.status();
-        // Forwarded clients have the same address as the check, so they can use up its share of a rate limit.
+        // 429 counts as healthy. Forwarded clients can have the same source address as the check, and so use up
+        // its share of the application's rate limit.
         if status.is_success() || status.is_redirection() || status == StatusCode::TOO_MANY_REQUESTS
         {
             return Ok(());

@@ -1,11 +1,12 @@
 //! Keeps a guard in contact with the cluster.
 //!
-//! A *guard* supervises an application on one machine. Twice a second, and after each change, it sends a
-//! [`GuardReport`] to its *node* (the local daemon), which asks the Raft leader. The answer says whether this machine
-//! has the *grant*, the permission to run the application, and so renews it for one lease time. A grant's *epoch* is
-//! its serial number.
+//! A *guard* is the process that supervises an application on one machine, and the application's processes there are an
+//! *instance*. Twice a second, and after each change, the guard sends a [`GuardReport`] to its *node* (the local
+//! daemon), which asks the Raft leader. The answer says whether this machine has the *grant*, the permission to run the
+//! application, and so renews it for one lease time. A grant's *epoch* is its serial number.
 //!
-//! [`Heartbeat`] is also how the parts of a guard talk to each other: they change its report, and wait for its renewals.
+//! The guard runs two loops: [`Heartbeat::send_reports`], and [`Heartbeat::follow`], which learns where else the
+//! application runs. Its other parts share the [`Heartbeat`]: they change the report, and wait for renewals.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -42,18 +43,20 @@ pub struct Heartbeat {
     pub node: Arc<dyn Node>,
     /// How long a renewal holds (`--lease`).
     lease: Duration,
-    /// Another service fetches the container images that this machine lacks, so a missing one needs no action.
+    /// The service `litefs-py-apps` pulls the container images that this machine lacks, so the user need not do that.
     fetches_images: bool,
     /// What the guard tells the leader. Each change is sent at once.
     pub report: watch::Sender<GuardReport>,
     /// The leader's last answer. It is `None` until the first one.
     pub renewal: watch::Sender<Option<Renewal>>,
-    /// A port of the application that still answered after its instance was killed.
+    /// A port of the application that still answered after its instance was killed. The guard's periodic inspection of
+    /// the machine turns it into a warning in the report.
     pub surviving_port: watch::Sender<Option<SocketAddr>>,
-    /// A change of the instance's containers that the supervisor has undone, until the inspector takes it for its report.
+    /// What somebody has done to the instance's containers, after the guard has undone it. The inspection takes it from
+    /// here, for a warning too.
     pub undone_change: watch::Sender<Option<String>>,
-    /// Wakes the report loop when the application's status has changed in the Raft log.
-    changed: Notify,
+    /// Wakes [`Self::send_reports`] when the application's status has changed in the Raft log.
+    status_changed: Notify,
 }
 
 /// Makes a text fit into a report: it replaces control characters by spaces, and cuts off what is too long.
@@ -64,8 +67,8 @@ pub fn one_line(text: &str) -> String {
 }
 
 impl Heartbeat {
-    pub fn new(node: Arc<dyn Node>, settings: &Settings, first: GuardReport) -> Self {
-        let report = watch::Sender::new(first);
+    pub fn new(node: Arc<dyn Node>, settings: &Settings, first_report: GuardReport) -> Self {
+        let report = watch::Sender::new(first_report);
         let renewal = watch::Sender::new(None);
         Self {
             node,
@@ -75,7 +78,7 @@ impl Heartbeat {
             renewal,
             surviving_port: watch::Sender::new(None),
             undone_change: watch::Sender::new(None),
-            changed: Notify::new(),
+            status_changed: Notify::new(),
         }
     }
 
@@ -84,8 +87,8 @@ impl Heartbeat {
         self.report.send_modify(|report| report.instance = instance);
     }
 
-    /// Reports why the application could not start on this machine, or with `None` that it could. While there is such
-    /// an obstacle, the report has `is_leaving`, so the leader does not count this machine as a standby.
+    /// Reports an *obstacle*, a reason why the application could not start on this machine. `None` says that it could.
+    /// A machine with an obstacle is no *standby*: the leader does not move the application to it.
     pub fn set_obstacle(&self, error: Option<&GuardError>) {
         let obstacle = error.map(|why| match why {
             GuardError::MissingImage(image) if self.fetches_images => one_line(&format!(
@@ -98,6 +101,8 @@ impl Heartbeat {
                 self.fetches_images && matches!(error, Some(GuardError::MissingImage(_)));
         });
         self.report.send_if_modified(|report| {
+            // `is_leaving` is the flag that takes a machine out of the standbys, whether its guard is exiting or not. A new
+            // guard may have set it without an obstacle, so it can change although the obstacle stays the same.
             let was_leaving = std::mem::replace(&mut report.is_leaving, obstacle.is_some());
             if report.obstacle == obstacle {
                 return was_leaving != report.is_leaving;
@@ -112,7 +117,8 @@ impl Heartbeat {
         });
     }
 
-    /// Changes the findings in the report. The report is sent early only if they differ afterwards.
+    /// Changes the report's findings, its details about the machine and the instance's health. This triggers a report
+    /// only if they differ afterwards.
     pub fn update_findings(&self, change: impl FnOnce(&mut GuardFindings)) {
         self.report.send_if_modified(|report| {
             let findings = report.findings.get_or_insert_default();
@@ -122,25 +128,28 @@ impl Heartbeat {
         });
     }
 
-    /// The time of [`since_boot`] until which this is the *active* machine, which has the floating address and the
-    /// services that run only once. Returns `None` unless the guard is using a grant that makes it so.
+    /// The time of [`since_boot`] until which this is the *active* machine, or `None` if it is not. The active machine
+    /// has the floating IP address. Normally it is the only one with a grant. If the application runs on every machine,
+    /// the leader marks one of the grants as the active one.
     pub fn active_until(&self) -> Option<Duration> {
         let (report, renewal) = (self.report.borrow(), self.renewal.borrow());
         let Renewal { answer, until, .. } = renewal.as_ref()?;
-        let is_in_use = matches!(report.instance, InstanceReport::Running { epoch, .. } if answer.epoch == Some(epoch));
-        (is_in_use && (answer.is_active || !report.every_machine)).then_some(*until)
+        let runs_under_this_grant = matches!(report.instance, InstanceReport::Running { epoch, .. } if answer.epoch == Some(epoch));
+        let is_active_grant = answer.is_active || !report.every_machine;
+        (runs_under_this_grant && is_active_grant).then_some(*until)
     }
 
-    /// Whether `is_so` holds for the leader's last answer. It is false before the first answer.
-    pub fn last_answer_says(&self, is_so: impl FnOnce(&GuardAnswer) -> bool) -> bool {
-        self.renewal.borrow().as_ref().is_some_and(|renewal| is_so(&renewal.answer))
+    /// Whether `condition` holds for the leader's last answer. It is false before the first answer.
+    pub fn last_answer_says(&self, condition: impl FnOnce(&GuardAnswer) -> bool) -> bool {
+        self.renewal.borrow().as_ref().is_some_and(|renewal| condition(&renewal.answer))
     }
 
     /// Waits for a renewal for which `is_wanted` returns true. That may be the present one.
     pub async fn until(&self, is_wanted: impl Fn(&Renewal) -> bool) -> Renewal {
         let mut renewals = self.renewal.subscribe();
         loop {
-            if let Some(renewal) = renewals.borrow_and_update().as_ref().filter(|it| is_wanted(it))
+            if let Some(renewal) =
+                renewals.borrow_and_update().as_ref().filter(|renewal| is_wanted(renewal))
             {
                 return renewal.clone();
             }
@@ -156,15 +165,15 @@ impl Heartbeat {
         loop {
             let report = reports.borrow_and_update().clone();
             // The lease counts from the moment of sending, because the answer may be delayed for any time.
-            let sent = since_boot();
+            let sent_at = since_boot();
             let pause = match self.node.report(&report).await {
                 Ok(answer) => {
                     if std::mem::take(&mut is_failing) {
                         tracing::info!("the cluster answers again");
                     }
-                    let until = sent + self.lease;
+                    let until = sent_at + self.lease;
                     self.renewal.send_replace(Some(Renewal { answer, until, report }));
-                    REPORT_INTERVAL.saturating_sub(since_boot().saturating_sub(sent))
+                    REPORT_INTERVAL.saturating_sub(since_boot().saturating_sub(sent_at))
                 }
                 Err(ApplicationError::Refused(why)) => return GuardError::Refused(why),
                 Err(error) => {
@@ -176,7 +185,7 @@ impl Heartbeat {
             };
             tokio::select! {
                 _ = reports.changed() => {}
-                () = self.changed.notified() => {}
+                () = self.status_changed.notified() => {}
                 () = sleep(pause) => {}
             }
         }
@@ -185,17 +194,19 @@ impl Heartbeat {
     /// Follows the application's status in the Raft log, and never returns. After each change, it tells the forwarder
     /// which other machines have an instance, and triggers a report. `own_node` is the name of this machine's node.
     pub async fn follow(&self, own_node: &str, forwarder: &Forwarder) -> GuardError {
+        // Wait for the leader's first answer.
         self.until(|_| true).await;
-        let mut index = 0;
+        let mut seen_index = 0;
         loop {
-            let Ok(status) = self.node.watch(index).await else {
+            // This is a long poll. It returns after a later entry of the log, or unchanged after some seconds.
+            let Ok(status) = self.node.watch(seen_index).await else {
                 sleep(RETRY_DELAY).await;
                 continue;
             };
-            if status.index <= index {
+            if status.index <= seen_index {
                 continue;
             }
-            index = status.index;
+            seen_index = status.index;
             let elsewhere = status.all_instances().into_iter().filter(|(node, _)| node != own_node);
             let granted = elsewhere.filter_map(|(_, instance)| {
                 let is_ready = instance.state == ApplicationState::Running;
@@ -204,10 +215,12 @@ impl Heartbeat {
             let remote = granted.collect();
             forwarder.route.send_modify(|route| {
                 route.remote = remote;
+                // Clients wait for an operation such as an update, unless it has `trouble`: it cannot be rolled back
+                // at present, and the application stays down meanwhile.
                 route.has_operation =
-                    status.operation.as_ref().is_some_and(|it| it.trouble.is_none());
+                    status.operation.as_ref().is_some_and(|operation| operation.trouble.is_none());
             });
-            self.changed.notify_one();
+            self.status_changed.notify_one();
         }
     }
 }

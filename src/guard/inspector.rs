@@ -1,14 +1,19 @@
 //! Checks every few seconds whether this machine could run the application, and whether a failover would lose anything.
 //!
-//! The *guard*, which supervises the application on this machine, runs one [`Inspector`] for its whole life, with or
-//! without an *instance* (the running application). The inspector puts two kinds of findings into the guard's reports:
+//! The *guard*, the process that supervises the application on this machine, runs one [`Inspector`] for its whole life,
+//! with or without an *instance* (the running application). Each round of [`Inspector::run`] puts two kinds of findings
+//! into the guard's reports to the Raft leader:
 //!
 //! - An *obstacle* is a reason why the application could not start here, such as a missing device or an older image. A
 //!   machine with one is no *standby*, so the leader does not move the application to it.
 //! - A *gap* is something that a failover would lose or that the guard does not control, such as a database outside the
-//!   replicated mount. It does not keep the application from running.
+//!   replicated mount. It is a warning, and does not keep the application from running.
 //!
-//! The supervisor also calls [`check_start`] right before each start.
+//! The guard also calls [`check_start`] right before each start.
+//!
+//! An older version of the application may damage data that a newer one has migrated. So the machine with the instance
+//! *records* the versions of its images, packages and programs in the application's replicated directory, and the other
+//! machines compare their own with those records.
 
 use std::convert::Infallible;
 use std::pin::pin;
@@ -47,13 +52,13 @@ const CHECK_TIMEOUT: Duration = Duration::from_secs(30);
 /// Docker's proxy keeps the ports of a container for some time after its end.
 const PORT_LINGER_TIME: Duration = Duration::from_secs(10);
 
-/// After a change of the instance, the next inspection comes this soon.
+/// When the instance starts, becomes ready or ends, the next inspection comes this soon.
 const DELAY_AFTER_CHANGE: Duration = Duration::from_secs(1);
 
 /// The application's directory is reported as empty if it has no file this long after the instance became ready.
 const EMPTY_TIME_MAX: Duration = Duration::from_secs(30);
 
-/// What the guard had to undo is reported for this long, so that an alert fires.
+/// A change of the containers that the guard had to undo is reported for this long, so that an alert fires.
 const UNDONE_REPORT_TIME: Duration = Duration::from_mins(20);
 
 /// What the application needs of a machine, by its Compose files and by what `app add` has seen of it.
@@ -69,69 +74,86 @@ pub async fn check_start(
     settings: &Settings,
     payload: &Payload,
 ) -> Result<images::Images, GuardError> {
-    let found = match payload.project() {
+    let local_images = match payload.project() {
         Some(project) => {
+            // Docker cannot start a stopped container whose network was removed. Compose makes both anew.
             project.remove_stranded().await?;
             project.images().await?
         }
         None => images::Images::new(),
     };
-    let mut all = all_needs(settings, payload);
-    all.retain(|need| !need.is_used_by_instance());
-    needs::check(all, payload.docker()).await?;
-    let own = settings.clone();
+
+    // The needs for free ports are left out, because a running instance has those ports itself.
+    let mut lasting_needs = all_needs(settings, payload);
+    lasting_needs.retain(|need| !need.is_used_by_instance());
+    needs::check(lasting_needs, payload.docker()).await?;
+
+    // Compare the value of `--app-version`, the programs that no package owns, and the images with their records.
+    let settings_for_thread = settings.clone();
     blocking::check("check the version", move || {
-        app_version::check(&own).and_then(|()| programs::check(&own))
+        app_version::check(&settings_for_thread)?;
+        programs::check(&settings_for_thread)
     })
     .await?;
-    let data = match settings.data_with_images() {
-        Some(data) if !found.is_empty() && !settings.rolls() => data,
-        _ => return Ok(found),
-    };
-    blocking::check("check the images", move || images::check_age(&found, &data).map(|()| found))
-        .await
+    let Some(data_directory) = settings.data_with_images() else { return Ok(local_images) };
+    // An application that is updated on one machine after the other (`rolls`) goes back to its older images after a
+    // failed update, so it may run those.
+    if local_images.is_empty() || settings.rolls() {
+        return Ok(local_images);
+    }
+    blocking::check("check the images", move || {
+        images::check_age(&local_images, &data_directory)?;
+        Ok(local_images)
+    })
+    .await
 }
 
-/// An added Compose project runs from a copy of its directory. This describes the first file that the user has changed
-/// in the original since the copy was made, if there is one. This call blocks.
-fn changed_copy(payload: &Payload) -> Option<String> {
+/// A Compose project that `litefs-py app add` has taken over runs from a copy of the user's directory. This describes
+/// the first path that the containers read and that the user has changed since, if there is one. This call blocks.
+fn describe_outdated_copy(payload: &Payload) -> Option<String> {
+    // A project that runs from a copy has two directories.
     let directories: Vec<_> = payload.project()?.directories().collect();
-    let [copy, own] = directories[..] else { return None };
-    let changed = frozen::first_changed(&payload.mode.observation()?.frozen, own, copy)?;
+    let [copy, original] = directories[..] else { return None };
+    let read_only_paths = &payload.mode.observation()?.frozen;
+    let changed = frozen::first_changed(read_only_paths, original, copy)?;
     Some(format!(
         "{} has changed, but the containers read a copy; run litefs-py app update there, or replicate it",
-        own.join(changed).display()
+        original.join(changed).display()
     ))
 }
 
-/// On a machine with an instance, records the software that runs in the application's directory. On a standby, fails if
-/// its own software does not match that record, and returns a note for the user if only its settings differ.
+/// On a machine with an instance, records the versions of its software. On a standby, fails if a package is older than
+/// in the record, or if a configuration file is missing. If those files only differ, it returns a note for the user.
 /// This call blocks.
-fn compare_software(
+fn record_or_compare_software(
     settings: &Settings,
     payload: &Payload,
     has_instance: bool,
     is_ready: bool,
 ) -> Result<Option<String>, GuardError> {
-    // An instance among several records its software only at its start, or they would overwrite each other's.
+    // If all machines have an instance, each records its software only at its start. Otherwise they would keep
+    // overwriting each other's record.
     if settings.every_machine && has_instance {
         return Ok(None);
     }
-    // Root may state a new version while the instance runs.
+    // These were recorded at the start, but the user may state a new `--app-version` while the instance runs.
     if is_ready {
         app_version::record(settings)?;
         programs::record(settings)?;
     }
+    // A standby also must not have more open permissions on the directories above the data than the first machine.
     if !has_instance {
         payload.check_parents()?;
     }
-    let Some((own, last)) = payload.software() else { return Ok(None) };
+    // Only a systemd service has packages and configuration files to compare.
+    let Some((local, recorded)) = payload.software() else { return Ok(None) };
     let Some(observed) = payload.mode.observation() else { return Ok(None) };
     if has_instance {
-        return payload.record_software().map(|()| None);
+        payload.record_software()?;
+        return Ok(None);
     }
-    own.check_versions(&last, &settings.data())?;
-    own.check_settings(&last, observed)
+    local.check_versions(&recorded, &settings.data())?;
+    local.check_settings(&recorded, observed)
 }
 
 /// Whether the application's directory has no file of the application, although it should. This call blocks.
@@ -144,6 +166,8 @@ fn lacks_data(settings: &Settings, payload: &Payload) -> bool {
         programs::RECORD_FILE,
     ]
     .map(|name| settings.data().join(name));
+    // If there are no directories to replicate (`places`), `app add` has told the user so, and an empty directory is
+    // expected. A plain command is different: it has to write to the application's directory directly.
     let is_stateless =
         payload.mode.policy().may_lack_data && payload.places.is_empty() && !payload.is_plain();
     !is_stateless && !has_files(&settings.data(), &guards_own_files)
@@ -170,11 +194,12 @@ pub struct Inspector<'a> {
     payload: &'a Arc<Payload>,
     /// The link to the leader. The inspector reads and changes its report.
     heartbeat: &'a Heartbeat,
+    /// The IP address that follows the application from machine to machine, if it has one.
     address: Option<&'a FloatingAddress>,
-    /// The networks whose clients a firewall keeps from reaching the instance from their own addresses. They become a
-    /// note.
+    /// The guard forwards a client from the client's own address. These are the networks for which a firewall drops such
+    /// connections, which the user is told in a note.
     dropped_clients: &'a DroppedClients,
-    /// Whether a machine outside the application uses its floating address.
+    /// Whether an unrelated machine uses the floating address.
     address_conflict: AddressConflict,
     /// The instance on this machine, while it is ready.
     ready: Option<ReadyInstance>,
@@ -185,9 +210,8 @@ pub struct Inspector<'a> {
     /// What the guard has last had to undo, for as long as that is reported.
     undone: Option<UndoneChange>,
     /// When this machine last had an instance.
-    last_instance: Option<Instant>,
-    /// The steps that are needed only once are done: the machine's own copies of the data are set aside, and each image
-    /// has been tried with a container.
+    last_instance_at: Option<Instant>,
+    /// [`Self::prepare_machine`] has succeeded, and is not needed again.
     is_prepared: bool,
 }
 
@@ -210,7 +234,7 @@ impl<'a> Inspector<'a> {
             left_behind: LeftBehind::new(),
             has_seen_files: false,
             undone: None,
-            last_instance: None,
+            last_instance_at: None,
             is_prepared: false,
         }
     }
@@ -224,7 +248,7 @@ impl<'a> Inspector<'a> {
             let obstacle = self.find_obstacle(&instance).await;
             self.heartbeat.set_obstacle(obstacle.as_ref());
             let gaps = self.find_gaps(&instance).await;
-            self.report(gaps);
+            self.report_gaps(gaps);
             let changed = async { reports.wait_for(|now| now.instance != instance).await.is_ok() };
             let interval = if obstacle.is_some() { INTERVAL_WITH_OBSTACLE } else { INTERVAL };
             if timeout(interval, changed).await.is_ok() {
@@ -236,7 +260,7 @@ impl<'a> Inspector<'a> {
     /// Runs one inspection, and returns its obstacle. If it hangs, that itself is reported as an obstacle until it ends.
     async fn find_obstacle(&mut self, instance: &InstanceReport) -> Option<GuardError> {
         let heartbeat = self.heartbeat;
-        let mut inspection = pin!(self.inspect(instance));
+        let mut inspection = pin!(self.check_machine(instance));
         if let Ok(outcome) = timeout(CHECK_TIMEOUT, &mut inspection).await {
             return outcome.err();
         }
@@ -248,95 +272,132 @@ impl<'a> Inspector<'a> {
 
     /// Fails if the machine lacks something, so that this does not turn out only at a failover. It also stops
     /// containers that were started without the guard, and records the software with which the instance runs.
-    async fn inspect(&mut self, instance: &InstanceReport) -> Result<(), GuardError> {
-        let payload = self.payload;
-        let has_instance = matches!(instance, InstanceReport::Running { .. });
-        if let Some(project) = payload.project() {
-            let stopped = project
-                .retire_unguarded(RetireScope::Running, payload.installation.is_some())
-                .await?;
-            if !stopped.is_empty() {
-                let text = format!(
-                    "Compose has started {} without the guard, which has stopped that",
-                    stopped.join(", ")
-                );
-                let advice = if payload.installation.is_some() {
-                    ""
-                } else {
-                    "; see what it wrote to the local disk"
-                };
-                self.undone = Some(UndoneChange { description: text + advice, at: Instant::now() });
-            }
-        }
+    async fn check_machine(&mut self, instance: &InstanceReport) -> Result<(), GuardError> {
+        self.stop_unguarded_containers().await?;
         if !self.is_prepared {
-            payload.take_usual_paths().await?;
-            if let Some(project) = payload.project()
-                && payload.mode.policy().replaces_original
-            {
-                project.check_usable().await?;
-            }
+            self.prepare_machine().await?;
             self.is_prepared = true;
         }
-        check_start(self.settings, payload).await?;
+        check_start(self.settings, self.payload).await?;
         if let Some(address) = self.address {
             self.address_conflict.check(address, self.settings, &*self.heartbeat.node).await?;
         }
-        let payload = Arc::clone(payload);
+
+        // Compare the software, and report the notes, which are neither obstacles nor gaps.
+        let payload = Arc::clone(self.payload);
         let settings = Arc::clone(self.settings);
+        let has_instance = matches!(instance, InstanceReport::Running { .. });
         let is_ready = matches!(instance, InstanceReport::Running { is_ready: true, .. });
-        let compare = move || compare_software(&settings, &payload, has_instance, is_ready);
+        let compare =
+            move || record_or_compare_software(&settings, &payload, has_instance, is_ready);
         let note = blocking::check("compare the settings", compare).await?;
         let notes = note.into_iter().chain(self.dropped_clients.note());
-        let notes: Vec<_> = notes.map(|it| one_line(&it)).collect();
+        let notes: Vec<_> = notes.map(|note| one_line(&note)).collect();
         self.heartbeat.update_findings(|findings| findings.notes.clone_from(&notes));
+
         // The application's ports have to be free, unless this machine's own instance has them or has just had them.
-        let is_unused = self.last_instance.is_none_or(|at| at.elapsed() > PORT_LINGER_TIME);
-        let mut ports = all_needs(self.settings, self.payload);
-        ports.retain(|need| need.is_used_by_instance() && is_unused && !has_instance);
-        let checked = needs::check(ports, None).await;
-        // An instance may have begun or ended meanwhile.
+        let is_released = self.last_instance_at.is_none_or(|at| at.elapsed() > PORT_LINGER_TIME);
+        let must_be_free = is_released && !has_instance;
+        let mut port_needs = all_needs(self.settings, self.payload);
+        port_needs.retain(|need| need.is_used_by_instance() && must_be_free);
+        let port_check = needs::check(port_needs, None).await;
+        // The result does not count if an instance has begun or ended meanwhile, which may have had the ports.
         if has_instance || self.heartbeat.report.borrow().instance != *instance {
-            self.last_instance = Some(Instant::now());
+            self.last_instance_at = Some(Instant::now());
             return Ok(());
         }
-        checked
+        port_check
+    }
+
+    /// Stops the containers of a Compose project that somebody has started without the guard, and notes that as a gap.
+    async fn stop_unguarded_containers(&mut self) -> Result<(), GuardError> {
+        let Some(project) = self.payload.project() else { return Ok(()) };
+        // If `app add` has taken the project over, this machine's old data is set aside, and no container can write to it.
+        let is_old_data_set_aside = self.payload.installation.is_some();
+        let stopped = project.retire_unguarded(RetireScope::Running, is_old_data_set_aside).await?;
+        if !stopped.is_empty() {
+            let text = format!(
+                "Compose has started {} without the guard, which has stopped that",
+                stopped.join(", ")
+            );
+            let advice =
+                if is_old_data_set_aside { "" } else { "; see what it wrote to the local disk" };
+            self.undone = Some(UndoneChange { description: text + advice, at: Instant::now() });
+        }
+        Ok(())
+    }
+
+    /// Takes the steps that are needed only once, for an application that `app add` has taken over. It sets this
+    /// machine's own copies of the data aside, and tests that a container can be made of each image.
+    async fn prepare_machine(&self) -> Result<(), GuardError> {
+        self.payload.take_usual_paths().await?;
+        if let Some(project) = self.payload.project()
+            && self.payload.mode.policy().replaces_original
+        {
+            project.check_usable().await?;
+        }
+        Ok(())
     }
 
     /// Returns a sentence for the user about each gap.
     async fn find_gaps(&mut self, instance: &InstanceReport) -> Vec<String> {
+        // This kernel may be unable to keep the application from writing outside the mount.
         let mut gaps = Vec::from_iter(self.payload.confinement.gap());
-        if let Some(why) = self.heartbeat.undone_change.send_replace(None) {
-            let description = format!("{why}, which the guard has undone");
-            self.undone = Some(UndoneChange { description, at: Instant::now() });
-        }
-        self.undone.take_if(|change| change.at.elapsed() > UNDONE_REPORT_TIME);
-        gaps.extend(self.undone.iter().map(|change| change.description.clone()));
+        gaps.extend(self.undone_change_gap());
         let payload = Arc::clone(self.payload);
-        gaps.extend(spawn_blocking(move || changed_copy(&payload)).await.unwrap_or_default());
-        let survivor = *self.heartbeat.surviving_port.borrow();
-        if let Some(port) = first_in_use(survivor.as_slice()).await {
-            gaps.push(format!(
-                "{port} still answers after the application was killed; stop what listens there"
-            ));
-        } else {
-            self.heartbeat.surviving_port.send_modify(|now| {
-                // The supervisor may have stored another port meanwhile.
-                if *now == survivor {
-                    *now = None;
-                }
-            });
-        }
-        let epoch = match instance {
+        gaps.extend(
+            spawn_blocking(move || describe_outdated_copy(&payload)).await.unwrap_or_default(),
+        );
+        gaps.extend(self.surviving_port_gap().await);
+
+        // When another instance has become ready, or none is ready any more, the findings about the last one are dropped.
+        let ready_epoch = match instance {
             InstanceReport::Running { epoch, is_ready: true } => Some(*epoch),
             _ => None,
         };
-        if self.ready.map(|known| known.epoch) != epoch {
-            self.ready = epoch.map(|epoch| ReadyInstance { epoch, since: Instant::now() });
+        if self.ready.map(|known| known.epoch) != ready_epoch {
+            self.ready = ready_epoch.map(|epoch| ReadyInstance { epoch, since: Instant::now() });
             self.left_behind = LeftBehind::new();
             self.heartbeat.update_findings(|findings| findings.left_behind.clear());
         }
-        // The remaining gaps can only be seen while an instance is ready.
-        let Some(ReadyInstance { since: ready_since, .. }) = self.ready else { return gaps };
+        if let Some(ReadyInstance { since, .. }) = self.ready {
+            gaps.extend(self.find_gaps_of_ready_instance(since).await);
+        }
+        gaps
+    }
+
+    /// Describes the last change of the containers that the guard has undone, if that was recent.
+    fn undone_change_gap(&mut self) -> Option<String> {
+        // The part of the guard that runs the instance leaves such a change in the heartbeat.
+        if let Some(change) = self.heartbeat.undone_change.send_replace(None) {
+            let description = format!("{change}, which the guard has undone");
+            self.undone = Some(UndoneChange { description, at: Instant::now() });
+        }
+        self.undone.take_if(|change| change.at.elapsed() > UNDONE_REPORT_TIME);
+        self.undone.as_ref().map(|change| change.description.clone())
+    }
+
+    /// Describes a port that has kept answering after the instance was killed. Once it is closed, it is forgotten.
+    async fn surviving_port_gap(&self) -> Option<String> {
+        let survivor = *self.heartbeat.surviving_port.borrow();
+        if let Some(port) = first_in_use(survivor.as_slice()).await {
+            return Some(format!(
+                "{port} still answers after the application was killed; stop what listens there"
+            ));
+        }
+        self.heartbeat.surviving_port.send_modify(|stored| {
+            // A later kill may have stored another port meanwhile.
+            if *stored == survivor {
+                *stored = None;
+            }
+        });
+        None
+    }
+
+    /// Finds the gaps that can only be seen while an instance is ready.
+    async fn find_gaps_of_ready_instance(&mut self, ready_since: Instant) -> Vec<String> {
+        let mut gaps = Vec::new();
+        // The machine that has the floating address asks the network whether another one has it too.
         if let Some(address) = self.address
             && self.heartbeat.active_until().is_some()
             && let Ok(Some(rival)) = address.find_lasting_conflict().await
@@ -346,16 +407,23 @@ impl<'a> Inspector<'a> {
                 address.ip()
             ));
         }
+
+        // An empty directory suggests that the application keeps its data somewhere else.
         let settings = Arc::clone(self.settings);
         let payload = Arc::clone(self.payload);
-        let is_due = !self.has_seen_files && ready_since.elapsed() >= EMPTY_TIME_MAX;
-        let look = move || is_due && lacks_data(&settings, &payload);
-        let is_empty = spawn_blocking(look).await.unwrap_or_default();
-        self.has_seen_files |= is_due && !is_empty;
-        let left = self.left_behind.look(self.settings, self.payload).await;
-        let paths = left.iter().map(|(path, _)| one_line(&path.to_string_lossy())).collect();
+        let is_check_due = !self.has_seen_files && ready_since.elapsed() >= EMPTY_TIME_MAX;
+        let check_empty = move || is_check_due && lacks_data(&settings, &payload);
+        let is_empty = spawn_blocking(check_empty).await.unwrap_or_default();
+        if is_check_due && !is_empty {
+            self.has_seen_files = true;
+        }
+
+        // The paths with data outside the mount also go to the leader by themselves, which then refuses a planned move.
+        let outside_mount = self.left_behind.search(self.settings, self.payload).await;
+        let paths =
+            outside_mount.iter().map(|(path, _)| one_line(&path.to_string_lossy())).collect();
         self.heartbeat.update_findings(|findings| findings.left_behind = paths);
-        gaps.extend(left.into_iter().map(|(_, report)| report));
+        gaps.extend(outside_mount.into_iter().map(|(_, sentence)| sentence));
         if is_empty {
             gaps.push(format!(
                 "its directory {} stays empty; see where it keeps its data",
@@ -366,7 +434,7 @@ impl<'a> Inspector<'a> {
     }
 
     /// Puts the gaps into the guard's report, and logs those that are new.
-    fn report(&self, gaps: Vec<String>) {
+    fn report_gaps(&self, gaps: Vec<String>) {
         let gaps: Vec<_> = gaps.into_iter().take(GAPS_MAX).map(|gap| one_line(&gap)).collect();
         self.heartbeat.report.send_if_modified(|report| {
             for gap in gaps.iter().filter(|gap| !report.gaps.contains(gap)) {

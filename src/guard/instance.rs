@@ -2,8 +2,12 @@
 //!
 //! The *guard* (the supervising process) does not start the application itself. It spawns a [watchdog](super::watchdog)
 //! process, which starts it, and kills it when the machine's *grant* (its lease for running the application) expires.
-//! [`Instance`] is the guard's end of the socket to that watchdog: it sends deadlines and other orders, and collects
-//! the watchdog's events. The free functions prepare the machine before a start.
+//! [`Instance`] is the guard's end of the socket to that watchdog. It sends *orders*, and collects the watchdog's
+//! events. An order is a number of 8 bytes: [`TERMINATE`], a signal number, [`ACTIVATE`], or, above [`ORDER_MAX`], the
+//! deadline for the kill in milliseconds. The free functions prepare the machine before a start.
+//!
+//! If an application runs on every machine at once, one of them is the *active* machine. Only that one runs the Compose
+//! services of `--once`.
 
 use std::ffi::OsString;
 use std::io;
@@ -42,7 +46,7 @@ pub struct Instance {
     progress: Arc<Progress>,
     /// The watchdog already knows that this machine is the active one.
     has_sent_activate: AtomicBool,
-    /// The last write that the instance's sandbox has refused.
+    /// The last write that the kernel has refused because its path is not among those that the instance may write.
     pub refusal: LastRefusal,
 }
 
@@ -53,7 +57,7 @@ struct Progress {
     starting: Notify,
     /// The services that run only on the active machine have been started.
     is_active: AtomicBool,
-    /// The release command has exited with 0.
+    /// The watchdog's task was the *release command*, which prepares a new version, and that has exited with 0.
     has_succeeded: AtomicBool,
 }
 
@@ -86,33 +90,37 @@ pub fn clean_up(application: &str) -> io::Result<()> {
 /// This call blocks.
 pub fn kill_leftovers(settings: &Settings) {
     kill_marked(&marker(settings));
-    // On a shared machine, what is installed under this name belongs to another cluster.
+    // In a `litefs-py dev` cluster, which shares its machine, the units or containers of this name are another cluster's.
     if !settings.shares_machine {
-        // If the file cannot be read, the new payload is still killed after its installation.
+        // If the file that describes them cannot be read, they are still killed later, once this guard has written its own.
         let _ = clean_up(&settings.name);
     }
 }
 
-/// Prepares the application's directory on the mount for a start, and records there which version runs on it.
-/// This call blocks.
+/// Prepares the application's directory on the mount for a start, mounts its parts where the application expects them,
+/// and records there which version runs on it. This call blocks.
+// RENAME make_directory -> prepare_data_directory
 pub fn make_directory(settings: &Settings, payload: &Payload) -> io::Result<()> {
     // Otherwise the instance would begin with an empty directory on the local disk.
     if !is_mounted(&settings.mount) {
         return Err(io::Error::other("the node's mount is gone"));
     }
     if settings.mode.policy().has_copied_data {
+        // `litefs-py app add` has copied the data here, and its copy is marked as incomplete until this first start.
         incomplete_copy::finish(&settings.data())?;
     }
     payload.prepare(&settings.data())?;
+    // This does nothing unless the application is a clone for tests.
     isolation::prepare(settings)?;
-    app_version::record(settings)
-        .and_then(|()| programs::record(settings))
-        .map_err(io::Error::other)
+    // These records keep a machine with an older version from taking over.
+    app_version::record(settings).map_err(io::Error::other)?;
+    programs::record(settings).map_err(io::Error::other)
 }
 
 impl Instance {
-    /// Spawns a watchdog that runs `task` under the grant `epoch`, until the time since boot `deadline`. `open_files`
-    /// is the limit of open files that the guard had before it raised its own.
+    /// Spawns a watchdog that runs `task`, which is the application or its release command, under the grant with the number
+    /// `epoch`. `deadline` is the time since boot at which the grant expires. `open_files` is the limit of open files for
+    /// the application.
     pub fn start(
         settings: &Settings,
         payload: &Payload,
@@ -121,25 +129,28 @@ impl Instance {
         deadline: Duration,
         open_files: Option<u64>,
     ) -> io::Result<Self> {
-        let (ours, theirs) = std::os::unix::net::UnixStream::pair()?;
-        ours.set_nonblocking(true)?;
-        let (ended, end) = watch::channel(None);
+        // Connect to the future watchdog. Its first order has to be a deadline, which waits for it in the socket.
+        let (guard_end, watchdog_end) = std::os::unix::net::UnixStream::pair()?;
+        guard_end.set_nonblocking(true)?;
+        let (end_sender, end) = watch::channel(None);
         let is_active = matches!(task, Task::Active);
         let progress = Arc::new(Progress { is_active: is_active.into(), ..Progress::default() });
         let instance = Self {
-            orders: ours.try_clone()?,
+            orders: guard_end.try_clone()?,
             end,
             progress: Arc::clone(&progress),
             has_sent_activate: is_active.into(),
             refusal: LastRefusal::default(),
         };
-        tokio::spawn(listen(
-            UnixStream::from_std(ours)?,
+        tokio::spawn(collect_events(
+            UnixStream::from_std(guard_end)?,
             progress,
             instance.refusal.clone(),
-            ended,
+            end_sender,
         ));
         instance.run_until(deadline);
+
+        // The watchdog is this same program, with a hidden subcommand.
         let mut command = Command::new(OWN_PROGRAM);
         command.arg0("litefs-py").arg("run-watchdog");
         command.args(open_files.map(|limit| format!("--open-files={limit}")));
@@ -154,22 +165,31 @@ impl Instance {
         if let Some(isolation) = Isolation::from_settings(settings) {
             command.arg("--isolation").arg(serde_json::to_string(&isolation)?);
         }
+        // A command without bind mounts is passed as arguments. For all else, the watchdog reads the application's
+        // description from a file that the guard has written.
         match &payload.kind {
             PayloadKind::Command(words) if payload.is_plain() => command.arg("--").args(words),
             _ => command.arg(format!("--application={}", settings.name)),
         };
+        // These are the variables for `sd_notify(3)`, which are meant for the guard.
         for variable in NOT_INHERITED {
             command.env_remove(variable);
         }
-        command.envs(environment(settings, epoch)).stdin(OwnedFd::from(theirs)).process_group(0);
-        // The supervisor reaps the watchdog when it kills the guard's descendants.
+        command
+            .envs(environment(settings, epoch))
+            .stdin(OwnedFd::from(watchdog_end))
+            .process_group(0);
+        // The `Child` is not kept. After each run, the guard kills and reaps all its descendants.
         command.spawn().map(|_| instance)
     }
 
     /// Tells the watchdog to kill the instance at this time of [`since_boot`](super::clock::since_boot), in place of
     /// the earlier deadline.
+    // RENAME run_until -> set_deadline
     pub fn run_until(&self, deadline: Duration) {
-        self.order(u64::try_from(deadline.as_millis()).unwrap_or(u64::MAX).max(ORDER_MAX + 1));
+        let deadline_ms = u64::try_from(deadline.as_millis()).unwrap_or(u64::MAX);
+        // A smaller number, such as the deadline 0 of a lost grant, would be taken for another order.
+        self.order(deadline_ms.max(ORDER_MAX + 1));
     }
 
     /// Asks the instance to stop gracefully.
@@ -190,7 +210,7 @@ impl Instance {
         self.progress.is_active.load(Ordering::Relaxed)
     }
 
-    /// Whether it is a release command that has exited with 0.
+    /// Whether the task was the release command, and that has exited with 0.
     pub fn has_succeeded(&self) -> bool {
         self.progress.has_succeeded.load(Ordering::Relaxed)
     }
@@ -206,7 +226,7 @@ impl Instance {
         let _ = io::Write::write(&mut &self.orders, &order.to_be_bytes());
     }
 
-    /// Waits until the watchdog has made its preparations. It may be called only once.
+    /// Waits until the watchdog is about to start the application. It may be called only once.
     pub async fn until_starting(&self) {
         self.progress.starting.notified().await;
     }
@@ -227,8 +247,9 @@ impl Drop for Instance {
     }
 }
 
-/// Records the events of the watchdog. Returns when that has reported the end of the instance, or is gone.
-async fn listen(
+/// Records the events of the watchdog, which are lines of JSON. Returns when the watchdog has reported the end of the
+/// instance, or is gone.
+async fn collect_events(
     watchdog: UnixStream,
     progress: Arc<Progress>,
     refusal: LastRefusal,
@@ -241,6 +262,7 @@ async fn listen(
             Ok(WatchdogEvent::Activated) => progress.is_active.store(true, Ordering::Relaxed),
             Ok(WatchdogEvent::Succeeded) => progress.has_succeeded.store(true, Ordering::Relaxed),
             Ok(WatchdogEvent::Refused(what)) => refusal.set(what),
+            // The watchdog cannot find out which writes are refused on this machine.
             Ok(WatchdogEvent::Unwatched(note)) => tracing::warn!("{note}"),
             Ok(WatchdogEvent::Ended(how)) => {
                 end.send_replace(Some(how));

@@ -1,16 +1,19 @@
 //! Watches the health of one *instance*, which is one run of the application on this machine.
 //!
-//! The supervisor creates a [`Monitor`] for each instance that it starts. The monitor asks systemd or Docker, runs the
-//! user's health check, and follows the instance through these states:
+//! The *guard*, the process that supervises the application, creates a [`Monitor`] for each instance that it starts. The
+//! monitor asks systemd or Docker for the instance's [`Condition`], and runs the user's health check. [`Monitor::watch`]
+//! follows the instance through these steps:
 //!
-//! 1. It is *ready* when it first passes, and can then get clients.
-//! 2. It is *steady* when it has been fully working for [`STEADY_TIME`]. That *proves* that the application can run on
-//!    this machine, which is reported to the leader and stored in a file.
-//! 3. If somebody stops or restarts it, as a backup does, it is not ready for a while, and returns to step 1.
-//! 4. It is given up if it does not become ready in time, or if too many checks in a row fail.
+//! 1. [`Monitor::until_ready`] waits for the first passed check. The instance is then *ready*, and can get clients.
+//! 2. [`Monitor::prove_steady`] waits until it is *steady*: fully working for [`STEADY_TIME`]. That proves that the
+//!    application can run on this machine, which is reported to the Raft leader and stored in a file.
+//! 3. Meanwhile and afterwards, [`Monitor::until_interrupted`] runs the periodic checks. If somebody stops or restarts
+//!    the instance, as a backup does, it goes back to step 1, with [`Stage::Returning`].
 //!
-//! A new release of the application is *on trial* until its first passed check, and is judged more strictly. A
-//! *rolling* release replaces the instances of an application that runs on every machine, one after the other.
+//! The instance is given up if it does not become ready in time, or if too many checks in a row fail.
+//!
+//! The first start of a new release has [`Stage::Trial`], and is judged more strictly. A *rolling* release replaces the
+//! instances of an application that runs on every machine, one after the other.
 
 use std::fs;
 use std::path::PathBuf;
@@ -32,7 +35,8 @@ const START_CHECK_INTERVAL_MAX: Duration = Duration::from_secs(1);
 /// An instance of which nothing can be checked is ready when it has not exited for this long.
 const UNCHECKED_START_TIME: Duration = Duration::from_secs(1);
 
-/// An instance that works only in part gets this long to work fully, and then serves as it is, unless it is on trial.
+/// An instance that works only in part gets this long to work fully. After that it counts as ready anyway, or during
+/// [`Stage::Trial`] as failed.
 const DEGRADED_START_TIME: Duration = Duration::from_secs(30);
 
 /// An instance of a rolling release has failed if it is not steady this long after its first passed check.
@@ -56,22 +60,24 @@ pub struct Monitor<'a> {
     pub settings: &'a Arc<Settings>,
     /// The command, the units or the Compose project that the instance runs.
     pub payload: &'a Payload,
-    /// Carries the monitor's findings to the leader.
+    /// The guard's link to the leader, which carries the monitor's findings and has the leader's last answer.
     pub heartbeat: &'a Heartbeat,
-    /// Collects the source addresses of the health checks during a trial, so that they are not taken for clients.
+    /// Collects the source addresses of the health checks during [`Stage::Trial`]. No client may reach the instance then,
+    /// and the checks must not be taken for clients.
     pub checks: &'a ProbeSources,
     /// The number of the grant, the leader's permission under which the instance runs.
     pub epoch: u64,
     /// The Unix time at which the instance was started.
     pub started_ms: u64,
+    /// The handle of the instance. Its `refusal` has the last write that the instance's sandbox has refused.
     pub instance: &'a Instance,
     /// How the previous instance has ended, if that should be reported as a problem until this one is steady.
     pub last_failure: Option<&'a str>,
 }
 
 impl Monitor<'_> {
-    /// Watches the instance until it has to be given up, and returns the reason. It calls `set_readiness` whenever the
-    /// readiness changes, and reports each write that the instance's sandbox refuses.
+    /// Watches the instance until it has to be given up, and returns the reason. `stage` is the one in which it begins. It
+    /// calls `set_readiness` whenever the readiness changes, and reports each write that the instance's sandbox refuses.
     pub async fn run(&self, stage: Stage, set_readiness: impl FnMut(Readiness)) -> String {
         tokio::select! {
             why = self.watch(stage, set_readiness) => why,
@@ -79,20 +85,22 @@ impl Monitor<'_> {
         }
     }
 
-    /// Whether no port and no check of the user can show that the instance works.
-    fn is_unchecked(&self) -> bool {
+    /// Whether there is neither a known port nor a health check of the user that could show that the instance works.
+    fn has_nothing_to_check(&self) -> bool {
+        // `litefs-py app add` may have observed ports when it took the application over.
         let has_observed_ports = self
             .payload
             .mode
             .observation()
-            .is_some_and(|it| it.ports.values().any(|all| !all.is_empty()));
+            .is_some_and(|observed| observed.ports.values().any(|ports| !ports.is_empty()));
+        // `Probe::Port` is the default, and tries the first address of `--to`.
         matches!(self.settings.health.probe, Probe::Port)
             && self.settings.to.is_empty()
             && self.payload.port(self.settings).is_none()
             && !has_observed_ports
     }
 
-    /// Follows the instance through the states in the module's comment, and returns why it has to be given up.
+    /// Follows the instance through the steps in the module's comment, and returns why it has to be given up.
     async fn watch(&self, mut stage: Stage, mut set_readiness: impl FnMut(Readiness)) -> String {
         loop {
             if let Err(why) = self.until_ready(stage).await {
@@ -101,28 +109,37 @@ impl Monitor<'_> {
             self.report_problem(None);
             // In a rolling release, the other machines serve the clients. So this instance counts as ready only once it
             // is steady, and no client meets a release that crashes soon after its start.
-            let is_rolling =
-                stage == Stage::Trial && self.heartbeat.last_answer_says(|it| it.is_rolling);
-            if is_rolling && timeout(ROLLING_PROOF_TIMEOUT, self.prove()).await.is_err() {
-                let trouble =
-                    self.heartbeat.report.borrow().findings.clone().and_then(|it| it.trouble);
+            let is_rolling = stage == Stage::Trial
+                && self.heartbeat.last_answer_says(|answer| answer.is_rolling);
+            if is_rolling && timeout(ROLLING_PROOF_TIMEOUT, self.prove_steady()).await.is_err() {
+                // `trouble` is what `report_problem` has reported last.
+                let trouble = self
+                    .heartbeat
+                    .report
+                    .borrow()
+                    .findings
+                    .clone()
+                    .and_then(|findings| findings.trouble);
                 let why = trouble.as_deref().unwrap_or("its health check fails");
                 return format!("it does not work steadily ({why})");
             }
             set_readiness(Readiness::Ready);
             tracing::info!(epoch = self.epoch, "the application is ready");
-            let prove = async {
+
+            // The proof runs beside the periodic checks, and only those end the `select!`.
+            let prove_then_idle = async {
                 if !is_rolling {
-                    self.prove().await;
+                    self.prove_steady().await;
                 }
                 std::future::pending().await
             };
-            let interrupted = tokio::select! {
-                interrupted = self.until_interrupted(&mut set_readiness) => interrupted,
-                interrupted = prove => interrupted,
+            let outcome = tokio::select! {
+                outcome = self.until_interrupted(&mut set_readiness) => outcome,
+                never = prove_then_idle => never,
             };
+            // The instance has failed, or somebody has stopped it. Either way, it is not steady any more.
             self.heartbeat.update_findings(|findings| findings.steady_epoch = None);
-            if let Err(why) = interrupted {
+            if let Err(why) = outcome {
                 return why;
             }
             set_readiness(Readiness::NotReady);
@@ -130,6 +147,7 @@ impl Monitor<'_> {
         }
     }
 
+    /// What the code for units and for Compose projects needs to know to determine a [`Condition`].
     fn query(&self, stage: Stage) -> ConditionQuery {
         ConditionQuery {
             stage,
@@ -139,11 +157,12 @@ impl Monitor<'_> {
         }
     }
 
-    /// Determines the condition of the instance. A container may close its ports long before it ends, so if somebody is
-    /// stopping one, that counts as a restart and not as a failure.
+    /// Like [`Self::condition_and_probe`], but it takes a failure for a restart if somebody is stopping a container. A
+    /// container may close its ports long before it ends.
     async fn check(&self, stage: Stage) -> Condition {
-        let condition = self.observe(stage).await;
+        let condition = self.condition_and_probe(stage).await;
         match (condition, self.payload.project()) {
+            // Users keep running their own Docker commands only on a project that `app add` has taken over.
             (Condition::Down(why), Some(project))
                 if self.payload.mode.policy().replaces_original
                     && !matches!(stage, Stage::Starting | Stage::Trial)
@@ -155,69 +174,75 @@ impl Monitor<'_> {
         }
     }
 
-    /// Asks systemd or Docker about the instance, and then runs the health check.
-    async fn observe(&self, stage: Stage) -> Condition {
+    /// Asks systemd or Docker about the instance. If they say that it serves clients, it also runs the health check.
+    async fn condition_and_probe(&self, stage: Stage) -> Condition {
         let Settings { health, to, options, .. } = &**self.settings;
         let condition = match self.payload.condition(self.query(stage)).await {
+            // A ready instance is not failed only because systemd or Docker does not answer.
             Condition::Unknown(_) if !stage.awaits_readiness() => Condition::Up,
             serving @ (Condition::Up | Condition::Degraded(_)) => serving,
             other => return other,
         };
-        let environment = &instance::environment(self.settings, self.epoch);
-        let checks = (stage == Stage::Trial).then_some(self.checks);
-        let check =
-            Check { checks, health, to, proxy_protocol: options.proxy_protocol, environment };
+        let check = Check {
+            environment: &instance::environment(self.settings, self.epoch),
+            sources: (stage == Stage::Trial).then_some(self.checks),
+            health,
+            app_addresses: to,
+            proxy_protocol: options.proxy_protocol,
+        };
         match check.run().await {
             Ok(()) => condition,
             Err(error) => Condition::Down(error.to_string()),
         }
     }
 
-    /// How long systemd or Docker may work on the instance before its own time to become ready begins.
-    fn transition_time(&self, stage: Stage) -> Duration {
+    /// How long the instance may be in [`Condition::Restarting`] before the start timeout begins to count. That is the
+    /// time that the units allow for their start, as `app add` has observed it, and more after somebody's stop.
+    fn restart_allowance(&self, stage: Stage) -> Duration {
         let Some(observed) = self.payload.mode.observation() else { return Duration::ZERO };
-        let activation = Duration::from_secs(observed.activation_seconds);
-        if stage == Stage::Returning { activation.max(STOP_TIME_MAX) } else { activation }
+        let unit_start_time = Duration::from_secs(observed.activation_seconds);
+        if stage == Stage::Returning { unit_start_time.max(STOP_TIME_MAX) } else { unit_start_time }
     }
 
     /// Checks the instance repeatedly until it is ready. Fails with the reason if it crashes or runs out of time.
     async fn until_ready(&self, stage: Stage) -> Result<(), String> {
         let began = Instant::now();
         let mut limit = self.settings.start_timeout;
-        // The limit counts from the end of the transition.
-        let mut activated = began;
+        // The limit counts from this time, which moves on while systemd or Docker is still restarting the instance.
+        let mut limit_since = began;
         let mut degraded_since = None;
         // Docker's count of restarts when a crash was first seen.
-        let mut first_restarts = None;
-        let mut has_waited = !self.is_unchecked();
+        let mut restarts_at_first_crash = None;
+        let mut must_survive_first = self.has_nothing_to_check();
         loop {
+            // Each arm that does not return yields the reason why the instance is not ready yet. The arms with a
+            // condition have to come before those for the same variant without one.
             let why = match self.check(stage).await {
-                Condition::Up if has_waited => return Ok(()),
-                Condition::Up => {
+                Condition::Up if must_survive_first => {
                     sleep(UNCHECKED_START_TIME).await;
-                    has_waited = true;
+                    must_survive_first = false;
                     continue;
                 }
+                Condition::Up => return Ok(()),
                 Condition::Degraded(why) => {
-                    if degraded_since.get_or_insert_with(Instant::now).elapsed()
-                        >= DEGRADED_START_TIME
-                        || activated.elapsed() > limit
-                    {
+                    let degraded_for = degraded_since.get_or_insert_with(Instant::now).elapsed();
+                    if degraded_for >= DEGRADED_START_TIME || limit_since.elapsed() > limit {
                         return if stage == Stage::Trial { Err(why) } else { Ok(()) };
                     }
                     why
                 }
-                // It may have crashed for want of a part that has only just come up, so it gets one more whole start.
+                // A container may have crashed because another one that it needs has only just come up. So it fails only
+                // when Docker has restarted it twice more, which gives it one whole further start.
                 Condition::Crashed(Some(restarts), why)
-                    if restarts <= *first_restarts.get_or_insert(restarts) + 1 =>
+                    if restarts <= *restarts_at_first_crash.get_or_insert(restarts) + 1 =>
                 {
                     why
                 }
                 Condition::Crashed(_, why) => {
                     return Err(format!("it exits before it is ready ({why})"));
                 }
-                Condition::Restarting(why) if began.elapsed() < self.transition_time(stage) => {
-                    activated = Instant::now();
+                Condition::Restarting(why) if began.elapsed() < self.restart_allowance(stage) => {
+                    limit_since = Instant::now();
                     why
                 }
                 Condition::Stopped(why) if stage == Stage::Returning => {
@@ -230,19 +255,20 @@ impl Monitor<'_> {
                 | Condition::Stopped(why)
                 | Condition::Unknown(why) => why,
             };
-            if activated.elapsed() > limit {
+            if limit_since.elapsed() > limit {
                 return Err(format!(
                     "it was not ready within its --start-timeout of {limit:?} ({why})"
                 ));
             }
+            // The pause is 5% of the time so far, so a quick start is noticed at once, and a slow one costs few checks.
             sleep((began.elapsed() / 20).clamp(START_CHECK_INTERVAL, START_CHECK_INTERVAL_MAX))
                 .await;
         }
     }
 
-    /// Waits until the next health check is due. An instance that is out of rotation, and so gets no clients, is
-    /// checked more often, and the wait ends when it works again.
-    async fn pause(&self, is_out_of_rotation: bool) {
+    /// Waits until the next periodic check is due. An instance that is out of rotation, and so gets no clients, is
+    /// checked meanwhile, and the wait ends early when it works again.
+    async fn until_check_is_due(&self, is_out_of_rotation: bool) {
         let recovers = async {
             loop {
                 sleep(START_CHECK_INTERVAL_MAX).await;
@@ -260,9 +286,8 @@ impl Monitor<'_> {
         }
     }
 
-    /// Runs the periodic health checks of a ready instance. Returns when somebody restarts or stops it, and fails after
-    /// too many failed checks in a row. If other machines can take its clients, it is not ready from the first failed
-    /// check on.
+    /// Runs the periodic health checks of a ready instance. Returns `Ok` when somebody restarts or stops it, and fails
+    /// after too many failed checks in a row.
     async fn until_interrupted(
         &self,
         set_readiness: &mut impl FnMut(Readiness),
@@ -271,15 +296,14 @@ impl Monitor<'_> {
         let mut failures = 0;
         let mut is_out_of_rotation = false;
         loop {
-            if is_out_of_rotation != (self.settings.every_machine && failures > 0) {
-                is_out_of_rotation = !is_out_of_rotation;
-                set_readiness(if is_out_of_rotation {
-                    Readiness::NotReady
-                } else {
-                    Readiness::Ready
-                });
+            // If the application runs on every machine, the others can take the clients. So one failed check takes this
+            // instance out of rotation, until it passes again.
+            let should_be_out = self.settings.every_machine && failures > 0;
+            if is_out_of_rotation != should_be_out {
+                is_out_of_rotation = should_be_out;
+                set_readiness(if should_be_out { Readiness::NotReady } else { Readiness::Ready });
             }
-            self.pause(is_out_of_rotation).await;
+            self.until_check_is_due(is_out_of_rotation).await;
             match self.check(Stage::Running).await {
                 Condition::Up | Condition::Unknown(_) => {
                     failures = 0;
@@ -305,19 +329,16 @@ impl Monitor<'_> {
     }
 
     /// Waits until the instance has been fully working for [`STEADY_TIME`], and then reports and stores that proof.
-    async fn prove(&self) {
+    async fn prove_steady(&self) {
         let began = Instant::now();
         let mut up_since = began;
         loop {
-            sleep(if began.elapsed() < self.settings.start_timeout {
-                PROOF_INTERVAL
-            } else {
-                self.settings.health.interval
-            })
-            .await;
+            let is_early = began.elapsed() < self.settings.start_timeout;
+            sleep(if is_early { PROOF_INTERVAL } else { self.settings.health.interval }).await;
             match self.payload.condition(self.query(Stage::Proving)).await {
+                // An instance whose sandbox has recently refused a write is not fully working, whatever its condition.
                 _ if self.instance.refusal.recent().is_some() => up_since = Instant::now(),
-                // The user's own check runs once, because it may be expensive.
+                // The user's health check may be expensive, so it runs only at the end of the time.
                 Condition::Up if up_since.elapsed() >= STEADY_TIME => {
                     match self.check(Stage::Proving).await {
                         Condition::Up => break,
@@ -344,32 +365,41 @@ impl Monitor<'_> {
         tokio::task::spawn_blocking(move || store_proof(&settings));
     }
 
-    /// Reports why the instance is not fully working, together with a write that its sandbox has refused recently. With
-    /// `None`, it reports only such a write, or else the previous instance's failure until this one is steady.
+    /// Sets the `trouble` in the guard's report, which says why the instance is not fully working. It is the first of
+    /// these that exists, and is cleared if none does:
+    ///
+    /// 1. `why`, together with a write that the sandbox has refused recently;
+    /// 2. such a refused write alone;
+    /// 3. the previous instance's failure, until this one is steady.
     fn report_problem(&self, why: Option<&str>) {
-        let why = why
-            .map(|why| self.instance.refusal.explain(why.to_owned()))
-            .or_else(|| self.instance.refusal.recent());
+        let problem = match why {
+            Some(why) => Some(self.instance.refusal.explain(why.to_owned())),
+            None => self.instance.refusal.recent(),
+        };
         self.heartbeat.update_findings(|findings| {
-            let unsteady = if findings.steady_epoch.is_none() { self.last_failure } else { None };
-            findings.trouble = why.as_deref().or(unsteady).map(one_line);
+            let previous_failure =
+                if findings.steady_epoch.is_none() { self.last_failure } else { None };
+            findings.trouble = problem.as_deref().or(previous_failure).map(one_line);
         });
     }
 }
 
-/// This file has the revision of the application's definition that has had a steady instance on this machine. It is in
-/// the local directory of the installed definition, so a machine that is set up anew has to prove itself again.
+/// This file has the revision of the application's *definition*, its description that all machines share, with which
+/// this machine has had a steady instance. It is on the local disk, beside the machine's copy of the definition, so a
+/// machine that is set up anew has to prove itself again.
 const PROOF_FILE: &str = "proven";
 
 /// The path of [`PROOF_FILE`], and the revision that it should have. Returns `None` without an installed definition.
 fn proof_location(settings: &Settings) -> Option<(PathBuf, &String)> {
+    // For an application with a definition, `version` is the revision.
     Some((settings.installation.as_ref()?.directory.join(PROOF_FILE), settings.version.as_ref()?))
 }
 
 /// Whether the present definition has had a steady instance on this machine.
 pub fn has_proof(settings: &Settings) -> bool {
-    proof_location(settings)
-        .is_some_and(|(path, revision)| fs::read_to_string(path).is_ok_and(|it| it == *revision))
+    proof_location(settings).is_some_and(|(path, revision)| {
+        fs::read_to_string(path).is_ok_and(|stored| stored == *revision)
+    })
 }
 
 /// Stores that the present definition has had a steady instance on this machine. This call blocks.

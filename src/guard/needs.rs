@@ -25,7 +25,8 @@ use super::tool::is_installed;
 use litefs_py_base::accounts::Accounts;
 use litefs_py_mesh::http::percent_encode_path;
 
-/// What makes Docker offer the cards of NVIDIA (`daemon/nvidia_linux.go` in moby, and its directories for CDI).
+/// Docker can offer NVIDIA cards if this program is installed (`daemon/nvidia_linux.go` in moby), or if one of these
+/// directories describes a device for the Container Device Interface.
 const GPU_HOOK: &str = "nvidia-container-runtime-hook";
 const CDI_DIRECTORIES: [&str; 2] = ["/etc/cdi", "/var/run/cdi"];
 
@@ -34,7 +35,7 @@ const CDI_DIRECTORIES: [&str; 2] = ["/etc/cdi", "/var/run/cdi"];
 pub enum Need {
     /// A file, a directory or a device that exists.
     Path(PathBuf),
-    /// A directory that is not empty, as the mount point of a missing share would be.
+    /// A directory that is not empty. An empty one is probably the mount point of a share that is not mounted.
     Content(PathBuf),
     /// A user account with this name.
     User(String),
@@ -79,13 +80,14 @@ fn has_entries(directory: &Path) -> bool {
 }
 
 impl Need {
-    /// Whether the application itself takes this while it runs, so that it can be checked only while that does not run
-    /// here.
+    /// Whether the running application occupies this itself. Such a need can be checked only while the application does
+    /// not run here.
     pub fn is_used_by_instance(&self) -> bool {
         matches!(self, Self::FreePort(_))
     }
 
-    /// Whether a blank machine with Docker has it, or gets it by itself.
+    /// Whether a newly installed machine with Docker meets this need, or can do so without the user's help.
+    // RENAME is_provided -> is_met_by_new_machine
     pub fn is_provided(&self) -> bool {
         matches!(
             self,
@@ -99,11 +101,12 @@ impl Need {
             Self::Path(path) => path.exists(),
             Self::Content(path) => has_entries(path),
             Self::User(name) => Accounts::users().named(name).is_some(),
+            // Only an address of this machine can be bound.
             Self::Address(ip) => UdpSocket::bind((*ip, 0)).is_ok(),
             Self::Interface(name) => Path::new("/sys/class/net").join(name).exists(),
             Self::Gpu => {
                 is_installed(GPU_HOOK.as_ref())
-                    || CDI_DIRECTORIES.iter().any(|it| has_entries(it.as_ref()))
+                    || CDI_DIRECTORIES.iter().any(|directory| has_entries(directory.as_ref()))
             }
             Self::FreePort(port) => !ports_of_machine().iter().any(|used| used.overlaps(port)),
             Self::FreeName { .. } | Self::Runtime(_) | Self::Volume(_) | Self::Network { .. } => {
@@ -112,35 +115,42 @@ impl Need {
         })
     }
 
-    /// Whether the Docker engine meets the need. It creates a missing network if it knows how.
-    async fn is_met_by_engine(&self, docker: &Docker) -> Result<bool, GuardError> {
-        let find = async |kind: &str, name: &str, suffix: &str| {
+    /// Whether Docker meets the need. A missing network is created first, if the need says how.
+    async fn meet_with_docker(&self, docker: &Docker) -> Result<bool, GuardError> {
+        // It returns Docker's description of an object, or `None` if there is no such object.
+        let inspect = async |kind: &str, name: &str, suffix: &str| {
             docker.get::<Value>(&format!("/{kind}/{}{suffix}", percent_encode_path(name))).await
         };
         Ok(match self {
             Self::FreeName { container, project } => {
-                let holder = find("containers", container, "/json").await?;
-                // Docker also finds a container whose id begins with the name.
-                let holder = holder.filter(|it| it["Name"] == format!("/{container}"));
-                holder.is_none_or(|it| {
-                    it["Config"]["Labels"]["com.docker.compose.project"] == *project
+                let found = inspect("containers", container, "/json").await?;
+                // Docker also finds a container whose id begins with the name, which does not count.
+                let holder = found.filter(|found| found["Name"] == format!("/{container}"));
+                holder.is_none_or(|holder| {
+                    holder["Config"]["Labels"]["com.docker.compose.project"] == *project
                 })
             }
             Self::Runtime(name) => docker.info().await?.runtimes.contains_key(name),
-            Self::Volume(name) => find("volumes", name, "").await?.is_some(),
+            Self::Volume(name) => inspect("volumes", name, "").await?.is_some(),
             Self::Network { name, creation } => {
                 let exists =
-                    async || Ok::<_, GuardError>(find("networks", name, "").await?.is_some());
+                    async || Ok::<_, GuardError>(inspect("networks", name, "").await?.is_some());
                 if let Some(body) = creation.as_ref()
                     && !exists().await?
-                    && let Err(error) = docker.post("/networks/create", body).await
-                    // The guard of another application may have come first.
-                    && !exists().await?
                 {
-                    return Err(GuardError::Obstacle(format!("it cannot create {self}: {error}")));
+                    let created = docker.post("/networks/create", body).await;
+                    // A failure does not count if the guard of another application has just created the network.
+                    if let Err(error) = created
+                        && !exists().await?
+                    {
+                        return Err(GuardError::Obstacle(format!(
+                            "it cannot create {self}: {error}"
+                        )));
+                    }
                 }
                 exists().await?
             }
+            // The other needs are not Docker's.
             _ => true,
         })
     }
@@ -161,26 +171,30 @@ impl Need {
     }
 }
 
-/// Adds the `observed` needs. Each replaces a need for the same thing, because the observation knows more about a
-/// network or a directory than the Compose files, which only name it.
+/// Adds the needs that `litefs-py app add` has `observed` to those from the Compose files. Each replaces a need for the
+/// same thing, because the observation knows more about a network or a directory than the files, which only name it.
 pub fn merge(needs: &mut Vec<Need>, observed: &[Need]) {
-    let is_replaced = |need: &Need, by: &Need| match (need, by) {
-        (Need::Network { name, .. }, Need::Network { name: its, .. }) => name == its,
-        (Need::Path(path), Need::Content(its)) => path == its,
-        _ => need == by,
+    let is_replaced = |need: &Need, observed_need: &Need| match (need, observed_need) {
+        (Need::Network { name, .. }, Need::Network { name: observed_name, .. }) => {
+            name == observed_name
+        }
+        (Need::Path(path), Need::Content(observed_path)) => path == observed_path,
+        _ => need == observed_need,
     };
-    needs.retain(|need| !observed.iter().any(|by| is_replaced(need, by)));
+    needs.retain(|need| !observed.iter().any(|observed_need| is_replaced(need, observed_need)));
     needs.extend(observed.iter().cloned());
 }
 
-/// Fails with the first need that this machine does not meet and cannot repair.
+/// Fails with the first need that this machine does not meet. It creates the missing networks that it can.
 pub async fn check(needs: Vec<Need>, docker: Option<&Docker>) -> Result<(), GuardError> {
-    let look = move || Ok(needs.into_iter().map(|need| (need.is_met_by_machine(), need)).collect());
-    let looked: Vec<_> = blocking::check("check this machine", look).await?;
-    for (is_met, need) in looked {
-        let is_met = match (is_met, docker) {
-            (None, Some(docker)) => need.is_met_by_engine(docker).await?,
-            (is_met, _) => is_met == Some(true),
+    let check_machine =
+        move || Ok(needs.into_iter().map(|need| (need.is_met_by_machine(), need)).collect());
+    let results: Vec<_> = blocking::check("check this machine", check_machine).await?;
+    for (is_met_by_machine, need) in results {
+        let is_met = match (is_met_by_machine, docker) {
+            (Some(is_met), _) => is_met,
+            (None, Some(docker)) => need.meet_with_docker(docker).await?,
+            (None, None) => false,
         };
         if !is_met {
             return Err(need.obstacle());

@@ -1,13 +1,18 @@
 //! Gives an application's replicated files to the users and groups of the same names on this machine.
 //!
 //! Files store numeric owners. Distributions number their system users in the order of installation, so the user
-//! `gitea` may be 104 on one machine and 112 on the next. Before each start, the guard therefore calls [`adopt`], which
-//! changes the owners of the files to this machine's numbers. The names are those that `litefs-py app add` has
-//! [`Observed`]. For an application without such names, [`give`] hands a directory to one user.
+//! `gitea` may be 104 on one machine and 112 on the next. Before each start of the application, [`adopt`] therefore
+//! changes the owners of its files to this machine's numbers. The names of its users and groups are those that
+//! `litefs-py app add` has [`Observed`]. For an application without such names, [`give`] hands a directory to one user.
 //!
-//! [`RECORD_FILE`] in the application's directory has the numbers that stand for each name. During a change, a name has
-//! both its old and its new number, so any machine can finish a change that was interrupted. All functions here block
-//! the calling thread.
+//! [`RECORD_FILE`] in the application's directory says which numbers stand for each name. A change has three steps, so
+//! that any machine can finish one that was interrupted:
+//!
+//! 1. The record changes from `gitea: [104]` to `gitea: [104, 112]`.
+//! 2. The files of 104 are given to 112.
+//! 3. The record changes to `gitea: [112]`.
+//!
+//! All functions here block the calling thread.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -58,32 +63,40 @@ pub type Renumbering = BTreeMap<u32, u32>;
 
 impl Numbers {
     /// Chooses the names whose files are renumbered next, each with its new number. `wanted` has this machine's numbers.
+    /// The result is empty when there is nothing more to do.
     ///
-    /// A name can get its wanted number only when no other name's files have that, or they would be mixed up. If all
-    /// pending names block each other, one that is in the way first moves to a spare number. The result is empty when
-    /// there is nothing more to do.
+    /// A name can get its wanted number only when no other name's files have that number, or they would be mixed up. If
+    /// all names are blocked like this, as when two have each other's numbers, one blocker first moves to a spare number.
     fn next_step(&self, wanted: &BTreeMap<String, u32>) -> BTreeMap<String, u32> {
-        let holder_of = |name: &String, number: &u32| {
+        // This finds another name whose files may have `number`. One that has the same number on this machine is only an
+        // alias, and does not block.
+        let blocker_of = |name: &String, number: &u32| {
             let mut others = self
                 .0
                 .iter()
                 .filter(|(other, _)| *other != name && wanted.get(*other) != Some(number));
             others.find(|(_, numbers)| numbers.contains(number)).map(|(other, _)| other)
         };
-        let is_pending = |(name, number): &(&String, &u32)| {
+        // A name needs a change unless the record has exactly its wanted number, or does not know the name at all.
+        let needs_change = |(name, number): &(&String, &u32)| {
             self.0.get(*name).is_some_and(|numbers| numbers.iter().ne([*number]))
         };
-        let pending = || wanted.iter().filter(is_pending);
-        let free = pending().filter(|(name, number)| holder_of(name, number).is_none());
-        let free: BTreeMap<_, _> = free.map(|(name, number)| (name.clone(), *number)).collect();
-        if !free.is_empty() {
-            return free;
+        let to_change = || wanted.iter().filter(needs_change);
+        let unblocked: BTreeMap<_, _> = to_change()
+            .filter(|(name, number)| blocker_of(name, number).is_none())
+            .map(|(name, number)| (name.clone(), *number))
+            .collect();
+        if !unblocked.is_empty() {
+            return unblocked;
         }
-        let is_taken =
-            |number: &u32| self.0.values().flatten().chain(wanted.values()).any(|it| it == number);
-        let in_the_way = pending().find_map(|(name, number)| holder_of(name, number));
-        let spare = SPARE_NUMBERS.into_iter().find(|number| !is_taken(number));
-        match (in_the_way, spare) {
+
+        // Either all is done, and there is no blocker, or all remaining names are blocked.
+        let blocker = to_change().find_map(|(name, number)| blocker_of(name, number));
+        let is_in_use = |number: &u32| {
+            self.0.values().flatten().chain(wanted.values()).any(|used| used == number)
+        };
+        let spare = SPARE_NUMBERS.into_iter().find(|number| !is_in_use(number));
+        match (blocker, spare) {
             (Some(name), Some(spare)) => BTreeMap::from([(name.clone(), spare)]),
             _ => BTreeMap::new(),
         }
@@ -106,7 +119,7 @@ impl Numbers {
     }
 
     /// Adds the names that the record lacks, with this machine's numbers, because their files were made here.
-    fn complete(&mut self, wanted: &BTreeMap<String, u32>) {
+    fn add_missing_names(&mut self, wanted: &BTreeMap<String, u32>) {
         for (name, number) in wanted {
             self.0.entry(name.clone()).or_insert_with(|| [*number].into());
         }
@@ -121,81 +134,94 @@ fn renumber(
     users: &Renumbering,
     groups: &Renumbering,
 ) -> io::Result<()> {
-    let change = |(within, metadata): &(PathBuf, fs::Metadata)| {
+    let change_owner = |(relative_path, metadata): &(PathBuf, fs::Metadata)| {
         let uid = users.get(&metadata.uid()).copied();
         let gid = groups.get(&metadata.gid()).copied();
         if uid.is_some() || gid.is_some() {
-            lchown(super::tree::join(top, within), uid, gid)
+            lchown(super::tree::join(top, relative_path), uid, gid)
         } else {
             Ok(())
         }
     };
     let mut entries = walk(top)?;
-    entries.retain(|(within, _)| !skipped.iter().any(|it| within.starts_with(it)));
-    let Some((first, below)) = entries.split_first() else { return Ok(()) };
-    in_parallel(MOUNT_THREADS, below, change)?;
-    change(first)
+    entries
+        .retain(|(relative_path, _)| !skipped.iter().any(|path| relative_path.starts_with(path)));
+    // `walk` lists `top` first.
+    let Some((top_entry, below)) = entries.split_first() else { return Ok(()) };
+    in_parallel(MOUNT_THREADS, below, change_owner)?;
+    change_owner(top_entry)
 }
 
-/// Gives a path to a user, with all below it that belongs to the path's present owner. The group changes too, unless it
-/// is root's.
+/// Gives a path to a user, with all below it that belongs to the path's present owner. The path's present group is
+/// replaced likewise, unless it is root's.
 pub fn give(top: &Path, uid: u32, gid: u32) -> io::Result<()> {
     let metadata = top.metadata()?;
     if metadata.uid() == uid {
         return Ok(());
     }
-    let group = (metadata.gid() != 0 && metadata.gid() != gid).then_some((metadata.gid(), gid));
-    renumber(top, &[], &[(metadata.uid(), uid)].into(), &group.into_iter().collect())
+    let users = Renumbering::from([(metadata.uid(), uid)]);
+    let mut groups = Renumbering::new();
+    if metadata.gid() != 0 && metadata.gid() != gid {
+        groups.insert(metadata.gid(), gid);
+    }
+    renumber(top, &[], &users, &groups)
 }
 
 /// The error for a machine that would have to change the owners of files which other machines are using.
-fn other_number(name: &str) -> io::Error {
+fn different_number_error(name: &str) -> io::Error {
     io::Error::other(format!(
         "{name} has another number here than on the other machines; give it the same on all"
     ))
 }
 
-/// Fails if [`give`] would take a path from another user than root.
+/// Fails if [`give`] would take the path away from a user other than root. An application that runs on all machines at
+/// once needs this check, because the other machines would lose access to their files.
 pub fn check_given(top: &Path, user: &User) -> io::Result<()> {
-    let is_foreign = top.metadata().is_ok_and(|metadata| ![0, user.uid].contains(&metadata.uid()));
-    if is_foreign { Err(other_number(&user.name)) } else { Ok(()) }
+    let has_other_owner =
+        top.metadata().is_ok_and(|metadata| ![0, user.uid].contains(&metadata.uid()));
+    if has_other_owner { Err(different_number_error(&user.name)) } else { Ok(()) }
 }
 
-/// Fails if [`adopt`] would change an owner.
-pub fn check_adopted(data: &Path, observed: &Observed) -> io::Result<()> {
-    let OwnerRecord { users, groups } = OwnerRecord::read(data)?;
-    let mut changed = users.next_step(&Accounts::users().numbers_of(&observed.users));
-    changed.extend(groups.next_step(&Accounts::groups().numbers_of(&observed.groups)));
-    changed.keys().next().map_or(Ok(()), |name| Err(other_number(name)))
+/// Fails if [`adopt`] would change an owner in the application's directory. It is needed like [`check_given`].
+pub fn check_adopted(directory: &Path, observed: &Observed) -> io::Result<()> {
+    let OwnerRecord { users, groups } = OwnerRecord::read(directory)?;
+    let mut to_change = users.next_step(&Accounts::users().numbers_of(&observed.users));
+    to_change.extend(groups.next_step(&Accounts::groups().numbers_of(&observed.groups)));
+    match to_change.keys().next() {
+        Some(name) => Err(different_number_error(name)),
+        None => Ok(()),
+    }
 }
 
-/// Makes the files in an application's directory belong to this machine's users and groups of the observed names. Those
-/// below `skipped` do so already.
-pub fn adopt(data: &Path, observed: &Observed, skipped: &[&Path]) -> io::Result<()> {
-    let users = &Accounts::users().numbers_of(&observed.users);
-    let groups = &Accounts::groups().numbers_of(&observed.groups);
-    let path = data.join(RECORD_FILE);
-    let stored = OwnerRecord::read(data)?;
+/// Makes the files in an application's directory belong to this machine's users and groups of the observed names. The
+/// files below the relative paths `skipped` have this machine's numbers already.
+pub fn adopt(directory: &Path, observed: &Observed, skipped: &[&Path]) -> io::Result<()> {
+    let local_users = &Accounts::users().numbers_of(&observed.users);
+    let local_groups = &Accounts::groups().numbers_of(&observed.groups);
+    let path = directory.join(RECORD_FILE);
+    let initial_record = OwnerRecord::read(directory)?;
     let store = |record: &OwnerRecord| durable::write(&path, &serde_json::to_vec_pretty(record)?);
-    let mut record = stored.clone();
-    let mut is_changed = false;
+    let mut record = initial_record.clone();
+    let mut has_renumbered = false;
+    // Each round takes the three steps of the module's comment. The result of the third is stored by the next round, or
+    // at the end.
     loop {
-        let user_step = record.users.next_step(users);
-        let group_step = record.groups.next_step(groups);
+        let user_step = record.users.next_step(local_users);
+        let group_step = record.groups.next_step(local_groups);
         if user_step.is_empty() && group_step.is_empty() {
             break;
         }
-        let new_users = record.users.begin(&user_step);
-        let new_groups = record.groups.begin(&group_step);
+        let new_uids = record.users.begin(&user_step);
+        let new_gids = record.groups.begin(&group_step);
         store(&record)?;
-        renumber(data, skipped, &new_users, &new_groups)?;
+        renumber(directory, skipped, &new_uids, &new_gids)?;
         record.users.finish(user_step);
         record.groups.finish(group_step);
-        is_changed = true;
+        has_renumbered = true;
     }
-    record.users.complete(users);
-    record.groups.complete(groups);
-    if is_changed || record != stored { store(&record) } else { Ok(()) }
+    record.users.add_missing_names(local_users);
+    record.groups.add_missing_names(local_groups);
+    if has_renumbered || record != initial_record { store(&record) } else { Ok(()) }
 }
 
 #[cfg(test)]
@@ -232,7 +258,7 @@ mod tests {
             for last in [&first, &second] {
                 let mut record = Numbers::default();
                 let mut files = [101, 102, 103, 101, 102, 103, 0];
-                record.complete(&first);
+                record.add_missing_names(&first);
                 run(&mut record, &mut files, &second, changes);
                 assert!(run(&mut record, &mut files, last, 100));
                 assert_eq!(

@@ -1,17 +1,22 @@
 //! The *payload* is what a guard runs: a command, some systemd units or a Docker Compose project.
 //!
-//! A *guard* supervises one application on one machine, and may run it only while it has the cluster's *grant*.
-//! [`Payload`] hides the differences between the three kinds from the rest of the guard, which uses it in this order:
+//! A *guard* is the process that supervises one application on one machine. It may run the application only while it has
+//! the cluster's permission, the *grant*. [`Payload`] hides the differences between the three kinds from the rest of it.
 //!
-//! 1. [`Payload::resolve`] examines the application on this machine, and finds its *places*: the directories that it
-//!    expects at some path, but that are kept in its directory on the replicated mount.
-//! 2. [`Payload::install`] keeps it from starting without a grant, and stores the payload in a file for the watchdog,
-//!    the process that starts it.
-//! 3. Before each start, [`Payload::prepare`] bind-mounts the places at their *usual paths*, where the application
-//!    expects them.
-//! 4. After each run, [`Payload::kill`] ends all its processes and removes those mounts.
+//! The application's data is in its *places*. A place is a directory or a file that the application expects at a *usual
+//! path*, such as `/var/lib/gitea`, but that is kept in the application's directory on the replicated mount, such as
+//! `/litefs/gitea/host/var/lib/gitea`. A [`Place`] has the former as `original`, and the latter, relative, as
+//! `directory`. The guard takes these steps:
 //!
-//! An application that `litefs-py app add` has taken over also has an *observation* of how it ran then.
+//! 1. [`Payload::resolve`] examines the application on this machine, and finds its places.
+//! 2. [`Payload::install`] keeps it from starting without a grant. It also stores the payload in a file for the
+//!    *watchdog*, the process that starts the application.
+//! 3. Before each start, [`Payload::prepare`] bind-mounts the places at their usual paths.
+//! 4. After each run, [`Payload::kill`] ends its units or containers, and removes those mounts.
+//!
+//! The [`Mode`] says how the application has come here. The user may have started a guard by hand. Or `litefs-py app add`
+//! has taken the application over, and has an *observation* of how it ran then: its users, ports and packages. Or it is
+//! a *clone*, a copy of such an application for tests.
 
 use std::ffi::OsString;
 use std::fs::{self, DirBuilder};
@@ -76,11 +81,12 @@ pub struct Payload {
     /// The paths to which its writes are limited.
     #[serde(skip)]
     pub confinement: Confinement,
-    /// The local directory of the installed definition, which lists the usual paths that the application has taken
-    /// over. It is `None` unless the application stands in for the user's original one.
+    /// The local directory with this machine's copy of the application's description, and with the list of the usual
+    /// paths that [`Self::take_usual_paths`] has taken. It is `None` unless `app add` has taken the application over. It is
+    /// also `None` in a `litefs-py dev` cluster, whose nodes share one machine.
     #[serde(default)]
     pub installation: Option<PathBuf>,
-    /// It is a test clone, so the places appear only in its own mount namespace. The machine's paths are the original's.
+    /// It is a clone, so the places appear only in its own mount namespace. The machine's usual paths are the original's.
     #[serde(default)]
     is_isolated: bool,
     /// The read-only copy of the machine's files that is mounted while a cloned service or project runs.
@@ -108,8 +114,8 @@ fn check_command(command: &[OsString]) -> Result<(), GuardError> {
     Ok(())
 }
 
-/// The user that a command runs as. Fails if it could not run as the user of `--user`, or could not reach its directory
-/// then.
+/// The user that a command runs as: that of `--user`, or else the guard's. Fails if the guard cannot switch to that user,
+/// or if the user could not reach the application's directory.
 fn user_of_command(settings: &Settings) -> Result<User, GuardError> {
     let Some(name) = &settings.user else { return Ok(User::current()) };
     let lacking =
@@ -121,16 +127,16 @@ fn user_of_command(settings: &Settings) -> Result<User, GuardError> {
     if !geteuid().is_root() {
         return Err(GuardError::NotRoot);
     }
+    // With places, the command reaches its data at their usual paths, and needs no access to the mount.
     let has_places = !settings.choices.replicate.is_empty() || settings.choices.whole.is_some();
+    if has_places {
+        return Ok(user);
+    }
     let data = settings.data();
-    match data
-        .ancestors()
-        .skip(1)
-        .find(|above| !has_places && above.exists() && !user.can_search(above))
-    {
-        Some(closed) => Err(GuardError::Input(format!(
+    match data.ancestors().skip(1).find(|parent| parent.exists() && !user.can_search(parent)) {
+        Some(forbidden) => Err(GuardError::Input(format!(
             "the user {name} cannot enter {}, which has its directory; put it into the group of mount.group, or give --replicate",
-            closed.display()
+            forbidden.display()
         ))),
         None => Ok(user),
     }
@@ -162,6 +168,7 @@ impl Payload {
         }
     }
 
+    /// Builds a payload without a `plan`, and derives its other fields from the settings.
     fn new(kind: PayloadKind, places: Vec<Place>, user: Option<User>, settings: &Settings) -> Self {
         let takes_usual_paths =
             settings.mode.policy().replaces_original && !settings.shares_machine;
@@ -188,13 +195,16 @@ impl Payload {
 
     /// Examines the application on this machine, and changes nothing. Fails if it could not start here.
     pub async fn resolve(settings: &Settings) -> Result<Self, GuardError> {
+        // `choices` has the paths of `--replicate` and `--local`, and as `whole` that of `--data-at`.
         let choices = &settings.choices;
+        // Bind mounts, units and Compose projects all need root.
         let has_binds = !choices.replicate.is_empty() || choices.whole.is_some();
         let is_plain = matches!(settings.workload, Workload::Command(_)) && !has_binds;
         if !is_plain && !geteuid().is_root() {
             return Err(GuardError::NotRoot);
         }
-        let mut places: Vec<_> = choices.replicate.iter().map(|it| choices.place_of(it)).collect();
+        let mut places: Vec<_> =
+            choices.replicate.iter().map(|path| choices.place_of(path)).collect();
         let (kind, user) = match &settings.workload {
             Workload::Command(command) => {
                 check_command(command)?;
@@ -202,6 +212,7 @@ impl Payload {
             }
             Workload::Units { units, is_derived } => {
                 units.all().try_for_each(|unit| unit.check(settings.mode.policy().drop_in))?;
+                // Unless the user has given `--data`, the units' own settings, such as `StateDirectory=`, name places too.
                 if *is_derived {
                     places.extend(derive_places(units, choices, &settings.mount)?);
                     if places.is_empty() && !settings.mode.policy().may_lack_data {
@@ -212,6 +223,7 @@ impl Payload {
                 (PayloadKind::Units(units.clone()), units.user())
             }
             Workload::Compose { invocation, original_file } => {
+                // A project's places are its volumes, which its `layout` has already, so the steps below do not apply.
                 let (project, model, layout) =
                     Project::resolve(settings, invocation, original_file.as_deref()).await?;
                 let mut payload = Self::new(
@@ -225,19 +237,22 @@ impl Payload {
                 return Ok(payload);
             }
         };
+        // A place within another one needs no mount of its own.
         let mut places = outermost(places);
-        // `--data-at` shows the application's whole directory at one path, which replaces the places below that.
+        // `--data-at` shows the application's whole directory at one path, which replaces the places below that path.
         if let Some(whole) = &choices.whole {
-            places.retain(|one| one.original.as_ref().is_some_and(|it| !it.starts_with(whole)));
+            places.retain(|place| {
+                place.original.as_ref().is_some_and(|path| !path.starts_with(whole))
+            });
             places.push(Place { directory: PathBuf::new(), ..Place::from_host_path(whole) });
         }
-        let originals: Vec<_> = places.iter().filter_map(|one| one.original.as_deref()).collect();
-        choices.check(&originals, &settings.mount)?;
+        let paths: Vec<_> = places.iter().filter_map(|place| place.original.as_deref()).collect();
+        choices.check(&paths, &settings.mount)?;
         Ok(Self::new(kind, places, user, settings))
     }
 
-    /// Whether it is a command without places. That is only processes below the guard, with nothing to install or clean
-    /// up.
+    /// Whether it is a command without places. Such a command is only some processes below the guard, with nothing to
+    /// install or clean up.
     pub fn is_plain(&self) -> bool {
         matches!(self.kind, PayloadKind::Command(_)) && self.places.is_empty()
     }
@@ -270,13 +285,16 @@ impl Payload {
             model,
             layout,
             &project.directories().collect::<Vec<_>>(),
-            settings.address.map(|it| it.ip),
+            settings.address.map(|floating| floating.ip),
         )
     }
 
     /// The observation, if it names users to whom the replicated files have to be given on each machine.
+    // RENAME with_owners -> observation_with_owners
     pub fn with_owners(&self) -> Option<&Observed> {
-        self.mode.observation().filter(|it| !it.users.is_empty() && !self.places.is_empty())
+        self.mode
+            .observation()
+            .filter(|observed| !observed.users.is_empty() && !self.places.is_empty())
     }
 
     /// The packages and the configuration files of a service: first those of this machine, and then those that ran last
@@ -294,9 +312,9 @@ impl Payload {
     /// Records the packages and configuration files of a service in its directory. Call this before each start. It
     /// fails if a package is older than one that has run on the data, and may have migrated it. This call blocks.
     pub fn record_software(&self) -> Result<(), GuardError> {
-        let Some((own, last)) = self.software() else { return Ok(()) };
-        own.check_versions(&last, &self.data)?;
-        own.record(&self.data).map_err(GuardError::system("record the versions of the packages"))
+        let Some((local, recorded)) = self.software() else { return Ok(()) };
+        local.check_versions(&recorded, &self.data)?;
+        local.record(&self.data).map_err(GuardError::system("record the versions of the packages"))
     }
 
     /// Reads the payload that a guard has installed on this machine since the last boot, if there is one.
@@ -309,12 +327,16 @@ impl Payload {
         }
     }
 
-    /// Keeps the application from starting without the grant, and tells the node where its log is. This call blocks.
+    /// Keeps the application from starting without the grant, by a drop-in for each unit or by a Compose override file.
+    /// It also stores the payload, and tells the local daemon where the application's log is. This call blocks.
     pub fn install(&self, settings: &Settings) -> io::Result<()> {
+        // The log is the journal of the guard's own service, of the application's units, and of the service that updates
+        // a project when somebody has replaced its containers.
         let units = self.units().into_iter().flat_map(Units::all).map(|unit| unit.0.clone());
         let is_added_project = self.project().is_some() && self.installation.is_some();
-        let updates = is_added_project.then(|| update_unit(&settings.name));
-        let log_units: Vec<_> = own_service().into_iter().chain(units).chain(updates).collect();
+        let updater = is_added_project.then(|| update_unit(&settings.name));
+        let log_units: Vec<_> = own_service().into_iter().chain(units).chain(updater).collect();
+        // Only root can write the guard's directory. Without root, the payload is a plain command, which needs no file.
         if !geteuid().is_root() || (self.is_plain() && log_units.is_empty()) {
             return Ok(());
         }
@@ -333,12 +355,14 @@ impl Payload {
         }
     }
 
-    /// Moves this machine's own files away from the usual paths, and makes access to those fail while the application
-    /// runs elsewhere. So nobody takes old files for the live data. Nothing may be running on them.
+    /// Moves this machine's own files away from the usual paths, and makes access to those paths fail while the application
+    /// runs elsewhere. So nobody takes old files for the live data. No program may be using the files. It does nothing
+    /// without an `installation`.
     pub async fn take_usual_paths(&self) -> Result<(), GuardError> {
         let Some(installation) = self.installation.clone() else { return Ok(()) };
         let mut places: Vec<_> =
             self.places.iter().filter(|place| place.has_usual_path()).cloned().collect();
+        // First create what this machine lacks: the Docker volumes, and the parent directories of the usual paths.
         if let Some(project) = self.project() {
             for place in &mut places {
                 project.create_volume(place).await?;
@@ -352,6 +376,7 @@ impl Payload {
         }
         let has_packages = self.units().is_some();
         let take = move || {
+            // The scripts of a service's packages need the usual paths. A hook makes those accessible while dpkg runs.
             if has_packages {
                 Units::install_dpkg_hook()?;
             }
@@ -360,9 +385,11 @@ impl Payload {
         blocking::run(take).await.map_err(GuardError::system("set this machine's own files aside"))
     }
 
-    /// The usual paths whose parent directories are the user's own, and not Docker's.
+    /// The usual paths, except those of Docker's volumes. Their parent directories are the user's business.
+    // RENAME own_paths -> usual_paths_outside_docker
     pub fn own_paths(&self) -> impl Iterator<Item = &Path> {
-        let places = self.places.iter().filter(|it| it.has_usual_path() && it.volume.is_none());
+        let places =
+            self.places.iter().filter(|place| place.has_usual_path() && place.volume.is_none());
         places.filter_map(|place| place.original.as_deref())
     }
 
@@ -373,9 +400,10 @@ impl Payload {
         self.own_paths().try_for_each(|path| observed.parents.check_private(path))
     }
 
-    /// Creates the application's directory if it is missing. This call blocks.
+    /// Creates `data`, the application's directory on the mount, if it is missing. This call blocks.
     pub fn create_directory(&self, data: &Path) -> io::Result<()> {
-        // A place often has an open mode, and relies on the directories above it, as Docker's volumes do.
+        // A place is often open to all users, and is protected only by the directories above its usual path, as Docker's
+        // volumes are. On the mount, this directory has to give that protection.
         let mode = if self.places.is_empty() { 0o777 } else { 0o700 };
         data.parent().iter().try_for_each(fs::create_dir_all)?;
         DirBuilder::new().recursive(true).mode(mode).create(data)
@@ -384,47 +412,61 @@ impl Payload {
     /// Creates the places in `data`, the application's directory on the mount, gives them to the right owners, and
     /// bind-mounts them where the application expects them. This call blocks.
     pub fn prepare(&self, data: &Path) -> io::Result<()> {
+        // Create the places. A project's volumes may also be within one of them, so those are created too.
         self.create_directory(data)?;
-        let inner = self
-            .plan
-            .as_deref()
-            .into_iter()
-            .flat_map(|(_, layout)| &layout.moved)
-            .map(|one| &one.place);
-        self.places.iter().chain(inner).try_for_each(|place| place.create(data))?;
-        // The files of a definition without an observation have no record of their owners, even at its first start
-        // after an update. The units' own user gets them then.
-        let has_record = self.with_owners().is_some() && data.join(owners::RECORD_FILE).exists();
-        if !has_record && let Some(units) = self.units() {
-            for (place, path) in
-                self.places.iter().filter_map(|place| Some((place, place.original.as_ref()?)))
-            {
-                units.give(&data.join(&place.directory), path)?;
-            }
-        }
-        if let Some(observed) = self.with_owners() {
-            owners::adopt(data, observed, &[])?;
-        }
-        self.give_to_user(data)?;
+        let volumes = self.plan.as_deref().into_iter().flat_map(|(_, layout)| &layout.moved);
+        let volume_places = volumes.map(|volume| &volume.place);
+        self.places.iter().chain(volume_places).try_for_each(|place| place.create(data))?;
+
+        self.set_owners(data)?;
+
+        // Mount the places at their usual paths.
         match &self.installation {
             Some(installation) => UsualPaths::load(installation)?.bind(data)?,
-            None => self.bound().iter().try_for_each(|place| usual_paths::bind(place, data))?,
+            None => {
+                self.places_to_bind()
+                    .iter()
+                    .try_for_each(|place| usual_paths::bind(place, data))?;
+            }
         }
+
+        // Create what the application expects beside its data.
         if let Some(writable) = self.confinement.writable() {
             writable.create_missing(self.user.as_ref())?;
         }
         match &self.kind {
             PayloadKind::Command(_) => {}
             PayloadKind::Units(_) if self.is_isolated => {}
+            // The rules of `tmpfiles.d` have reached only the local disk at boot, so they are applied again.
             PayloadKind::Units(_) => self
                 .places
                 .iter()
                 .filter_map(|place| place.original.as_deref())
                 .for_each(create_tmpfiles),
-            // The project's whole directory may be among the places.
+            // The project's directory has a link to the guard's Compose override file. If that directory is a place
+            // itself, the mount has just hidden the link.
             PayloadKind::Compose(project) => project.link_override(),
         }
         Ok(())
+    }
+
+    /// Gives the files in `data` to this machine's users, whose numbers may differ from those on other machines.
+    fn set_owners(&self, data: &Path) -> io::Result<()> {
+        // With an observation, a record in `data` says which user's name each number stands for. Without that record,
+        // the places of a service are given to the user of its units. The record is also missing at the first start
+        // after an update has added the observation.
+        let has_record = self.with_owners().is_some() && data.join(owners::RECORD_FILE).exists();
+        if !has_record && let Some(units) = self.units() {
+            for place in &self.places {
+                let Some(usual_path) = &place.original else { continue };
+                units.give(&data.join(&place.directory), usual_path)?;
+            }
+        }
+        // This renumbers the owners by the record, or writes the first record.
+        if let Some(observed) = self.with_owners() {
+            owners::adopt(data, observed, &[])?;
+        }
+        self.give_to_command_user(data)
     }
 
     /// The user of a command, if that is not the guard's.
@@ -434,21 +476,24 @@ impl Payload {
             .filter(|user| matches!(self.kind, PayloadKind::Command(_)) && !user.is_current())
     }
 
-    /// Gives a command's data to the user of `--user`. This call blocks.
-    fn give_to_user(&self, data: &Path) -> io::Result<()> {
+    /// Gives a command's places to the user of `--user`, or the whole of `data` if it has no places. This call blocks.
+    fn give_to_command_user(&self, data: &Path) -> io::Result<()> {
         let Some(user) = self.other_user() else { return Ok(()) };
-        let places = self.places.iter().map(|place| data.join(&place.directory));
-        places
-            .chain(self.is_plain().then(|| data.to_owned()))
-            .try_for_each(|top| owners::give(&top, user.uid, user.gid))
+        if self.is_plain() {
+            return owners::give(data, user.uid, user.gid);
+        }
+        let mut places = self.places.iter().map(|place| data.join(&place.directory));
+        places.try_for_each(|top| owners::give(&top, user.uid, user.gid))
     }
 
-    /// The places that are bound for an application that was not observed. Docker mounts those of a project itself.
-    fn bound(&self) -> &[Place] {
+    /// The places that the guard bind-mounts if there is no `installation`. Docker mounts those of a project itself, and a
+    /// clone gets them in its own mount namespace.
+    fn places_to_bind(&self) -> &[Place] {
         if self.project().is_some() || self.is_isolated { &[] } else { &self.places }
     }
 
-    /// Returns when no process of the instance is left, whether it ran below this process or not. This call blocks.
+    /// Kills the descendants of this process, and then calls [`Self::kill`]. Returns when no process of the application is
+    /// left. This call blocks.
     pub fn kill_with_descendants(&self) {
         kill_descendants();
         self.kill();
@@ -466,7 +511,7 @@ impl Payload {
         self.sealed_tree.iter().for_each(SealedTree::unmount);
     }
 
-    /// Unmounts the places from their usual paths. No process of the instance may be left. This call blocks.
+    /// Unmounts the places from their usual paths. No process of the application may be left. This call blocks.
     fn unbind(&self) {
         match &self.installation {
             Some(installation) => {
@@ -475,7 +520,7 @@ impl Payload {
                     tracing::warn!("{error}");
                 }
             }
-            None => self.bound().iter().for_each(usual_paths::unbind),
+            None => self.places_to_bind().iter().for_each(usual_paths::unbind),
         }
     }
 
@@ -490,21 +535,25 @@ impl Payload {
 
     /// The TCP port at which clients reach the application from other machines, if one is known.
     pub fn port(&self, settings: &Settings) -> Option<u16> {
-        let published = self.plan.as_deref().and_then(|(model, _)| model.port());
-        // With a floating address, an application that has no --listen has to listen on all addresses.
+        // The guard's own port, which it forwards to the application.
+        let forwarded = settings.listen.first();
+        // With a floating IP address and no --listen, clients connect to the application's own port.
         let direct = if settings.address.is_some() { settings.to.first() } else { None };
-        settings.listen.first().or(direct).map(std::net::SocketAddr::port).or(published)
+        let published_by_compose = self.plan.as_deref().and_then(|(model, _)| model.port());
+        forwarded.or(direct).map(std::net::SocketAddr::port).or(published_by_compose)
     }
 
-    /// How long the application may take to stop. A service that is stopped during its start may hang, so it gets its
-    /// unit's own timeout only if it `was_ready`.
+    /// How long the application may take to stop: `--stop-timeout`, or more if its units or its Compose files allow more.
+    /// A service that is stopped during its start may hang, so it gets its units' time only if it `was_ready`.
     pub fn stop_timeout(&self, settings: &Settings, was_ready: bool) -> Duration {
-        let of_units = match self.mode.observation() {
-            Some(observed) if was_ready => observed.deactivation_seconds,
-            _ => 0,
+        let allowed = match (self.project(), self.mode.observation()) {
+            (Some(project), _) => project.stop_timeout,
+            (None, Some(observed)) if was_ready => {
+                Duration::from_secs(observed.deactivation_seconds)
+            }
+            (None, _) => Duration::ZERO,
         };
-        let own = self.project().map_or(Duration::from_secs(of_units), |it| it.stop_timeout);
-        settings.stop_timeout.max(own)
+        settings.stop_timeout.max(allowed)
     }
 
     /// What systemd, Docker and the kernel say about the running application. A command always counts as up.

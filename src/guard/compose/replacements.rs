@@ -7,9 +7,11 @@
 //!
 //! - Replaced containers with the same or newer images are *adopted*: the guard starts `litefs-py app update`, which
 //!   makes them the new definition.
-//! - Older images are refused, because they may damage data that a newer one has migrated. So are containers with the
-//!   same images that were started without the guard's override file, and any replacement in a project that runs on
-//!   every machine. The guard then restarts the project from its definition.
+//! - Older images are *refused*, because they may damage data that a newer one has migrated. [`watch`] then returns, and
+//!   the guard restarts the project from its definition.
+//! - Containers with the same images are refused if they are *unguarded*: created without the guard's Compose override
+//!   file, which puts them under the guard's control.
+//! - In a project that runs on every machine at once, any replacement is refused.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -32,7 +34,7 @@ use litefs_py_base::procfs::own_program;
 /// Compose has finished when no container has been created or started for this long.
 const QUIET_TIME: Duration = Duration::from_secs(5);
 
-/// An engine that does not answer is asked no more often than this.
+/// While Docker does not answer, it is asked no more often than this.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// The name of the systemd service that runs `litefs-py app update` for an application. That is a service of its own,
@@ -49,51 +51,66 @@ enum Finding {
     Refused(String),
 }
 
-/// Finds the containers that the guard has not made, and decides about them. It records newer images in the
-/// application's directory, and removes the containers of an older one.
+/// Finds the containers that somebody has replaced, and decides whether they are adopted or refused. It also records
+/// newer images as the last ones that have run on the data, and deletes the containers of an older image.
 async fn inspect(project: &Project, settings: &Arc<Settings>) -> Result<Finding, GuardError> {
+    // A container is a replacement if it has another image than the definition pins for its service, or if the guard
+    // has not created it.
     let pinned = images::find_all(&project.docker, &project.images).await?;
-    let mut foreign = ProjectContainers::find(&project.docker, &project.name).await?.0;
-    foreign.retain(|one| {
+    let ProjectContainers(mut replacements) =
+        ProjectContainers::find(&project.docker, &project.name).await?;
+    replacements.retain(|container| {
         pinned
-            .get(one.service())
-            .is_some_and(|image| image.id != one.image || !project.has_made(one))
+            .get(container.service())
+            .is_some_and(|image| image.id != container.image || !project.has_made(container))
     });
-    // The original containers wait here until the guard's own replace them.
-    foreign.retain(|one| one.state.status != "exited");
+    // Exited containers do not count: the user's stopped originals remain until the guard's own containers replace them.
+    replacements.retain(|container| container.state.status != "exited");
+
     if settings.every_machine {
-        // On a machine that is not the active one, Compose can create a service of `--once` but not start it, which
-        // does no harm.
-        let Some(one) = foreign.iter().find(|one| one.is_running()) else {
+        // Only a running container is refused. A service of `--once` may run on one machine only. On the others, Compose
+        // can create its container but not start it, which does no harm.
+        let Some(running) = replacements.iter().find(|container| container.is_running()) else {
             return Ok(Finding::ToAdopt(BTreeSet::new()));
         };
         return Ok(Finding::Refused(format!(
             "somebody has replaced {} on one machine, instead of using litefs-py app update",
-            one.service()
+            running.service()
         )));
     }
+
+    let has_other_image =
+        |container: &&Container| pinned[container.service()].id != container.image;
     let mut other_images = Images::new();
-    for container in foreign.iter().filter(|one| pinned[one.service()].id != one.image) {
+    for container in replacements.iter().filter(has_other_image) {
         let image = Image::find(&project.docker, &container.image).await?;
         other_images.extend(image.map(|image| (container.service().to_owned(), image)));
     }
     if other_images.is_empty() {
-        if let Some(unguarded) = foreign.iter().find(|one| !one.is_guarded() && one.is_running()) {
+        // The images are unchanged, so only guarded containers are adopted.
+        if let Some(unguarded) =
+            replacements.iter().find(|container| !container.is_guarded() && container.is_running())
+        {
             return Ok(Finding::Refused(format!(
                 "Compose has started {} without the guard",
                 unguarded.service()
             )));
         }
-        foreign.retain(Container::is_guarded);
+        replacements.retain(Container::is_guarded);
     } else {
-        let data = settings.data();
-        let record = move || match images::first_older(&other_images, &data) {
+        // A file in the application's replicated directory has the images that have last run on the data. The other
+        // images are added to that file, unless one of them is older.
+        let data_directory = settings.data();
+        let record_unless_older = move || match images::first_older(&other_images, &data_directory)
+        {
             Some(service) => Ok(Some(service.clone())),
-            None => images::record(&other_images, &data).map(|()| None),
+            None => images::record(&other_images, &data_directory).map(|()| None),
         };
-        let older = blocking::run(record).await.map_err(GuardError::system("record the images"))?;
-        if let Some(service) = older {
-            for container in foreign.iter().filter(|one| one.serves(&service)) {
+        let downgraded_service = blocking::run(record_unless_older)
+            .await
+            .map_err(GuardError::system("record the images"))?;
+        if let Some(service) = downgraded_service {
+            for container in replacements.iter().filter(|container| container.serves(&service)) {
                 project.docker.delete(&format!("/containers/{}?force=1", container.id)).await?;
             }
             return Ok(Finding::Refused(format!(
@@ -101,11 +118,12 @@ async fn inspect(project: &Project, settings: &Arc<Settings>) -> Result<Finding,
             )));
         }
     }
-    Ok(Finding::ToAdopt(foreign.into_iter().map(|one| one.id).collect()))
+    Ok(Finding::ToAdopt(replacements.into_iter().map(|container| container.id).collect()))
 }
 
 /// Starts `litefs-py app update` in a transient service, to store the running containers as the new definition.
 async fn start_update(settings: &Settings) -> std::io::Result<()> {
+    // Only a guard without a definition has no `installation`, and then there is nothing to update.
     let Some(installation) = &settings.installation else { return Ok(()) };
     let name = &settings.name;
     let mut command = tool::command("systemd-run");
@@ -127,11 +145,12 @@ async fn start_update(settings: &Settings) -> std::io::Result<()> {
 pub async fn watch(project: &Project, settings: &Arc<Settings>) -> String {
     let filters =
         json!({"type": ["container"], "event": ["create", "start"], "label": [project.label()]});
+    // The containers for which an update has been started already.
     let mut adopted = BTreeSet::new();
     loop {
         let since_ms = unix_ms();
         let began = Instant::now();
-        let waiting = match inspect(project, settings).await {
+        let to_adopt = match inspect(project, settings).await {
             Ok(Finding::Refused(why)) => return why,
             Ok(Finding::ToAdopt(ids)) => ids,
             Err(error) => {
@@ -140,16 +159,20 @@ pub async fn watch(project: &Project, settings: &Arc<Settings>) -> String {
                 continue;
             }
         };
-        // Compose creates a container before it stops the old one, so its image is recorded before it starts.
-        let event = project.docker.has_event(&filters, since_ms, None);
-        if waiting.is_subset(&adopted) {
-            if !event.await {
+        // This waits for the next container that is created or started, and yields false if Docker cannot be reached.
+        // Compose creates a new container before it stops the old one, so the next `inspect` records the new image
+        // before that container starts.
+        let next_event = project.docker.has_event(&filters, since_ms, None);
+        if to_adopt.is_subset(&adopted) {
+            // There is nothing new to adopt.
+            if !next_event.await {
                 sleep_until(began + RETRY_DELAY).await;
             }
-        } else if timeout_at(began + QUIET_TIME, event).await.is_err() {
+        } else if timeout_at(began + QUIET_TIME, next_event).await.is_err() {
+            // No further event has come, so Compose has finished.
             tracing::info!("somebody has replaced containers, so the definition is updated");
             match start_update(settings).await {
-                Ok(()) => adopted = waiting,
+                Ok(()) => adopted = to_adopt,
                 Err(error) => tracing::warn!("cannot start litefs-py app update: {error}"),
             }
         }

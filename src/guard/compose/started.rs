@@ -1,9 +1,18 @@
-//! The existing containers of a Compose project, and how they differ from its files or from their successors.
+//! Lists the existing containers of a Compose project, and compares them with its files or with their successors.
 //!
-//! `litefs-py app add` takes over a project that the user has started, and replaces its containers by ones that a
-//! *guard* supervises. Those have to behave as the originals did. [`ProjectContainers`] finds the options with which
-//! the project was started, checks that the files still describe what runs, and later checks that the new containers
-//! have the same settings. The guard also uses it to find the containers' processes and ports.
+//! `litefs-py app add` takes over a project that the user has started. It replaces the containers by *successors*, which
+//! a *guard* process supervises, and whose volumes are on the replicated mount. The successors have to behave as the
+//! originals did. [`ProjectContainers`] serves these steps:
+//!
+//! 1. [`invocation`](ProjectContainers::invocation) finds the options of `docker compose` with which the user has
+//!    started the project. From those, the caller reads the [`Model`] (the parsed configuration), and plans the
+//!    [`Layout`] (which volumes move to the mount).
+//! 2. [`check`](ProjectContainers::check) makes sure that the files still describe what runs.
+//! 3. [`override_file`](ProjectContainers::override_file) writes down what the originals have beyond the files, in case
+//!    they have to be created again.
+//! 4. [`first_change`](ProjectContainers::first_change) checks that the successors have the same settings.
+//!
+//! The guard also uses the type to find the containers' processes and ports.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -23,7 +32,8 @@ use crate::processes::families;
 #[derive(Debug, Clone, Default)]
 pub struct ProjectContainers(pub Vec<Container>);
 
-/// The settings that a successor of the container has to share, each under its description for the user.
+/// The settings that a successor of the container has to share. Each key names a setting for an error message, and
+/// each value is a text that is only compared.
 fn comparable_settings(container: &Container) -> BTreeMap<String, String> {
     let settings = &container.config;
     let mut all = BTreeMap::from([
@@ -41,7 +51,8 @@ fn comparable_settings(container: &Container) -> BTreeMap<String, String> {
         settings.labels.iter().flatten().filter(|(name, _)| !name.starts_with("com.docker."));
     all.extend(labels.map(|(name, value)| (format!("the label {name}"), value.clone())));
     for (port, bindings) in container.host_config.port_bindings.iter().flatten() {
-        let numbers: BTreeSet<_> = bindings.iter().flatten().map(|one| &one.host_port).collect();
+        let numbers: BTreeSet<_> =
+            bindings.iter().flatten().map(|binding| &binding.host_port).collect();
         all.insert(format!("the port {port}"), list(numbers));
     }
     for mount in &container.mounts {
@@ -50,146 +61,175 @@ fn comparable_settings(container: &Container) -> BTreeMap<String, String> {
             mount.is_writable.to_string(),
         );
     }
+    // Only the name of a network counts.
     all.extend(container.networks().map(|name| (format!("the network {name}"), String::new())));
     all
 }
 
 /// Describes the first setting in which a container differs from what Compose would make of the service now. Returns
-/// `None` if there is none.
-fn difference(container: &Container, service: &Service, image: &Image) -> Option<String> {
+/// `None` if there is none. [`Text::plain`] removes Compose's escaping of `$` from a value of the files.
+fn first_difference(container: &Container, service: &Service, image: &Image) -> Option<String> {
     let actual = &container.config;
+
+    // The variables should be the image's defaults, overridden by the service's. One without a value is unset.
     let defaults = image.config.clone().unwrap_or_default();
-    let mut wanted: BTreeMap<_, _> =
+    let mut wanted_variables: BTreeMap<_, _> =
         defaults.variables().into_iter().map(|(name, value)| (name, value.to_owned())).collect();
     for (name, value) in &service.environment {
         match value {
-            Some(value) => wanted.insert(name, value.plain()),
-            None => wanted.remove(name.as_str()),
+            Some(value) => wanted_variables.insert(name, value.plain()),
+            None => wanted_variables.remove(name.as_str()),
         };
     }
-    let variables = actual.variables();
-    // Docker adds these from the settings of its client, and gives each container a PATH.
-    let is_added = |name: &str| {
+    let actual_variables = actual.variables();
+    // Docker adds the proxy settings of its client, and gives each container a PATH. Compose adds `DOCKER_CONFIG`.
+    let is_added_by_docker = |name: &str| {
         name.to_lowercase().ends_with("_proxy")
             || name == "PATH"
             || (name == "DOCKER_CONFIG" && service.uses_api_socket())
     };
-    let has_value = |name: &str| {
-        wanted
-            .get(name)
-            .map_or(is_added(name), |value| variables.get(name) == Some(&value.as_str()))
+    let is_as_wanted = |name: &str| match wanted_variables.get(name) {
+        Some(value) => actual_variables.get(name) == Some(&value.as_str()),
+        None => is_added_by_docker(name),
     };
-    if let Some(name) = wanted.keys().chain(variables.keys()).find(|name| !has_value(name)) {
+    let mut all_names = wanted_variables.keys().chain(actual_variables.keys());
+    if let Some(name) = all_names.find(|name| !is_as_wanted(name)) {
         return Some(format!("the variable {name}"));
     }
-    let differs = |wanted: Option<&Vec<Text>>, actual: Option<&Vec<String>>| {
+
+    // The command, the user and the labels are compared only as far as the service sets them.
+    let words_differ = |wanted: Option<&Vec<Text>>, actual: Option<&Vec<String>>| {
         wanted.is_some_and(|words| {
             !words.is_empty()
                 && words.iter().map(Text::plain).ne(actual.into_iter().flatten().cloned())
         })
     };
-    if differs(service.command.as_ref(), actual.cmd.as_ref())
-        || differs(service.entrypoint.as_ref(), actual.entrypoint.as_ref())
+    if words_differ(service.command.as_ref(), actual.cmd.as_ref())
+        || words_differ(service.entrypoint.as_ref(), actual.entrypoint.as_ref())
     {
         return Some("the command".to_owned());
     }
     if service.user.as_ref().is_some_and(|user| user.plain() != actual.user) {
         return Some("the user".to_owned());
     }
-    let label_of = |name: &String| actual.labels.as_ref().and_then(|all| all.get(name));
+    let actual_label = |name: &String| actual.labels.as_ref().and_then(|labels| labels.get(name));
     if let Some((name, _)) =
-        service.labels.iter().find(|(name, value)| label_of(name) != Some(&value.plain()))
+        service.labels.iter().find(|(name, value)| actual_label(name) != Some(&value.plain()))
     {
         return Some(format!("the label {name}"));
     }
+
+    // The published ports have to be the same, except those that Docker chooses (an empty number or 0).
     let bindings =
         container.host_config.port_bindings.iter().flat_map(BTreeMap::values).flatten().flatten();
-    let bound: BTreeSet<u16> =
-        bindings.filter_map(|one| one.host_port.parse().ok()).filter(|it| *it != 0).collect();
-    let published: BTreeSet<u16> =
-        service.ports.iter().filter_map(|one| Some(one.port()?.number)).collect();
-    bound.symmetric_difference(&published).next().map(|port| format!("the port {port}"))
+    let actual_ports: BTreeSet<u16> = bindings
+        .filter_map(|binding| binding.host_port.parse().ok())
+        .filter(|number| *number != 0)
+        .collect();
+    let wanted_ports: BTreeSet<u16> =
+        service.ports.iter().filter_map(|published| Some(published.port()?.number)).collect();
+    actual_ports.symmetric_difference(&wanted_ports).next().map(|port| format!("the port {port}"))
 }
 
-/// Guesses the profiles with which the `running` services were started, by taking for each the one with the fewest
-/// services that are not running. Returns these profiles, and their services that have never been `created`, which have
-/// to be left out. Any profile of a service may have started it, or its name alone (Compose specification, "Profiles").
+/// Guesses the profiles with which the `running` services were started.
+///
+/// Any profile of a service may have started it, or its name alone (Compose specification, "Profiles"). So for each
+/// running service, this takes the profile that has the fewest services which are not running. Returns these profiles,
+/// and those of their services that have to be left out because they were never `created`.
 fn profiles_for(
     config: &Config,
     running: &BTreeSet<&str>,
     created: &BTreeSet<String>,
 ) -> (BTreeSet<String>, BTreeSet<String>) {
     let members = |profile: &String| {
-        let all = config.services.iter().filter(|(_, one)| one.profiles.contains(profile));
-        all.map(|(name, _)| name.clone()).collect::<Vec<_>>()
+        let services =
+            config.services.iter().filter(|(_, service)| service.profiles.contains(profile));
+        services.map(|(name, _)| name.clone()).collect::<Vec<_>>()
     };
-    let idle = |profile: &&String| {
+    let count_not_running = |profile: &&String| {
         members(profile).iter().filter(|name| !running.contains(name.as_str())).count()
     };
-    let services = running.iter().filter_map(|name| config.services.get(*name));
-    let profiles: BTreeSet<_> =
-        services.filter_map(|one| one.profiles.iter().min_by_key(idle).cloned()).collect();
-    let left_out = profiles.iter().flat_map(members).filter(|it| !created.contains(it)).collect();
+    let profiles: BTreeSet<_> = running
+        .iter()
+        .filter_map(|name| config.services.get(*name))
+        .filter_map(|service| service.profiles.iter().min_by_key(count_not_running).cloned())
+        .collect();
+    let left_out =
+        profiles.iter().flat_map(members).filter(|name| !created.contains(name)).collect();
     (profiles, left_out)
 }
 
 impl ProjectContainers {
-    /// Completes the invocation that the user has `given` by the files, profiles and name with which the project was
-    /// started. Those are in the labels of its containers.
+    /// Completes the options of `docker compose` that the user has `given` by the files, profiles and name with which
+    /// the project was really started. Compose notes the files and the name in the labels `com.docker.compose.*` of the
+    /// containers. If there is no container, the result is `given`.
     pub async fn invocation(docker: &Docker, given: &Invocation) -> Result<Invocation, GuardError> {
+        // The project's containers are those with the same directory and the same first file. `expanded` also has the
+        // files that Compose loads by itself, such as `compose.override.yaml`.
         let expanded = given.expanded()?;
-        let mut all = containers::list(
+        let mut containers = containers::list(
             docker,
             "project.working_dir",
             &expanded.directory().to_string_lossy(),
         )
         .await?;
-        let first = expanded.files.first().map(PathBuf::as_path);
-        all.retain(|one| {
-            !one.is_one_off() && one.listed_paths("project.config_files").next() == first
+        let first_file = expanded.files.first().map(PathBuf::as_path);
+        containers.retain(|container| {
+            !container.is_one_off()
+                && container.listed_paths("project.config_files").next() == first_file
         });
-        let created: BTreeSet<_> = all.iter().map(|one| one.service().to_owned()).collect();
+        let created: BTreeSet<_> =
+            containers.iter().map(|container| container.service().to_owned()).collect();
         // Stopped containers count only if they are all that is left of the project.
-        if all.iter().any(Container::is_running) {
-            all.retain(Container::is_running);
+        if containers.iter().any(Container::is_running) {
+            containers.retain(Container::is_running);
         }
-        let names: BTreeSet<_> = all.iter().map(|one| one.label("project")).collect();
+        let names: BTreeSet<_> =
+            containers.iter().map(|container| container.label("project")).collect();
         if names.len() > 1 {
             return Err(GuardError::Input(format!(
                 "the file has been started as the projects {}; give each of them a directory of its own",
                 list(names)
             )));
         }
-        // The engine lists the newest first.
-        let Some(newest) = all.first() else { return Ok(given.clone()) };
-        let existing = |label| -> Vec<_> {
+
+        // The name and the files come from the newest container, which Docker lists first.
+        let Some(newest) = containers.first() else { return Ok(given.clone()) };
+        // This leaves out the files that are gone, and an override file that a guard has generated.
+        let files_in_label = |label| -> Vec<_> {
             newest
                 .listed_paths(label)
-                .filter(|it| it.is_file() && !is_generated(it))
+                .filter(|file| file.is_file() && !is_generated(file))
                 .map(Path::to_owned)
                 .collect()
         };
-        let mut started =
+        let mut completed =
             Invocation { name: Some(newest.label("project").to_owned()), ..given.clone() };
-        let files = existing("project.config_files");
+        // A label is used only if the user has given no list, and if it differs from what Compose loads by itself.
+        let files = files_in_label("project.config_files");
         if given.files.len() == 1 && files.iter().any(|file| !expanded.files.contains(file)) {
-            started.files = files;
+            completed.files = files;
         }
-        let env_files = existing("project.environment_file");
+        let env_files = files_in_label("project.environment_file");
         if given.env_files.is_empty() && env_files != [expanded.directory().join(".env")] {
-            started.env_files = env_files;
+            completed.env_files = env_files;
         }
-        let every_profile = Invocation { profiles: ["*".to_owned()].into(), ..started.clone() };
-        // A profile that is not in use may not even be valid.
+
+        // The profiles are guessed from the configuration with all profiles on. Reading that fails if an unused profile
+        // is not valid, and the given profiles stay then.
+        let every_profile = Invocation { profiles: ["*".to_owned()].into(), ..completed.clone() };
         if let Ok(Model { config, .. }) = Model::read(&every_profile).await {
-            let running = all.iter().filter(|one| one.is_running()).map(Container::service);
-            (started.profiles, started.left_out) =
+            let running = containers
+                .iter()
+                .filter(|container| container.is_running())
+                .map(Container::service);
+            (completed.profiles, completed.left_out) =
                 profiles_for(&config, &running.collect(), &created);
         }
-        Ok(started)
+        Ok(completed)
     }
 
-    /// Asks the engine for the containers of the project with this name.
+    /// Asks Docker for the containers of the project with this name.
     pub async fn find(docker: &Docker, project: &str) -> Result<Self, GuardError> {
         let mut all = containers::list(docker, "project", project).await?;
         all.retain(|one| !one.is_one_off());
@@ -210,17 +250,20 @@ impl ProjectContainers {
         families(&self.running().map(|one| one.state.pid).collect::<Vec<_>>())
     }
 
-    /// The ports on which each running service listens. `known` are numbers that count even in the range of ephemeral
-    /// ports. This call blocks.
+    /// The ports on which each running service listens. A port in the kernel's ephemeral range counts only if its number
+    /// is in `known`, or appears in the container's settings. This call blocks.
     pub fn ports(&self, known: &BTreeSet<u16>) -> BTreeMap<String, BTreeSet<Port>> {
-        let ports = self.running().zip(self.processes()).map(|(one, pids)| {
-            listening_ports(&pids, &one.named_numbers().chain(known.iter().copied()).collect())
+        let ports = self.running().zip(self.processes()).map(|(container, pids)| {
+            listening_ports(
+                &pids,
+                &container.named_numbers().chain(known.iter().copied()).collect(),
+            )
         });
-        self.running().map(|one| one.service().to_owned()).zip(ports).collect()
+        self.running().map(|container| container.service().to_owned()).zip(ports).collect()
     }
 
-    /// Fails unless the running containers are what the `model` describes, with the data that the `layout` would
-    /// replicate.
+    /// Fails unless the running containers have the settings that the `model` describes, and use the very directories
+    /// and volumes that the `layout` would replicate.
     pub async fn check(
         &self,
         docker: &Docker,
@@ -234,21 +277,24 @@ impl ProjectContainers {
                     "the project runs with the service {name}, which its files lack; remove that container, or give --compose for each file"
                 )));
             };
-            let is_elsewhere =
+            // `origin` is where the files say that the volume at `target` has its data.
+            let has_other_source =
                 |origin: &Origin, target: &Path| match (origin, container.mount_at(target)) {
                     (Origin::Directory(path), Some(mount)) => normalize(&mount.source) != *path,
                     (Origin::Volume(volume), Some(mount)) => mount.name.as_ref() != Some(volume),
                     _ => false,
                 };
-            // The guard's override has replaced these volumes.
-            let mut moved =
-                layout.moved.iter().filter(|one| one.service == name && !container.is_guarded());
-            let why = if let Some(moved) =
-                moved.find(|one| is_elsewhere(&one.origin, &one.entry.target.path()))
+            // The volumes of a guard's own container are not compared, because they are on the mount already.
+            let mut to_replicate = layout
+                .moved
+                .iter()
+                .filter(|volume| volume.service == name && !container.is_guarded());
+            let why = if let Some(volume) = to_replicate
+                .find(|volume| has_other_source(&volume.origin, &volume.entry.target.path()))
             {
-                format!("with other data than {}", moved.place.label)
+                format!("with other data than {}", volume.place.label)
             } else if let Some(image) = Image::find(docker, &container.image).await?
-                && let Some(setting) = difference(container, service, &image)
+                && let Some(setting) = first_difference(container, service, &image)
             {
                 format!("with another value for {setting} of {name} than its files give")
             } else {
@@ -261,20 +307,24 @@ impl ProjectContainers {
         Ok(())
     }
 
-    /// Describes the first setting of a running container that its successor in `now` does not have. `hostnames` are
-    /// the host names that the services have to keep.
-    pub fn first_change(&self, now: &Self, hostnames: &BTreeMap<String, String>) -> Option<String> {
-        self.running().find_map(|before| {
-            let service = before.service();
-            let Some(after) = now.container_of(service) else {
+    /// Describes the first setting of a running container that its successor does not have. `hostnames` has the host
+    /// name that each service has to keep.
+    pub fn first_change(
+        &self,
+        successors: &Self,
+        hostnames: &BTreeMap<String, String>,
+    ) -> Option<String> {
+        self.running().find_map(|original| {
+            let service = original.service();
+            let Some(successor) = successors.container_of(service) else {
                 return Some(format!("{service} has no container"));
             };
-            let present = comparable_settings(after);
-            let changed = comparable_settings(before)
+            let new_settings = comparable_settings(successor);
+            let changed = comparable_settings(original)
                 .into_iter()
-                .find(|(name, value)| present.get(name) != Some(value));
+                .find(|(name, value)| new_settings.get(name) != Some(value));
             let is_renamed =
-                hostnames.get(service).is_some_and(|kept| *kept != after.config.hostname);
+                hostnames.get(service).is_some_and(|kept| *kept != successor.config.hostname);
             let what = match changed {
                 Some((name, _)) => name,
                 None if is_renamed => "the host name".to_owned(),
@@ -285,7 +335,8 @@ impl ProjectContainers {
     }
 
     /// A Compose file that gives new containers what these have, and what the project's files do not say: their
-    /// anonymous volumes, their host names, and for the services in `replaced_images` the ids of their images.
+    /// anonymous volumes and their random host names. It also pins the ids of the images for the services in
+    /// `replaced_images`, whose tags have come to name other images.
     pub fn override_file(
         &self,
         model: &Model,
@@ -295,16 +346,19 @@ impl ProjectContainers {
         let mut file = Config::default();
         for (name, service) in &model.config.services {
             let Some(container) = self.container_of(name) else { continue };
-            let kept = file.services.entry(name.clone()).or_default();
-            kept.image = replaced_images.contains(name).then(|| container.image.clone());
-            kept.hostname = service.keeps_hostname().then(|| container.config.hostname.clone());
-            for moved in layout.moved.iter().filter(|one| one.service == *name) {
+            let overrides = file.services.entry(name.clone()).or_default();
+            overrides.image = replaced_images.contains(name).then(|| container.image.clone());
+            overrides.hostname =
+                service.keeps_hostname().then(|| container.config.hostname.clone());
+            // Each anonymous volume becomes an external one, under the name that Docker has given it.
+            for moved in layout.moved.iter().filter(|moved| moved.service == *name) {
                 let Origin::Anonymous { target, .. } = &moved.origin else { continue };
                 let Some(volume) = container.mount_at(target).and_then(|mount| mount.name.as_ref())
                 else {
                     continue;
                 };
-                kept.volumes
+                overrides
+                    .volumes
                     .push(Volume { source: Some(Text::new(volume)), ..moved.entry.clone() });
                 file.volumes
                     .insert(volume.clone(), Resource { external: true, ..Resource::default() });

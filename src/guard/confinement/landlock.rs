@@ -1,9 +1,12 @@
 //! Starts a command so that it can change files only below some paths, with Landlock (`landlock(7)`). That needs no
 //! privileges.
 //!
-//! The *guard* that supervises an application passes the [`Writable`] paths to its *watchdog* process as a [`Launch`],
-//! and the watchdog starts the command with that. Landlock's rules cannot be changed afterwards. So the guard watches
-//! the [`RuleTargets`], and restarts the command when a path comes to lead to another file.
+//! The *guard*, the process that supervises an application, does not start the command itself. It spawns a *watchdog*
+//! process, and passes it the [`Writable`] paths as a [`Launch`]. The watchdog calls [`Launch::start`].
+//!
+//! Landlock's rules cannot be changed afterwards, and each belongs to a file and not to its path. If somebody mounts a
+//! share at a writable path, the command cannot write to it. So the guard watches the [`RuleTargets`], and restarts the
+//! command when a path comes to lead to another file.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -24,10 +27,10 @@ use tokio::time::sleep;
 use super::Writable;
 use crate::accounts::User;
 
-/// A program may open its output again, as `/dev/stdout`.
+/// These are writable too, because a program may open its output again, as `/dev/stdout`.
 const OUTPUTS: [&str; 2] = ["/proc/self/fd/1", "/proc/self/fd/2"];
 
-/// `STATX_MNT_ID_UNIQUE` of `linux/stat.h`. Before Linux 6.8, a mount has only a number that is used again.
+/// `STATX_MNT_ID_UNIQUE` of `linux/stat.h`. Before Linux 6.8, `statx` gives only an id that later mounts can reuse.
 const UNIQUE_MOUNT_ID: StatxFlags = StatxFlags::from_bits_retain(0x4000);
 
 /// How often the targets of the rules are compared.
@@ -43,12 +46,13 @@ pub fn is_available() -> bool {
 /// Limits the writes of the calling thread, and of all that it starts, for good. A path that this process cannot reach
 /// is skipped.
 pub fn confine_thread(writable: &[PathBuf]) -> io::Result<()> {
-    // Without `CAP_SYS_ADMIN`, Landlock needs `no_new_privs`. With it, that stays off, so set-user-ID programs keep
-    // working.
+    // Without `CAP_SYS_ADMIN`, Landlock requires `no_new_privs`. A privileged thread leaves that flag off, so that
+    // set-user-ID programs keep working.
     let is_privileged = capabilities(None)?.effective.contains(CapabilitySet::SYS_ADMIN);
-    // A pipe or a socket has no path, and Landlock takes no rule for it (`landlock_add_rule(2)`).
+    // An output that is a pipe or a socket has no path, and is skipped. Landlock takes no rule for those
+    // (`landlock_add_rule(2)`).
     let outputs = OUTPUTS.iter().filter_map(|link| Path::new(link).canonicalize().ok());
-    // The third version adds truncation. The fifth would add the `ioctl` calls of devices, which change no file.
+    // Version 3 of Landlock adds truncation. Version 5 would add the `ioctl` calls of devices, which change no file.
     let writes = AccessFs::from_write(ABI::V3);
     let rules = path_beneath_rules(writable.iter().cloned().chain(outputs), writes);
     let restrict = || -> Result<_, RulesetError> {
@@ -71,7 +75,7 @@ struct Target {
     inode: u64,
 }
 
-/// The file that a path leads to, if there is one. It triggers an automount, but asks no server.
+/// The file that a path leads to, if there is one. It triggers an automount, but does not wait for a share's server.
 fn target_of(path: &Path) -> Option<Target> {
     let wanted = StatxFlags::INO | StatxFlags::MNT_ID | UNIQUE_MOUNT_ID;
     let found = statx(CWD, path, AtFlags::STATX_DONT_SYNC, wanted).ok()?;
@@ -79,8 +83,8 @@ fn target_of(path: &Path) -> Option<Target> {
 }
 
 impl RuleTargets {
-    /// Notes the targets of the `--local` paths. One that is within another writable path needs no rule of its own, and
-    /// is left out. This call blocks.
+    /// Notes the targets of the paths that the user has made writable with `--local`. One that is within another
+    /// writable path needs no rule of its own, and is left out. This call blocks.
     pub fn from_writable(writable: &Writable) -> Self {
         let needs_rule = |path: &&PathBuf| {
             let real = path.canonicalize().unwrap_or_else(|_| (*path).clone());
@@ -90,15 +94,18 @@ impl RuleTargets {
         Self(paths.map(|path| (path.clone(), target_of(path))).collect())
     }
 
-    /// Waits until one of the paths leads to another file, and returns that path.
+    /// Waits until one of the paths leads to another file, and returns that path. A path that leads nowhere does not
+    /// count. Without paths, it never returns.
     pub async fn until_replaced(&self) -> PathBuf {
         while !self.0.is_empty() {
             sleep(TARGETS_INTERVAL).await;
             let mut targets = self.0.clone().into_iter();
-            let find = move || {
-                targets.find(|(path, then)| target_of(path).is_some_and(|now| Some(now) != *then))
+            let find_replaced = move || {
+                targets.find(|(path, at_start)| {
+                    target_of(path).is_some_and(|now| Some(now) != *at_start)
+                })
             };
-            if let Ok(Some((path, _))) = spawn_blocking(find).await {
+            if let Ok(Some((path, _))) = spawn_blocking(find_replaced).await {
                 return path;
             }
         }
@@ -109,6 +116,7 @@ impl RuleTargets {
 /// How a guard tells its watchdog to start an instance.
 #[derive(Debug, Clone, Default, clap::Args)]
 pub struct Launch {
+    // The user that the command runs as. With `None`, it is the watchdog's.
     #[arg(long)]
     pub user: Option<String>,
     /// Without any, the instance is not confined.
@@ -135,6 +143,7 @@ impl Launch {
     /// Confines the calling thread for good, and starts the command from it.
     fn spawn(&self, mut command: Command) -> io::Result<u32> {
         if let Some(name) = &self.user {
+            // This runs nothing yet. It only sets the command up to switch to the user.
             User::named(name)?.run(&mut command);
         }
         if !self.writable.is_empty() {

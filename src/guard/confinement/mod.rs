@@ -1,13 +1,15 @@
 //! Limits where a command or a service can write, so that it cannot keep data that a failover would lose.
 //!
 //! An application may write to the replicated mount, to the paths that the user has left unreplicated with `--local`,
-//! and to the machine's directories for temporary files, logs, caches and outgoing mail. [`Confinement`] derives that
-//! list, [`Writable`], from the guard's settings. The guard's watchdog process starts a command under [`landlock`], and
-//! a service gets a [drop-in](super::systemd::sandbox).
+//! and to the machine's directories for temporary files, logs, caches and outgoing mail. The *guard*, the process that
+//! supervises the application, derives that list as a [`Confinement`]. A command is then started under [`landlock`],
+//! and a service gets a systemd [drop-in](super::systemd::sandbox).
 //!
-//! A refused write would only show as an obscure error of the application. So the watchdog learns of failed writes from
-//! the [`kernel`], [`refusals`] picks those that the confinement has caused, and [`LastRefusal`] reports the path to
-//! the user. Containers are not confined: their writable [layer](super::compose::layer) is watched instead.
+//! A refused write would only show as an obscure error of the application. So the [`kernel`] module collects the writes
+//! that fail, [`refusals`] picks those that the confinement has caused, and [`LastRefusal`] keeps the last such path
+//! for the reports to the user.
+//!
+//! Containers are not confined: their writable [layer](super::compose::layer) is watched instead.
 
 mod kernel;
 mod landlock;
@@ -57,30 +59,36 @@ impl Writable {
         self.all().any(|writable| path.starts_with(writable))
     }
 
-    /// Creates the local directories and the user's cache that this machine lacks, because the confined application
-    /// could not. A name with an extension is taken for that of a file, and is skipped. This call blocks.
+    /// Creates the user's cache directory and the `--local` directories that this machine lacks, because the confined
+    /// application could not. `user` is the one that it runs as, and gets the directories. This call blocks.
     pub fn create_missing(&self, user: Option<&User>) -> io::Result<()> {
-        let has_home = |user: &&User| {
-            user.home
-                .as_ref()
-                .is_some_and(|home| home.metadata().is_ok_and(|it| it.uid() == user.uid))
+        let owns_home = |user: &User| {
+            user.home.as_ref().is_some_and(|home| {
+                home.metadata().is_ok_and(|metadata| metadata.uid() == user.uid)
+            })
         };
         let create = |path: &Path| {
             fs::create_dir_all(path)?;
             user.map_or(Ok(()), |user| chown(path, Some(user.uid), Some(user.gid)))
         };
-        let is_missing = |path: &&PathBuf| path.symlink_metadata().is_err();
-        if let Some(cache) = user.filter(has_home).and_then(User::cache).iter().find(is_missing) {
-            // Most programs need none, and the home may be read-only.
-            let _ = create(cache);
+        let is_missing = |path: &Path| path.symlink_metadata().is_err();
+        if let Some(user) = user
+            && owns_home(user)
+            && let Some(cache) = user.cache()
+            && is_missing(&cache)
+        {
+            // A failure is ignored, because most programs need no cache, and the home may be read-only.
+            let _ = create(&cache);
         }
-        self.local.iter().filter(is_missing).filter(|path| path.extension().is_none()).try_for_each(
-            |path| {
+        for path in &self.local {
+            // A name with an extension is taken for that of a file.
+            if is_missing(path) && path.extension().is_none() {
                 create(path).map_err(|error| {
                     io::Error::other(format!("--local {}: {error}", path.display()))
-                })
-            },
-        )
+                })?;
+            }
+        }
+        Ok(())
     }
 }
 
@@ -112,7 +120,7 @@ impl LastRefusal {
             .map(|(refusal, _)| refusal)
     }
 
-    /// Adds the refusal to the reason for a failure, which it may well have caused.
+    /// Appends the recent refusal to `why`, the reason for a failure of the application, which it may well have caused.
     pub fn explain(&self, why: String) -> String {
         match self.recent() {
             Some(refusal) => format!("{why}; {refusal}"),
@@ -144,32 +152,37 @@ pub enum Confinement {
 }
 
 impl Confinement {
-    /// The confinement of systemd units. `places` are the application's replicated directories, and `user` is the one
-    /// that the main service runs as. This call blocks.
+    /// The confinement of systemd units, on which that of a command builds too. `places` are the application's replicated
+    /// directories, and `user` is the one that the main service runs as. This call blocks.
     pub fn for_units(settings: &Settings, places: &[Place], user: Option<&User>) -> Self {
         if settings.choices.is_local(Path::new("/")) {
             return Self::Unwanted;
         }
-        let originals = places.iter().filter_map(|place| place.original.clone());
-        let of_machine = DIRECTORIES_OF_THE_MACHINE.iter().map(PathBuf::from);
-        let service = match &settings.workload {
+        // The application writes to a place at the path that it has without litefs-py, where the place is bind-mounted.
+        let bind_targets = places.iter().filter_map(|place| place.original.clone());
+        let temporary_files_and_logs = DIRECTORIES_OF_THE_MACHINE.iter().map(PathBuf::from);
+        let service_name = match &settings.workload {
             Workload::Units { units, .. } => units.main.stem(),
             _ => "",
         };
+        // When `litefs-py app add` took a service over, it may have found writable directories without any of its files.
+        // Those stay writable, and the guard warns if data appears there.
+        let watched =
+            settings.mode.adopted().into_iter().flat_map(|observed| observed.watched.clone());
         Self::To(Writable {
-            replicated: originals.chain([settings.data()]).collect(),
+            replicated: bind_targets.chain([settings.data()]).collect(),
             local: settings.choices.local.clone(),
-            common: of_machine
+            common: temporary_files_and_logs
                 .chain([settings.mount.clone()])
                 .chain(user.and_then(User::cache))
-                .chain(mail::directories_for(service))
-                .chain(settings.mode.adopted().into_iter().flat_map(|it| it.watched.clone()))
+                .chain(mail::directories_for(service_name))
+                .chain(watched)
                 .collect(),
         })
     }
 
-    /// The confinement of a command. That inherits the guard's variables, so it can also write to the temporary and
-    /// cache directories that those name. This call blocks.
+    /// The confinement of a command. A command inherits the guard's environment, so it can also write to the temporary
+    /// and cache directories that are named there. This call blocks.
     pub fn for_command(settings: &Settings, places: &[Place], user: Option<&User>) -> Self {
         match Self::for_units(settings, places, user) {
             Self::To(_) if !landlock::is_available() => Self::Unavailable,
@@ -187,12 +200,16 @@ impl Confinement {
         if let Self::To(writable) = self { Some(writable) } else { None }
     }
 
-    /// A note for the user if this machine cannot find out which writes it refuses.
+    /// A note for the user if the application is confined, but this machine cannot run the BPF program that finds out
+    /// which writes are refused.
     pub fn note(&self) -> Option<String> {
-        self.writable().and_then(|_| kernel::check().err()).map(|why| Self::unnamed(&why))
+        self.writable()?;
+        let why = kernel::check().err()?;
+        Some(Self::unnamed(&why))
     }
 
-    /// The text of that note, for this reason.
+    /// The note that litefs-py cannot name the paths of refused writes, for the reason `why`.
+    // RENAME unnamed -> unwatched_note
     pub(crate) fn unnamed(why: &std::io::Error) -> String {
         format!("only its own errors will name a write that is refused, because {why}")
     }

@@ -2,8 +2,9 @@
 //!
 //! The confinement lets a command or a service write only to some paths, because all else would be lost in a failover.
 //! A BPF program reports each write that has failed with a matching error ([`FailedWrites`]). Many of those would have
-//! failed anyway, for example for lack of permission. [`Refusals`], which the application's watchdog process runs,
-//! sorts those out, and passes on each [`RefusedWrite`]. That asks the disks, so it has a thread of its own.
+//! failed anyway, for example for lack of permission. [`Refusals`] drops those, and passes on the rest, each as a
+//! [`RefusedWrite`]. That decision looks at files, which can block, so it has a thread of its own. It runs in the
+//! *watchdog*, the process that has started the application.
 
 use std::collections::HashSet;
 use std::io;
@@ -24,12 +25,13 @@ use super::directory_to_choose;
 use super::kernel::{Callers, Change, FailedWrite, FailedWrites};
 use crate::systemd::Units;
 
-/// The same write is not classified again within this time, unless there have been more than `REMEMBERED_MAX` others.
+/// A write that repeats is classified only once. The set of known writes is cleared after this time, or when it has
+/// more than `REMEMBERED_MAX` entries.
 const MEMORY_TIME: Duration = Duration::from_mins(1);
 const REMEMBERED_MAX: usize = 4096;
 
 /// After the application has ended, its last failed writes get this long to be classified.
-const SETTLE_TIMEOUT: Duration = Duration::from_millis(500);
+const FLUSH_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// A write that the confinement has refused.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -42,11 +44,13 @@ pub struct RefusedWrite {
 
 /// Whether the permissions or a read-only disk keep a user from changing a file or a directory. In doubt, it returns
 /// false.
-fn is_closed_to(path: &Path, uid: u32) -> bool {
-    let is_read_only = statvfs(path).is_ok_and(|it| it.f_flag.contains(StatVfsMountFlags::RDONLY));
-    // The bits of the group also limit what an ACL allows.
-    let is_foreign = path.metadata().is_ok_and(|it| it.uid() != uid && it.mode() & 0o022 == 0);
-    is_read_only || (uid != 0 && is_foreign)
+fn is_unwritable_for(path: &Path, uid: u32) -> bool {
+    let is_read_only =
+        statvfs(path).is_ok_and(|disk| disk.f_flag.contains(StatVfsMountFlags::RDONLY));
+    // 0o022 are the write bits of the group and of others. The bits of the group also limit what an ACL allows.
+    let is_only_for_other_owner =
+        path.metadata().is_ok_and(|metadata| metadata.uid() != uid && metadata.mode() & 0o022 == 0);
+    is_read_only || (uid != 0 && is_only_for_other_owner)
 }
 
 impl RefusedWrite {
@@ -54,24 +58,38 @@ impl RefusedWrite {
     /// write would have failed anyway. This call blocks.
     fn from_failed(write: &FailedWrite, writable: &[PathBuf]) -> Option<Self> {
         let FailedWrite { path, change, uid, .. } = write;
-        // The path with the links above it resolved, but not one that it is itself.
-        let entry = || Some(path.parent()?.canonicalize().ok()?.join(path.file_name()?));
+
+        // Find the real path that the call would have changed. `directory_entry` resolves the links in the parent
+        // directories, but not the last name. It is `None` if the parent is missing.
+        let directory_entry = || Some(path.parent()?.canonicalize().ok()?.join(path.file_name()?));
         let path = match (path.canonicalize(), change) {
+            // Making a directory that exists, or changing a file that is missing, fails anyway.
             (Ok(_), Change::MakeDirectory) | (Err(_), Change::Write) => return None,
-            (_, Change::Remove) => entry().filter(|it| it.symlink_metadata().is_ok())?,
-            (Ok(real), _) => real,
-            (Err(_), _) => entry()?,
+            // A removal does not follow a link, and fails anyway if there is nothing to remove.
+            (_, Change::Remove) => {
+                directory_entry().filter(|entry| entry.symlink_metadata().is_ok())?
+            }
+            (Ok(existing), _) => existing,
+            // The call would have created the file or the directory.
+            (Err(_), _) => directory_entry()?,
         };
-        let is_closed = |path: &Path| is_closed_to(path, *uid);
+
+        // Rule out other causes than the confinement.
+        let is_unwritable = |path: &Path| is_unwritable_for(path, *uid);
         let fails_anyway = match change {
-            Change::Write => is_closed(&path),
-            Change::Create if path.exists() => is_closed(&path) && is_closed(path.parent()?),
-            _ => is_closed(path.parent()?),
+            Change::Write => is_unwritable(&path),
+            // The call may have opened the file, or replaced it in its directory. Either permission can be enough.
+            Change::Create if path.exists() => {
+                is_unwritable(&path) && is_unwritable(path.parent()?)
+            }
+            _ => is_unwritable(path.parent()?),
         };
         let is_within = |top: &PathBuf| top.canonicalize().is_ok_and(|top| path.starts_with(top));
         if fails_anyway || writable.iter().any(is_within) {
             return None;
         }
+
+        // The user is advised to allow a directory itself, and for a file or a removal usually the directory above.
         let is_directory =
             *change == Change::MakeDirectory || (*change != Change::Remove && path.is_dir());
         let directory = if is_directory { &path } else { directory_to_choose(&path) }.to_owned();
@@ -116,21 +134,26 @@ impl Classifier {
                 self.remembered.clear();
                 self.remembered_since = Instant::now();
             }
-            if !is_ignored(&write.path) && self.remembered.insert(write.clone()) {
-                self.classify(&write).into_iter().for_each(&self.on_refusal);
+            if is_ignored(&write.path) {
+                continue;
+            }
+            let is_new = self.remembered.insert(write.clone());
+            if is_new && let Some(refused) = self.classify(&write) {
+                (self.on_refusal)(refused);
             }
         }
     }
 
-    /// Returns `None` unless the write is the application's, and only the confinement has stopped it. For units, the
-    /// kernel reports the writes of all control groups.
+    /// Returns `None` unless the write is the application's, and only the confinement has stopped it.
     fn classify(&self, write: &FailedWrite) -> Option<RefusedWrite> {
         let Some(units) = &self.units else {
             return RefusedWrite::from_failed(write, &self.writable);
         };
+        // For units, the kernel reports the writes of all control groups, so those of other services are dropped here.
         let unit = units.all().find(|unit| unit.has_control_group(&write.control_group))?;
-        RefusedWrite::from_failed(write, &self.writable)
-            .filter(|it| !unit.closes_by_itself(&it.path))
+        let refused = RefusedWrite::from_failed(write, &self.writable)?;
+        // The unit's own settings, such as `ProtectSystem=`, may forbid the write too.
+        if unit.closes_by_itself(&refused.path) { None } else { Some(refused) }
     }
 }
 
@@ -159,7 +182,7 @@ impl Refusals {
         let for_thread = Arc::clone(&classifier);
         thread::Builder::new().spawn(move || {
             loop {
-                // It fails if a signal interrupts it.
+                // This waits for a failed write. It fails if a signal interrupts it, which only causes an extra round.
                 let _ = poll(&mut [PollFd::new(&readable, PollFlags::IN)], None);
                 for_thread.lock().classify_all();
             }
@@ -167,7 +190,8 @@ impl Refusals {
         Ok(Self(classifier))
     }
 
-    /// Returns when the writes that have been refused so far have been reported, or after [`SETTLE_TIMEOUT`].
+    /// Reports the refused writes that are still queued. Returns when that is done, or after [`FLUSH_TIMEOUT`].
+    // RENAME settle -> flush
     pub async fn settle(&self) {
         let (confirm, confirmed) = oneshot::channel();
         let classifier = Arc::clone(&self.0);
@@ -176,7 +200,7 @@ impl Refusals {
             classifier.lock().classify_all();
             confirm.send(())
         });
-        let _ = timeout(SETTLE_TIMEOUT, confirmed).await;
+        let _ = timeout(FLUSH_TIMEOUT, confirmed).await;
     }
 }
 

@@ -1,9 +1,9 @@
 //! Runs the commands of `litefs-py app exec` inside a running application, as `docker exec` does for a container.
 //!
-//! The application's *watchdog*, the process that has started it, listens on a Unix socket, and starts a [`session`]
-//! process for each connection. That exchanges [`Frame`]s with the client. It lets Docker run the command, or gives it
-//! the [`process_context`] of the application's main process. So a command ends with the application, like any of that
-//! one's own processes.
+//! The application's *watchdog*, the process that has started it, listens on a Unix socket. For each connection, it
+//! starts a [`session`] process, which exchanges [`Frame`]s with the client. For a Compose project, the session runs the
+//! command with `docker exec`. Otherwise it starts the command in the [`process_context`] of the application's main
+//! process. Either way, the command is killed with the application, like the application's own processes.
 
 mod process_context;
 mod session;
@@ -26,13 +26,14 @@ use litefs_py_base::ShortPath;
 
 pub use session::run as run_session;
 
-/// Opens the socket, and replaces that of an earlier watchdog. The socket's directory has to be private.
+/// Opens the socket, and replaces that of an earlier watchdog. Whoever can connect can run commands, so the socket's
+/// directory has to be private.
 pub(crate) fn listen(path: &Path) -> io::Result<UnixListener> {
     crate::tree::unless_removed(std::fs::remove_file(path))?;
     UnixListener::bind(ShortPath::for_socket(path)?.as_path())
 }
 
-/// Accepts one connection, and starts a session with that as its standard input.
+/// Accepts one connection, and starts a session process with that connection as its standard input.
 async fn start_session(
     listener: &UnixListener,
     running: impl Fn() -> RunningInstance,
@@ -43,7 +44,8 @@ async fn start_session(
     session.stdin(connection).spawn().map(drop)
 }
 
-/// Starts a session for each connection, for ever. `running` describes the application at that moment.
+/// Starts a session for each connection, for ever. Without a `listener`, it does nothing. `running` returns the
+/// application's main process, unit or project, which each session gets as its argument.
 pub(crate) async fn serve(
     listener: Option<UnixListener>,
     running: impl Fn() -> RunningInstance,
@@ -78,8 +80,8 @@ pub struct ExecRequest {
 pub enum Frame {
     /// The client's first frame.
     Request(ExecRequest),
-    /// The session is ready for the next input. So no input waits in the connection, where it would hide the client's
-    /// end.
+    /// The session is ready for the next piece of input, which the client sends only then. Otherwise unread input could
+    /// pile up in the connection, and the session would not notice that the client has gone.
     WantsInput,
     /// A piece of the standard input. An empty one ends the input.
     Input(Vec<u8>),

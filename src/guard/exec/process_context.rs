@@ -24,8 +24,8 @@ use rustix::thread::{
 use crate::cgroup;
 use crate::tool::NOT_INHERITED;
 
-/// The namespaces that are entered, in this order. Root skips the user namespace, which anybody else needs first to
-/// enter the others.
+/// The namespaces that are entered, in this order. A caller without root has to enter the user namespace first, to be
+/// allowed into the others. Root skips that one.
 const NAMESPACES: [&str; 5] = ["user", "ipc", "uts", "net", "mnt"];
 
 /// These variables name descriptors that only the main process has, so they are left out (`sd_listen_fds(3)`).
@@ -38,17 +38,16 @@ struct Credentials {
     groups: Vec<Gid>,
 }
 
-/// The context of a running process, ready to be entered.
+/// The context of a running process, the *target*, ready to be entered.
 pub struct ProcessContext {
-    /// The content of its file `environ`.
+    /// The content of the target's file `environ`.
     environment: Vec<u8>,
-    /// The file `cgroup.procs` of its control group. It is `None` if this process is in the same group.
-    group: Option<File>,
-    /// Its namespaces that are not this process's own.
+    /// The file `cgroup.procs` of the target's control group. It is `None` if this process is in the same group.
+    cgroup_procs: Option<File>,
+    /// The target's namespaces that differ from this process's.
     namespaces: Vec<File>,
-    /// Its root directory and its working directory.
-    root: OwnedFd,
-    directory: OwnedFd,
+    root_directory: OwnedFd,
+    working_directory: OwnedFd,
     /// It is `None` unless this process runs as root, because nobody else can change the user or the root directory.
     user: Option<Credentials>,
     umask: Mode,
@@ -67,8 +66,8 @@ fn control_group(process: &Path) -> io::Result<Option<String>> {
     Ok(groups.lines().find_map(|line| line.strip_prefix("0::/")).map(str::to_owned))
 }
 
-/// The variables in the content of `environ` that a command should inherit. A server that sets its title overwrites the
-/// variables that the kernel shows, so only what looks like one is taken.
+/// The variables in the content of `environ` that a command should inherit. A server that sets its process title, as
+/// nginx does, overwrites that content. So only the entries that look like `NAME=value` are taken.
 fn variables(environment: &[u8]) -> impl Iterator<Item = (&str, &OsStr)> {
     environment.split(|byte| *byte == 0).filter_map(|entry| {
         let (name, value) = entry.split_at(entry.iter().position(|byte| *byte == b'=')?);
@@ -83,60 +82,66 @@ fn variables(environment: &[u8]) -> impl Iterator<Item = (&str, &OsStr)> {
 impl ProcessContext {
     /// Reads the context of a process, and opens its namespaces and directories.
     pub fn from_pid(pid: u32) -> io::Result<Self> {
-        let own = Path::new("/proc/self");
+        let own_process = Path::new("/proc/self");
         let process = Path::new("/proc").join(pid.to_string());
         let is_root = geteuid().is_root();
+
+        // Only the namespaces and the control group that differ from this process's have to be entered.
+        let wanted_namespaces = if is_root { &NAMESPACES[1..] } else { &NAMESPACES[..] };
         let mut namespaces = Vec::new();
-        for name in NAMESPACES.iter().skip(usize::from(is_root)) {
+        for name in wanted_namespaces {
             let link = process.join("ns").join(name);
-            if fs::read_link(&link)? != fs::read_link(own.join("ns").join(name))? {
+            if fs::read_link(&link)? != fs::read_link(own_process.join("ns").join(name))? {
                 namespaces.push(File::open(link)?);
             }
         }
-        let group = control_group(&process)?
-            .filter(|its| control_group(own).ok().flatten().as_ref() != Some(its));
-        let join = |group| {
+        let other_group = control_group(&process)?
+            .filter(|group| control_group(own_process).ok().flatten().as_ref() != Some(group));
+        let open_cgroup_procs = |group| {
             File::options()
                 .write(true)
                 .open(Path::new(cgroup::ROOT).join(group).join("cgroup.procs"))
         };
+
         let status = String::from_utf8_lossy(&fs::read(process.join("status"))?).into_owned();
-        let number = |name, position: usize, radix| {
+        let status_number = |name, position: usize, radix| {
             numbers(&status, name, radix).get(position).copied().ok_or(io::ErrorKind::InvalidData)
         };
-        // The second ids are the effective ones.
+        // The lines `Uid:` and `Gid:` have the real id at position 0, and the effective one at position 1.
         let user = Credentials {
-            uid: Uid::from_raw(number("Uid:", 1, 10)?),
-            gid: Gid::from_raw(number("Gid:", 1, 10)?),
+            uid: Uid::from_raw(status_number("Uid:", 1, 10)?),
+            gid: Gid::from_raw(status_number("Gid:", 1, 10)?),
             groups: numbers(&status, "Groups:", 10).into_iter().map(Gid::from_raw).collect(),
         };
-        let directory =
+        let open_directory =
             |name| open(process.join(name), OFlags::PATH | OFlags::CLOEXEC, Mode::empty());
         Ok(Self {
             environment: fs::read(process.join("environ"))?,
-            group: group.map(join).transpose()?,
+            cgroup_procs: other_group.map(open_cgroup_procs).transpose()?,
             namespaces,
-            root: directory("root")?,
-            directory: directory("cwd")?,
+            root_directory: open_directory("root")?,
+            working_directory: open_directory("cwd")?,
             user: is_root.then_some(user),
-            umask: Mode::from_raw_mode(number("Umask:", 0, 8)?),
-            has_no_new_privileges: number("NoNewPrivs:", 0, 10) == Ok(1),
+            umask: Mode::from_raw_mode(status_number("Umask:", 0, 8)?),
+            has_no_new_privileges: status_number("NoNewPrivs:", 0, 10) == Ok(1),
         })
     }
 
     /// Moves the calling process into the context. The user changes after all that needs privileges.
     fn enter(&self) -> io::Result<()> {
-        if let Some(mut group) = self.group.as_ref() {
-            group.write_all(b"0")?;
+        if let Some(mut cgroup_procs) = self.cgroup_procs.as_ref() {
+            // The process id 0 stands for the writer.
+            cgroup_procs.write_all(b"0")?;
         }
         for namespace in &self.namespaces {
             move_into_link_name_space(namespace.as_fd(), None)?;
         }
-        if self.user.is_some() {
-            fchdir(&self.root)?;
+        let is_root = self.user.is_some();
+        if is_root {
+            fchdir(&self.root_directory)?;
             chroot(c".")?;
         }
-        fchdir(&self.directory)?;
+        fchdir(&self.working_directory)?;
         if let Some(Credentials { uid, gid, groups }) = &self.user {
             set_thread_groups(groups)?;
             set_thread_res_gid(*gid, *gid, *gid)?;
@@ -149,7 +154,7 @@ impl ProcessContext {
         Ok(())
     }
 
-    /// Makes a command start in this context. The process's variables replace those of the same names that the command
+    /// Makes a command start in this context. The target's variables replace those of the same names that the command
     /// has.
     #[expect(unsafe_code, reason = "std cannot enter a namespace between fork and exec")]
     pub fn apply(self, command: &mut Command) {

@@ -1,9 +1,10 @@
 //! The process that serves one `litefs-py app exec`: it runs the command inside the application, and relays its streams
 //! and its exit code.
 //!
-//! The application's watchdog starts this process (`litefs-py run-exec`) for each connection, with that connection as
-//! its standard input. The client sends a [`Frame::Request`], and then input whenever the session asks for it. The
-//! session sends the output, and finally [`Frame::Exit`]. If the client goes away first, the command is stopped.
+//! The *watchdog*, the process that has started the application, starts this *session* (`litefs-py run-exec`) for each
+//! connection, with that connection as its standard input. The client may be on another machine, and the litefs-py
+//! daemons relay its bytes. It sends a [`Frame::Request`], and then input whenever the session asks for it. The session
+//! sends the output, and finally [`Frame::Exit`]. If the client goes away first, the command is stopped.
 
 use std::io;
 use std::os::fd::AsFd;
@@ -29,8 +30,8 @@ use crate::running::{RunningInstance, container_of};
 use crate::signals::Signals;
 use crate::tool;
 
-/// The processes of one command have a random value in this variable, by which they are found for a stop. Docker passes
-/// no signal on to them.
+/// The processes of one command have a random value, the *marker*, in this variable. [`stop`] finds them by it, because
+/// `docker exec` passes no signal on to them.
 const MARKER_VARIABLE: &str = "LITEFS_PY_EXEC";
 
 /// A command whose client is gone gets SIGTERM, and SIGKILL after this time.
@@ -56,8 +57,8 @@ impl Client {
         self.send(Frame::Exit(code)).await
     }
 
-    /// Sends an output stream of the command to the client, in frames of one kind, until it ends.
-    async fn pass_on(
+    /// Sends an output stream of the command to the client until it ends. `frame` wraps each piece.
+    async fn send_output(
         &self,
         stream: Option<impl AsyncRead + Unpin>,
         frame: fn(Vec<u8>) -> Frame,
@@ -72,17 +73,22 @@ impl Client {
 
     /// Asks the client for one piece of input after the other, and writes each to the command. Returns `None` when the
     /// input has ended, or the command has closed it.
-    async fn feed(&self, mut pieces: mpsc::Receiver<Vec<u8>>, mut to: ChildStdin) -> Option<()> {
+    async fn feed_input(
+        &self,
+        mut pieces: mpsc::Receiver<Vec<u8>>,
+        mut stdin: ChildStdin,
+    ) -> Option<()> {
         loop {
             self.send(Frame::WantsInput).await.ok()?;
             let piece = pieces.recv().await.filter(|piece| !piece.is_empty())?;
-            to.write_all(&piece).await.ok()?;
+            stdin.write_all(&piece).await.ok()?;
         }
     }
 }
 
 /// Builds the command of a request: `docker exec` for a Compose project, and otherwise the program itself in the
-/// context of the application's main process.
+/// context of the application's main process. If Landlock limits the application's writes, this function puts the
+/// calling thread under the same limits.
 async fn prepare(
     running: &RunningInstance,
     request: &ExecRequest,
@@ -99,16 +105,17 @@ async fn prepare(
         docker.arg(container.id).args(&request.command);
         return Ok(docker);
     }
-    let cannot_look = GuardError::system("look at the application's main process");
+    let read_error = GuardError::system("look at the application's main process");
     let context =
-        ProcessContext::from_pid(running.main_process(service).await?).map_err(&cannot_look)?;
+        ProcessContext::from_pid(running.main_process(service).await?).map_err(&read_error)?;
     let mut command = tool::command(program);
     command.args(arguments);
     match running {
         RunningInstance::Service(unit) => {
-            command.env_clear().envs(unit.environment().map_err(&cannot_look)?);
+            command.env_clear().envs(unit.environment().map_err(&read_error)?);
         }
-        // This is the only thread of the runtime, so it is the one that starts the command.
+        // The application may write only to `writable`. A child inherits Landlock's limits from the thread that starts it,
+        // which is this one, because the runtime has no other.
         RunningInstance::Process { writable, .. } if !writable.is_empty() => {
             confine_thread(writable).map_err(GuardError::system("run the command"))?;
         }
@@ -121,82 +128,92 @@ async fn prepare(
 
 /// Relays the streams of the command until it has ended, and sends its exit code. Returns that, or `None` if the client
 /// is gone.
-async fn relay_streams(child: &mut Child, from: &mut OwnedReadHalf, client: &Client) -> Option<u8> {
+async fn relay_streams(
+    child: &mut Child,
+    from_client: &mut OwnedReadHalf,
+    client: &Client,
+) -> Option<u8> {
     let (stdin, stdout, stderr) = (child.stdin.take()?, child.stdout.take(), child.stderr.take());
-    let (pass_on, pieces) = mpsc::channel(1);
-    let until_gone = async {
-        while let Ok(Frame::Input(piece)) = Frame::read(from).await {
+    // Reading from the client and writing to the command are separate, so that the client's end is noticed even while
+    // the command does not read.
+    let (input_sender, input_receiver) = mpsc::channel(1);
+    let read_until_client_is_gone = async {
+        while let Ok(Frame::Input(piece)) = Frame::read(from_client).await {
             // It fails if the command has closed its input.
-            let _ = pass_on.send(piece).await;
+            let _ = input_sender.send(piece).await;
         }
     };
-    let feed = async {
-        client.feed(pieces, stdin).await;
+    let feed_input = async {
+        client.feed_input(input_receiver, stdin).await;
+        // The command goes on after the end of its input.
         std::future::pending::<()>().await;
     };
-    let finish = async {
-        let streams =
-            (client.pass_on(stdout, Frame::Output), client.pass_on(stderr, Frame::Errors));
-        let ((), (), status) = tokio::try_join!(streams.0, streams.1, child.wait()).ok()?;
+    let send_output_and_exit_code = async {
+        let output = client.send_output(stdout, Frame::Output);
+        let errors = client.send_output(stderr, Frame::Errors);
+        let ((), (), status) = tokio::try_join!(output, errors, child.wait()).ok()?;
         let code = status.code().or(status.signal().map(|signal| SIGNALLED + signal))?;
         let code = u8::try_from(code).ok()?;
-        // The other branches must not be dropped in the middle of a frame before this.
+        // The exit code is sent here, and not after the `select!`. That drops `feed_input`, possibly in the middle of a
+        // frame, after which the client could read no further one.
         client.send(Frame::Exit(code)).await.ok().map(|()| code)
     };
     tokio::select! {
-        code = finish => code,
-        () = until_gone => None,
-        () = feed => None,
+        code = send_output_and_exit_code => code,
+        () = read_until_client_is_gone => None,
+        () = feed_input => None,
     }
 }
 
-/// Stops all processes with the marker. Docker may not have started the command yet, so this goes on until `child`,
-/// which may be `docker exec`, has ended too.
+/// Stops all processes with the marker, by SIGTERM and after [`STOP_TIME`] by SIGKILL. `child` may be a `docker exec`
+/// that has not started the command yet, so this keeps looking for such processes until `child` has ended too.
 async fn stop(child: &mut Child, marker: &str) {
-    let signal = |signal| signal_marked(MARKER_VARIABLE, marker, signal);
+    // It returns whether there was any process to signal.
+    let signal_all = |signal| signal_marked(MARKER_VARIABLE, marker, signal);
     let began = Instant::now();
     let mut has_sent_term = false;
     while began.elapsed() < STOP_TIME {
-        // A stopped process needs SIGCONT to act on SIGTERM, and it does nothing to the others.
-        let is_left = signal(if has_sent_term { Signal::CONT } else { Signal::TERM });
-        has_sent_term |= is_left;
-        if !is_left && !matches!(child.try_wait(), Ok(None)) {
+        // SIGTERM is sent once. The later rounds send SIGCONT, which a suspended process needs to act on SIGTERM. To
+        // the others it does nothing, but it shows whether they are still there.
+        let has_processes = signal_all(if has_sent_term { Signal::CONT } else { Signal::TERM });
+        has_sent_term |= has_processes;
+        if !has_processes && !matches!(child.try_wait(), Ok(None)) {
             return;
         }
         sleep(CHECK_INTERVAL).await;
     }
-    signal(Signal::KILL);
+    signal_all(Signal::KILL);
     // It fails if the process has ended.
     let _ = child.start_kill();
 }
 
 /// The main function of a session, for this running application.
 pub async fn run(running: &RunningInstance) -> io::Result<()> {
-    // When the application is stopped, the command gets the signal too. This process ignores it, to pass on the last
-    // output.
+    // When the application is stopped, this process and the command get the signal too. These handlers keep this process
+    // alive, so that it can pass on the command's last output.
     let _ignored = Signals::new()?;
-    // With this name, the guard does not report the command's refused writes. Whoever runs a command sees its errors,
-    // which say nothing about the application.
+    // litefs-py reports the writes that an application is refused, except for the descendants of a process with this name.
+    // The command's refused writes say nothing about the application, and its user sees the errors anyway.
     rustix::thread::set_name(IGNORED_ANCESTOR)?;
     let connection =
         std::os::unix::net::UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
     connection.set_nonblocking(true)?;
-    let (mut from, to) = UnixStream::from_std(connection)?.into_split();
-    let client = Client(Mutex::new(to));
-    serve(running, &mut from, &client).await?;
-    // The client may still be sending input. If that met a closed socket, the nodes would drop the connection, with the
-    // exit code that is on its way. The client closes it when it has the code.
-    let _ = timeout(STOP_TIME, tokio::io::copy(&mut from, &mut tokio::io::sink())).await;
+    let (mut from_client, to_client) = UnixStream::from_std(connection)?.into_split();
+    let client = Client(Mutex::new(to_client));
+    serve(running, &mut from_client, &client).await?;
+    // Discard further input until the client, having got the exit code, closes the connection. If its input met a closed
+    // socket, the relaying daemons would drop the connection, and with it the exit code that is on its way.
+    let _ = timeout(STOP_TIME, tokio::io::copy(&mut from_client, &mut tokio::io::sink())).await;
     Ok(())
 }
 
 /// Reads the request, and runs its command to the end.
 async fn serve(
     running: &RunningInstance,
-    from: &mut OwnedReadHalf,
+    from_client: &mut OwnedReadHalf,
     client: &Client,
 ) -> io::Result<()> {
-    let Frame::Request(request) = Frame::read(from).await? else {
+    let Frame::Request(request) = Frame::read(from_client).await? else {
         return Err(io::ErrorKind::InvalidData.into());
     };
     let marker = format!("{:032x}", rand::random::<u128>());
@@ -213,7 +230,7 @@ async fn serve(
             return client.refuse(&format!("cannot run {program}: {error}"), code).await;
         }
     };
-    if relay_streams(&mut child, from, client).await.is_none() {
+    if relay_streams(&mut child, from_client, client).await.is_none() {
         stop(&mut child, &marker).await;
     }
     Ok(())

@@ -1,10 +1,15 @@
 //! A temporary firewall that keeps clients from an application, in tables of nftables that are its own.
 //!
-//! The *guard* that supervises the application needs it while a new release is *on trial* (has not passed its first
-//! health check), so that a failed release can be rolled back without losing a client's writes. It also uses it before
-//! a planned stop. The guard itself and the application's own programs are admitted by their control groups and their
-//! containers' addresses. Those appear only as the application starts, so [`Firewall::renew`] keeps replacing the
-//! [`Rules`], and [`WaitingStarts`] delays each start of a service until they include it.
+//! The *guard*, the process that supervises the application, needs it while a new release is *on trial* (has not passed
+//! its first health check). A failed release can then be rolled back without losing a client's writes. The guard also
+//! uses it before a planned stop.
+//!
+//! 1. [`Firewall::install`] drops new connections to the application. During a trial, it can also drop the *answers* to
+//!    the application's own connections (see [`Hold`]).
+//! 2. The guard and the application's own programs may still connect. The [`Rules`] recognise them by their control
+//!    groups and their containers' addresses. Those appear only as the application starts, so the guard keeps calling
+//!    [`Firewall::update_rules`]. [`WaitingStarts`] delays each start of a systemd service until the rules include it.
+//! 3. [`Firewall::uninstall`] opens the ports again.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -19,7 +24,7 @@ use tokio::sync::{Mutex, OwnedMutexGuard};
 
 use super::control_groups::{ControlGroup, OwnGroup};
 use super::networks::Addresses;
-use super::rules::{ANSWERS_CHAIN, Families, Rules, removal, table_name};
+use super::rules::{ANSWERS_CHAIN, Families, Rules, removal_script, table_name};
 use crate::address::netlink::last_interface;
 use crate::blocking;
 use crate::observation::{Port, Protocol};
@@ -47,21 +52,21 @@ pub fn obstacle() -> Option<&'static str> {
 pub enum Hold {
     /// New connections to the application.
     Clients,
-    /// The answers to the application's own connections too, because those can bring it work, as a tunnel or a queue
-    /// does.
+    /// Also the answers to the connections that the application opens itself. Those can bring it work without any client,
+    /// for example from a tunnel or a queue.
     ClientsAndAnswers,
 }
 
 /// Runs a script of `nft`. This call blocks.
-fn run(script: String) -> io::Result<()> {
+fn run_nft(script: String) -> io::Result<()> {
     let (reader, mut writer) = io::pipe()?;
-    // If nft ends early, its own error says why.
+    // A failed write is ignored. It means that nft has ended early, and its own error says why.
     std::thread::Builder::new().spawn(move || writer.write_all(script.as_bytes()))?;
     let output = tool::command("nft").args(["--file", "-"]).stdin(reader).output()?;
     if output.status.success() {
         return Ok(());
     }
-    // The lines after the first one only point at the place.
+    // The lines after the first one only point at the position in the script.
     let stderr = String::from_utf8_lossy(&output.stderr);
     Err(io::Error::other(format!("nft has failed: {}", stderr.lines().next().unwrap_or_default())))
 }
@@ -73,9 +78,10 @@ fn has_counted(listing: &str) -> bool {
 
 /// Removes the application's tables of these families. A failure is only logged. This call blocks.
 fn remove_tables(application: &str, families: &[&str]) {
-    let script = families.iter().map(|it| removal(it, &table_name(application))).collect();
+    let script =
+        families.iter().map(|family| removal_script(family, &table_name(application))).collect();
     if !families.is_empty()
-        && let Err(error) = run(script)
+        && let Err(error) = run_nft(script)
     {
         tracing::warn!("cannot open the ports of {application}: {error}");
     }
@@ -89,7 +95,8 @@ pub fn remove(application: &str) {
     let table = table_name(application);
     // Listing them is much quicker than a change. It fails on a kernel without nftables.
     let tables = tool::output(tool::command("nft").args(["list", "tables"])).unwrap_or_default();
-    let is_there = |family: &&str| tables.lines().any(|it| it == format!("table {family} {table}"));
+    let is_there =
+        |family: &&str| tables.lines().any(|line| line == format!("table {family} {table}"));
     let families: Vec<_> = ["inet", "bridge"].into_iter().filter(is_there).collect();
     remove_tables(application, &families);
 }
@@ -103,11 +110,12 @@ pub struct Firewall {
     own_group: OwnGroup,
     /// The rules that the kernel has at present.
     rules: Rules,
-    /// The families of its tables. A running script holds the lock, because it goes on when its caller is cancelled.
-    installed: Arc<Mutex<Families>>,
+    /// The address families in which the kernel has a table of this firewall. The thread that runs `nft` holds this lock,
+    /// because it goes on when its async caller is cancelled, and the next call has to wait for it.
+    installed_families: Arc<Mutex<Families>>,
     hold: Hold,
-    /// It is `None` unless the application is a service whose answers are held.
-    starts: Option<WaitingStarts>,
+    /// It is `None` unless the application is a systemd service, and `hold` includes the answers.
+    waiting_starts: Option<WaitingStarts>,
 }
 
 impl Firewall {
@@ -122,27 +130,47 @@ impl Firewall {
         if let Some(why) = obstacle() {
             return Err(io::Error::other(why));
         }
-        let mut rules = Rules { listen: settings.listen.clone(), ports, ..Rules::default() };
+
+        // Begin with the parts of the rules that never change.
+        let mut rules =
+            Rules { guard_ports: settings.listen.clone(), closed_ports: ports, ..Rules::default() };
         if payload.project().is_some() {
             let docker = blocking::run(|| Ok(ControlGroup::for_docker())).await?;
             rules.docker = Some(docker.ok_or(io::Error::other("Docker has no control group"))?);
             rules.last_interface = last_interface()?;
-            let seen =
-                payload.mode.observation().into_iter().flat_map(|it| it.ports.values().flatten());
-            rules.container_udp_ports =
-                seen.filter(|it| it.protocol == Protocol::Udp).map(|it| it.number).collect();
+            // `litefs-py app add` has observed on which ports the containers listen.
+            let observation = payload.mode.observation();
+            let observed_ports =
+                observation.into_iter().flat_map(|observed| observed.ports.values().flatten());
+            rules.container_udp_ports = observed_ports
+                .filter(|port| port.protocol == Protocol::Udp)
+                .map(|port| port.number)
+                .collect();
         }
+        // Unless the guard is a service, this moves it into a new control group, which the rules can then name.
         let own_group = blocking::run(OwnGroup::enter).await?;
-        // The guard connects to a closed port of its own as a test. In a container, a kernel before 6.12 does not
-        // recognise the groups, and would keep the health check out too.
+
+        // One more port is closed for a self-test: the guard has to be able to connect to it. In a container, a kernel
+        // before 6.12 does not recognise the control groups, and would keep the guard's health check out too.
         let test_listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
         let test_address = test_listener.local_addr()?;
-        rules.ports.insert(Port::new(test_address.ip(), test_address.port(), Protocol::Tcp));
+        rules.closed_ports.insert(Port::new(test_address.ip(), test_address.port(), Protocol::Tcp));
+
+        // Load the rules, and make the self-test.
         let (application, payload) = (settings.name.clone(), Arc::clone(payload));
-        let has_starts = hold == Hold::ClientsAndAnswers && payload.units().is_some();
-        let starts = has_starts.then(|| WaitingStarts::listen(&application)).transpose()?;
-        let installed = Arc::default();
-        let mut firewall = Self { application, payload, own_group, rules, installed, hold, starts };
+        let delays_starts = hold == Hold::ClientsAndAnswers && payload.units().is_some();
+        let waiting_starts =
+            delays_starts.then(|| WaitingStarts::listen(&application)).transpose()?;
+        let installed_families = Arc::default();
+        let mut firewall = Self {
+            application,
+            payload,
+            own_group,
+            rules,
+            installed_families,
+            hold,
+            waiting_starts,
+        };
         let rules = firewall.wanted_rules().await?;
         firewall.load(rules).await?;
         let connect = move || TcpStream::connect_timeout(&test_address, SELF_TEST_TIMEOUT);
@@ -159,8 +187,8 @@ impl Firewall {
         rules.holds_answers = self.hold == Hold::ClientsAndAnswers;
         if let Some((project, (model, _))) = self.payload.planned_project() {
             rules.containers = Addresses::for_project(project, &model.config).await?;
-            // Shared networks need a table of the family `bridge`. Once that exists, it has to be kept up to date, and
-            // removed in the end.
+            // A network that is shared with other projects needs a second table, of the family `bridge`. The flag is never
+            // cleared, because once that table exists, it has to be kept up to date, and removed in the end.
             rules.containers.is_shared |= self.rules.containers.is_shared;
         }
         let payload = Arc::clone(&self.payload);
@@ -177,36 +205,45 @@ impl Firewall {
         Ok(rules)
     }
 
-    /// Waits until no script is running, and locks the list of the installed families.
-    async fn installed(&self) -> OwnedMutexGuard<Families> {
-        Arc::clone(&self.installed).lock_owned().await
+    /// Waits until no `nft` script is running, and locks the list of the installed families.
+    async fn lock_families(&self) -> OwnedMutexGuard<Families> {
+        Arc::clone(&self.installed_families).lock_owned().await
     }
 
     /// Replaces the tables in the kernel by these rules.
     async fn load(&mut self, rules: Rules) -> io::Result<()> {
         let script = rules.script(&table_name(&self.application));
-        let (families, mut installed) = (rules.families(), self.installed().await);
-        blocking::run(move || run(script).map(|()| *installed = families)).await?;
+        let new_families = rules.families();
+        let mut installed_families = self.lock_families().await;
+        blocking::run(move || {
+            run_nft(script)?;
+            *installed_families = new_families;
+            Ok(())
+        })
+        .await?;
         self.rules = rules;
         Ok(())
     }
 
-    /// Returns when a service is about to start, which then waits for the next [`Self::renew`].
+    /// Returns when a service is about to start. The service then waits for the next [`Self::update_rules`].
     pub async fn until_start(&mut self) {
-        match &mut self.starts {
+        match &mut self.waiting_starts {
             Some(starts) => starts.next().await,
             None => std::future::pending().await,
         }
     }
 
-    /// Admits the parts of the application that have started meanwhile. If that fails, they only wait for the next call.
-    pub async fn renew(&mut self) {
+    /// Adds the control groups and containers that have appeared since the last call, and then lets the waiting
+    /// services start. After a failure, they keep waiting for the next call.
+    pub async fn update_rules(&mut self) {
         let Ok(rules) = self.wanted_rules().await else { return };
         if rules != self.rules
             && let Err(error) = self.load(rules).await
         {
             tracing::debug!(%error, "the firewall stays as it is");
-        } else if let Some(starts) = &mut self.starts {
+            return;
+        }
+        if let Some(starts) = &mut self.waiting_starts {
             starts.release();
         }
     }
@@ -214,16 +251,16 @@ impl Firewall {
     /// Lets the answers to the application's own connections pass from now on.
     pub async fn admit_answers(&mut self) {
         self.hold = Hold::Clients;
-        self.starts = None;
-        self.renew().await;
+        self.waiting_starts = None;
+        self.update_rules().await;
     }
 
-    /// Whether an answer has been dropped since the last change of the rules. Fails if somebody has removed the tables,
-    /// as a reload of the machine's own firewall does.
-    pub async fn has_held_answer(&self) -> io::Result<bool> {
+    /// Whether an answer to one of the application's own connections has been dropped since the last change of the
+    /// rules. Fails if somebody has removed the tables, as a reload of the machine's own firewall does.
+    pub async fn has_dropped_answer(&self) -> io::Result<bool> {
         let table = table_name(&self.application);
         let mut listing = String::new();
-        let families = *self.installed().await;
+        let families = *self.lock_families().await;
         for family in families {
             let mut list = tool::command("nft");
             list.args(["list", "chain", family, &table, ANSWERS_CHAIN]);
@@ -235,14 +272,14 @@ impl Firewall {
 
     /// Removes the tables, which opens the ports.
     pub async fn uninstall(&self) {
-        let (application, families) = (self.application.clone(), self.installed().await);
-        // The work itself cannot fail.
+        let (application, families) = (self.application.clone(), self.lock_families().await);
+        // `remove_tables` logs its own failure.
         let _ = tokio::task::spawn_blocking(move || remove_tables(&application, *families)).await;
     }
 }
 
-/// The socket at which a service waits for the firewall. It is in the directory of the units' permit files, because a
-/// service with a root directory of its own can see that too.
+/// The socket at which a service waits for the firewall. It is in [`PERMITS`], the directory of the files that allow
+/// units to start, because even a service with `RootDirectory=` can see that one.
 fn socket_of(application: &str) -> PathBuf {
     Path::new(PERMITS).join(format!("{application}.trial"))
 }
@@ -250,11 +287,13 @@ fn socket_of(application: &str) -> PathBuf {
 /// Waits until the firewall knows the control group of the calling service. It is called from the unit's
 /// `ExecCondition`, and returns at once unless the application is on trial here. This call blocks.
 pub fn await_firewall(application: &str) -> io::Result<()> {
+    // The guard sends nothing. It closes the connection when the service may start.
     let connected = std::os::unix::net::UnixStream::connect(socket_of(application));
     let Err(error) = connected.and_then(|mut guard| guard.read_to_end(&mut Vec::new())) else {
         return Ok(());
     };
     match error.kind() {
+        // No guard is listening, or the guard has just closed its socket.
         ErrorKind::NotFound | ErrorKind::ConnectionRefused | ErrorKind::ConnectionReset => Ok(()),
         _ => Err(error),
     }
@@ -279,7 +318,7 @@ impl WaitingStarts {
         Ok(Self { listener: UnixListener::bind(&path)?, path, waiting: Vec::new() })
     }
 
-    /// Returns when a further start has begun to wait.
+    /// Accepts the connection of one more service that wants to start, and keeps it open so that the service waits.
     pub async fn next(&mut self) {
         match self.listener.accept().await {
             Ok((start, _)) => self.waiting.push(start),
@@ -296,7 +335,7 @@ impl WaitingStarts {
 
 impl Drop for WaitingStarts {
     fn drop(&mut self) {
-        // A socket without a listener makes nobody wait.
+        // If this fails, it does no harm, because a socket without a listener makes nobody wait.
         let _ = fs::remove_file(&self.path);
     }
 }

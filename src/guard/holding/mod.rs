@@ -1,20 +1,24 @@
-//! Keeps all clients away from an application while it is *on trial* or is being drained before a stop.
+//! Keeps all clients away from an application while it is *on trial*, and before a planned stop.
 //!
 //! A new release is on trial from its start until its first passed health check. If it fails, its data is rolled back,
-//! which is safe only if no client has written to it. Clients that come through a *guard* (the supervising process on
-//! each machine) simply wait at its ports. For all others, the guard closes the application's ports with
-//! [`ClosedPorts`]. That installs a [`firewall`], whose [`rules`] let only the guard, the health check and the
-//! application itself connect. The rules name programs by their [`control_groups`], and the containers of a project by
-//! their [`networks`]. A `litefs-py dev` cluster has no firewall without root, so its guard only detects clients, with
-//! a [`ClientDetector`].
+//! which is safe only if no client has written to it. Clients that come through the ports of a *guard* (the supervising
+//! process on each machine) simply wait there. For all others, the guard uses [`ClosedPorts`]:
 //!
-//! An application can also fetch work by itself, through a tunnel or from a queue. So the firewall drops the answers to
-//! its own connections too. Many cannot start without those, so as soon as one is dropped, the guard declares the
-//! release *exposed*, and lets the answers pass once the Raft log has recorded that. Connections over [`unix_sockets`]
-//! cannot be held, so the guard looks for them.
+//! 1. [`close`](ClosedPorts::close) installs a [`firewall`] before the release starts. Its [`rules`] let only the guard
+//!    and the application itself connect, which they recognise by their [`control_groups`] and their Docker
+//!    [`networks`]. A `litefs-py dev` cluster has no firewall without root, so its guard can only notice clients, with a
+//!    [`ClientDetector`].
+//! 2. [`check_and_update`](ClosedPorts::check_and_update) runs several times a second during the trial.
+//! 3. [`check_stayed_closed`](ClosedPorts::check_stayed_closed) runs once if the release ends without having passed.
+//! 4. [`open`](ClosedPorts::open) removes the firewall.
 //!
-//! Whenever [`ClosedPorts`] cannot be sure that it has kept all clients away, it returns an error. The guard then tells
-//! the leader that the release is exposed, and no automatic step takes the data back.
+//! The first three steps fail whenever the release may get work from outside. The guard then tells the Raft leader that
+//! the release is *exposed*, and no automatic step rolls its data back.
+//!
+//! An application can also fetch work by itself, through a tunnel or from a queue. So the firewall drops the *answers*
+//! to its own connections too. Many applications cannot start without those, so the first dropped answer makes step 2
+//! fail. Once the Raft log has recorded the exposure, the guard calls [`admit_answers`](ClosedPorts::admit_answers). No
+//! firewall covers [`unix_sockets`], so step 2 also fails if the application uses one.
 //!
 //! # Rules
 //!
@@ -46,30 +50,38 @@ pub use firewall::{Hold, await_firewall, remove as remove_firewall};
 pub use unix_sockets::{outside_socket, shared_socket};
 
 /// How often the firewall is adapted to the processes and containers of an application that is on trial.
-const RENEWAL_INTERVAL: Duration = Duration::from_millis(200);
+const UPDATE_INTERVAL: Duration = Duration::from_millis(200);
 
-/// The ports that the application is known to take on its machine.
+/// The ports that the application is known to take on its machine: those of `--to`, those that Compose publishes, and
+/// those that `litefs-py app add` has observed when it took the application over.
 fn ports_on_machine(settings: &Settings, payload: &Payload) -> BTreeSet<Port> {
-    let mut ports: BTreeSet<_> =
-        settings.to.iter().map(|to| Port::new(to.ip(), to.port(), Protocol::Tcp)).collect();
+    let mut ports: BTreeSet<_> = settings
+        .to
+        .iter()
+        .map(|address| Port::new(address.ip(), address.port(), Protocol::Tcp))
+        .collect();
     let observed = payload.mode.observation();
+    // Only a Compose project has a `plan`, with its parsed files.
     let Some((model, _)) = payload.plan.as_deref() else {
-        // The ports of a test clone are in its own network, and the same ones on the machine are its original's.
-        if payload.mode.origin().is_none() {
-            ports.extend(observed.iter().flat_map(|it| it.ports.values().flatten()));
+        // A clone, which is a copy of an application for tests, listens in a network of its own. On the machine, the
+        // observed ports belong to its original.
+        let is_clone = payload.mode.origin().is_some();
+        if !is_clone {
+            ports.extend(observed.iter().flat_map(|observed| observed.ports.values().flatten()));
         }
         return ports;
     };
     for (name, service) in &model.config.services {
         ports.extend(service.ports.iter().filter_map(Published::port));
         if service.network_mode.as_deref() == Some("host") {
-            ports.extend(observed.iter().flat_map(|it| it.ports_of(name)));
+            ports.extend(observed.iter().flat_map(|observed| observed.ports_of(name)));
         }
     }
     ports
 }
 
-/// Why this machine cannot keep all clients from an application with the `observed` ports. Returns `None` if it can.
+/// Why this machine cannot keep all clients from the application during a trial. Returns `None` if it can. `payload` is
+/// the command, the systemd units or the Compose project, and `observed` has the ports that it was seen to use.
 pub fn obstacle(
     settings: &Settings,
     payload: &Payload,
@@ -82,13 +94,13 @@ pub fn obstacle(
         || matches!(settings.health.probe, Probe::Url(_))
         || !settings.to.is_empty()
         || services.any(|service| !service.ports.is_empty())
-        || observed.is_some_and(|it| !it.port_numbers().is_empty());
+        || observed.is_some_and(|observed| !observed.port_numbers().is_empty());
     if has_ports { obstacle_to_closing(settings, payload) } else { Some("no port of it is known") }
 }
 
 /// Why the application's ports cannot be closed on this machine. Returns `None` if they can, or if detection is enough.
 fn obstacle_to_closing(settings: &Settings, payload: &Payload) -> Option<&'static str> {
-    if ClientDetector::suits(settings) {
+    if ClientDetector::is_enough_for(settings) {
         return None;
     }
     if let Some(why) = firewall::obstacle() {
@@ -111,7 +123,7 @@ pub struct ClosedPorts {
 }
 
 impl ClosedPorts {
-    /// Closes the ports. New connections wait from now on, and those that are open stay so.
+    /// Closes the ports. New connections wait from now on, and established ones are not affected.
     pub async fn close(
         settings: &Arc<Settings>,
         payload: &Arc<Payload>,
@@ -121,18 +133,20 @@ impl ClosedPorts {
             return Err(io::Error::other(why));
         }
         let mut ports = ports_on_machine(settings, payload);
-        // The firewall may not recognise the existing listeners by their control group, so they are closed by number. A
-        // socket stays in the group in which it was made, and a guard that is no service enters its own only now.
-        if payload.project().is_none() && payload.mode.origin().is_none() {
+        // The present listeners of a command or a service are closed by number too, because the firewall may not
+        // recognise them by their control group. A socket stays in the group in which it was made, and a guard that is
+        // no service moves into its own group only in `Firewall::install`.
+        let is_clone = payload.mode.origin().is_some();
+        if payload.project().is_none() && !is_clone {
             let payload = Arc::clone(payload);
-            let find = move || Ok(listening_ports(&payload.processes(), &BTreeSet::new()));
-            ports.extend(
-                blocking::run(find).await?.into_iter().filter(|it| it.protocol == Protocol::Tcp),
-            );
+            let find_listeners =
+                move || Ok(listening_ports(&payload.processes(), &BTreeSet::new()));
+            let listeners = blocking::run(find_listeners).await?;
+            ports.extend(listeners.into_iter().filter(|port| port.protocol == Protocol::Tcp));
         }
         let mechanism = match Firewall::install(settings, payload, ports, hold).await {
             Ok(firewall) => Mechanism::Firewall(Box::new(firewall)),
-            Err(_) if ClientDetector::suits(settings) => {
+            Err(_) if ClientDetector::is_enough_for(settings) => {
                 Mechanism::Detector(ClientDetector::begin(settings)?)
             }
             Err(error) => return Err(error),
@@ -140,30 +154,34 @@ impl ClosedPorts {
         Ok(Self { payload: Arc::clone(payload), mechanism })
     }
 
-    /// Returns when it is time for [`Self::renew`]: after an interval, or as soon as a service is about to start.
+    /// Returns when it is time for [`Self::check_and_update`]: after an interval, or as soon as a service is about to
+    /// start.
     pub async fn until_due(&mut self) {
         match &mut self.mechanism {
             Mechanism::Firewall(firewall) => {
                 // Either end of the wait means the same.
-                let _ = tokio::time::timeout(RENEWAL_INTERVAL, firewall.until_start()).await;
+                let _ = tokio::time::timeout(UPDATE_INTERVAL, firewall.until_start()).await;
             }
-            Mechanism::Detector(_) => tokio::time::sleep(RENEWAL_INTERVAL).await,
+            Mechanism::Detector(_) => tokio::time::sleep(UPDATE_INTERVAL).await,
         }
     }
 
-    /// Adapts the firewall to the application as it starts. Fails if that may have got work from outside. `checks` has
-    /// the addresses from which the health check has connected.
-    pub async fn renew(&mut self, checks: &[SocketAddr]) -> io::Result<()> {
+    /// Fails if the application may get work from outside. It also adapts the firewall to the parts of the application
+    /// that have started meanwhile. `probe_sources` are the addresses from which the guard's health check has connected.
+    // RENAME renew -> check_and_update
+    pub async fn renew(&mut self, probe_sources: &[SocketAddr]) -> io::Result<()> {
         match &mut self.mechanism {
             Mechanism::Firewall(firewall) => {
-                // This comes first, because new tables have new counters, and would hide that the last ones were removed.
-                if firewall.has_held_answer().await? {
+                // The check comes first. An update replaces the tables, which resets their counters, and would hide that
+                // somebody had removed them.
+                if firewall.has_dropped_answer().await? {
                     return Err(io::Error::other("it has connected to something outside itself"));
                 }
-                firewall.renew().await;
+                firewall.update_rules().await;
             }
-            Mechanism::Detector(detector) => detector.look(checks)?,
+            Mechanism::Detector(detector) => detector.check_and_rescan(probe_sources)?,
         }
+        // Look for a Unix socket on which other users can reach the application, or on which it reaches another program.
         let payload = Arc::clone(&self.payload);
         blocking::run(move || {
             if let Some(path) = shared_socket(&payload) {
@@ -184,14 +202,17 @@ impl ClosedPorts {
         }
     }
 
-    /// Fails if the ports have not been closed all the time. Call it when the application has ended. An answer that is
-    /// still held has brought it no work.
-    pub async fn confirm(&mut self, checks: &[SocketAddr]) -> io::Result<()> {
+    /// Fails if the ports have not been closed all the time. Call it when the application has ended.
+    // RENAME confirm -> check_stayed_closed
+    pub async fn confirm(&mut self, probe_sources: &[SocketAddr]) -> io::Result<()> {
         match &mut self.mechanism {
-            Mechanism::Firewall(firewall) => firewall.has_held_answer().await.map(drop),
-            // The first call finds the clients, and the second one judges them.
+            // Only the error counts, which says that the tables are gone. An answer that was dropped has brought the
+            // application no work.
+            Mechanism::Firewall(firewall) => firewall.has_dropped_answer().await.map(drop),
             Mechanism::Detector(detector) => {
-                detector.look(checks).and_then(|()| detector.look(checks))
+                // The first call finds the last clients, and the second one judges them.
+                detector.check_and_rescan(probe_sources)?;
+                detector.check_and_rescan(probe_sources)
             }
         }
     }
@@ -210,41 +231,49 @@ impl ClosedPorts {
 /// after its orderly end (`TIME_WAIT`), so a short one is seen too.
 pub struct ClientDetector {
     ports: BTreeSet<u16>,
-    /// The clients from before the application's start.
-    earlier: BTreeSet<SocketAddr>,
-    /// The clients that the last look has found. A health check that has just connected is known only at the next one.
-    latest: BTreeSet<SocketAddr>,
+    /// The clients from before the application's start, which do not count.
+    before_start: BTreeSet<SocketAddr>,
+    /// The clients that the last scan has found. They are judged only at the next one, because the address of a health
+    /// check that has just connected may not be known yet.
+    last_scan: BTreeSet<SocketAddr>,
 }
 
 impl ClientDetector {
-    /// Whether a detector is enough for these settings: the cluster is on one machine, and clients have the guard's
-    /// ports.
-    pub fn suits(settings: &Settings) -> bool {
+    /// Whether a detector is enough for these settings: the whole cluster is on one machine, and the guard has ports of
+    /// its own for the clients.
+    pub fn is_enough_for(settings: &Settings) -> bool {
         settings.shares_machine && !settings.listen.is_empty()
     }
 
+    /// Begins to watch the ports on which the application listens (`--to`).
     pub fn begin(settings: &Settings) -> io::Result<Self> {
         let ports = settings.to.iter().map(SocketAddr::port).collect();
-        let mut watch = Self { ports, earlier: BTreeSet::new(), latest: BTreeSet::new() };
-        watch.earlier = watch.clients()?;
-        Ok(watch)
+        let mut detector =
+            Self { ports, before_start: BTreeSet::new(), last_scan: BTreeSet::new() };
+        detector.before_start = detector.clients()?;
+        Ok(detector)
     }
 
     /// The addresses of the clients that have a connection to one of the ports, or have just had one.
     fn clients(&self) -> io::Result<BTreeSet<SocketAddr>> {
-        let ends = connections::in_own_namespace()?
+        // The kernel may list only the client's or only the server's end, so each entry is tried both ways round.
+        let pairs = connections::in_own_namespace()?
             .into_iter()
-            .flat_map(|it| [(it.local, it.peer), (it.peer, it.local)]);
-        Ok(ends.filter(|(server, _)| self.ports.contains(&server.port())).map(|it| it.1).collect())
+            .flat_map(|socket| [(socket.local, socket.peer), (socket.peer, socket.local)]);
+        let to_application = pairs.filter(|(server, _)| self.ports.contains(&server.port()));
+        Ok(to_application.map(|(_, client)| client).collect())
     }
 
     /// Fails if the previous call has found a client other than the health check, and then lists the clients again.
-    pub fn look(&mut self, checks: &[SocketAddr]) -> io::Result<()> {
-        if let Some(client) = self.latest.difference(&self.earlier).find(|it| !checks.contains(it))
+    pub fn check_and_rescan(&mut self, probe_sources: &[SocketAddr]) -> io::Result<()> {
+        if let Some(client) = self
+            .last_scan
+            .difference(&self.before_start)
+            .find(|client| !probe_sources.contains(client))
         {
             return Err(io::Error::other(format!("{client} has connected to it directly")));
         }
-        self.latest = self.clients()?;
+        self.last_scan = self.clients()?;
         Ok(())
     }
 }

@@ -16,17 +16,17 @@ use litefs_py_mesh::http::percent_encode_path;
 
 /// Who has which addresses in the project's networks. Each is an address or a subnet, as nftables reads it.
 ///
-/// A container gets its address only as it starts. So every address of these networks counts as a possible one of the
-/// project's, unless it is known to be another container's.
+/// A container gets its address only as it starts. So an address that is in `subnets`, but in neither of the other two
+/// sets, may be about to become the project's.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Addresses {
     /// The subnets of all the project's networks.
     pub subnets: BTreeSet<String>,
     /// The gateways, and the containers of other projects.
-    pub others: BTreeSet<String>,
-    /// The project's containers, and the subnets that it has for itself.
-    pub own: BTreeSet<String>,
-    /// Containers of other projects can be in one of these networks.
+    pub of_others: BTreeSet<String>,
+    /// The whole subnets of the networks that the project has for itself, and its containers in the shared networks.
+    pub of_project: BTreeSet<String>,
+    /// One of the networks is *shared*: it is external, or has a container of another project.
     pub is_shared: bool,
     /// One of the networks does not exist yet.
     pub lacks_network: bool,
@@ -73,11 +73,12 @@ const NO_BRIDGE: &str = "it is in a network whose packets do not pass the machin
 /// Why a firewall on the machine cannot cover this project. Returns `None` if it can.
 pub fn obstacle(config: &Config) -> Option<&'static str> {
     let services = || config.services.values();
-    let joins_other = |mode: &String| mode.starts_with("container:");
-    if services().flat_map(|service| &service.ports).any(|it| it.port().is_none()) {
+    let joins_container = |mode: &String| mode.starts_with("container:");
+    let is_no_bridge = |driver: &String| driver != "bridge";
+    if services().flat_map(|service| &service.ports).any(|published| published.port().is_none()) {
         Some("it publishes a range of ports, or a port that Docker chooses")
-    } else if services().any(|service| service.network_mode.as_ref().is_some_and(joins_other))
-        || config.networks.values().any(|it| it.driver.as_ref().is_some_and(|it| it != "bridge"))
+    } else if services().any(|service| service.network_mode.as_ref().is_some_and(joins_container))
+        || config.networks.values().any(|network| network.driver.as_ref().is_some_and(is_no_bridge))
     {
         Some(NO_BRIDGE)
     } else {
@@ -93,44 +94,55 @@ fn address_in(text: &str) -> Option<String> {
 impl Addresses {
     /// Asks Docker about the project's networks and containers. Fails for a network that is no bridge.
     pub async fn for_project(project: &Project, config: &Config) -> io::Result<Self> {
-        let mut names: BTreeMap<_, _> =
-            config.named_networks().map(|(name, it)| (name.as_str(), it.external)).collect();
-        if config.services.values().any(|it| it.network_mode.as_deref() == Some("bridge")) {
-            names.insert("bridge", true);
+        let mut is_external_by_name: BTreeMap<_, _> = config
+            .named_networks()
+            .map(|(name, network)| (name.as_str(), network.external))
+            .collect();
+        // Docker's default network, `bridge`, is open to all containers, so it counts as external.
+        if config.services.values().any(|service| service.network_mode.as_deref() == Some("bridge"))
+        {
+            is_external_by_name.insert("bridge", true);
         }
-        let mut all = Self::default();
+        let mut addresses = Self::default();
         let mut networks = Vec::new();
-        for (name, is_external) in names {
+        for (name, is_external) in is_external_by_name {
             let path = format!("/networks/{}", percent_encode_path(name));
-            let found = project.docker.get::<Network>(&path).await.map_err(io::Error::other)?;
-            all.lacks_network |= found.is_none();
-            networks.extend(found.map(|network| (network, is_external)));
+            match project.docker.get::<Network>(&path).await.map_err(io::Error::other)? {
+                Some(network) => networks.push((network, is_external)),
+                None => addresses.lacks_network = true,
+            }
         }
-        // The containers are listed after the networks, so that each one of the project that a network names is known.
-        let started = project.started().await.map_err(io::Error::other)?;
-        let is_own = |id: &String| started.0.iter().any(|container| container.id == *id);
+
+        // The project's containers are listed after the networks. In the other order, one that starts in between would
+        // be a member of a network, and would be taken for another project's.
+        let containers = project.started().await.map_err(io::Error::other)?;
+        let is_of_project = |id: &String| containers.0.iter().any(|container| container.id == *id);
         for (network, is_external) in networks {
             if network.driver != "bridge" {
                 return Err(io::Error::other(NO_BRIDGE));
             }
             let members = network.containers.unwrap_or_default();
-            let is_shared = is_external || !members.keys().all(is_own);
-            all.is_shared |= is_shared;
+            let is_shared = is_external || !members.keys().all(is_of_project);
+            addresses.is_shared |= is_shared;
             for Pool { subnet, gateway } in network.ipam.config.unwrap_or_default() {
-                all.others.extend(address_in(&gateway));
+                addresses.of_others.extend(address_in(&gateway));
                 if !is_shared {
-                    all.own.insert(subnet.clone());
+                    addresses.of_project.insert(subnet.clone());
                 }
-                all.subnets.insert(subnet);
+                addresses.subnets.insert(subnet);
             }
-            if !is_shared {
-                continue;
-            }
-            for (id, Member { ipv4, ipv6 }) in &members {
-                let set = if is_own(id) { &mut all.own } else { &mut all.others };
-                set.extend([ipv4, ipv6].into_iter().filter_map(|it| address_in(it)));
+            // In a shared network, each container's addresses have to be listed.
+            if is_shared {
+                for (id, Member { ipv4, ipv6 }) in &members {
+                    let set = if is_of_project(id) {
+                        &mut addresses.of_project
+                    } else {
+                        &mut addresses.of_others
+                    };
+                    set.extend([ipv4, ipv6].into_iter().filter_map(|text| address_in(text)));
+                }
             }
         }
-        Ok(all)
+        Ok(addresses)
     }
 }

@@ -1,11 +1,17 @@
 //! Keeps a *clone* away from all that its original has. A clone (`litefs-py app clone`) is a copy of an application for
 //! tests, which runs beside the original with the same settings.
 //!
-//! A clone's stored definition names its [`Origin`]. A cloned Compose project is isolated by its own Compose file. A
-//! command or a service gets a network that has only itself, and a [`view`] of the files in which the original's paths
-//! lead to the clone's data. For a command, the guard passes an [`Isolation`] to its watchdog process, which sets that
-//! up. A service gets generated [`units`]. All three kinds see the machine's other files only in a [`sealed`] copy, so
-//! they reach no Unix socket. Clients get in over a [`bridge`].
+//! A clone's stored description names its [`Origin`]. How it is isolated depends on its kind:
+//!
+//! - A Compose project has a Compose file of its own, which was rewritten when the clone was made.
+//! - A systemd service gets generated [`units`].
+//! - For a command, the *guard* (the supervising process) passes an [`Isolation`] to its *watchdog* (the process that
+//!   starts the command). The watchdog then enters new namespaces.
+//!
+//! A service or a command gets a network that has only itself, and a [`view`] of the files in which the original's paths
+//! lead to the clone's data. All three kinds see the machine's other files only in a [`sealed`] copy, which is read-only,
+//! and in which no Unix socket works. Clients get in over a [`bridge`]: a port of the machine that the watchdog relays to
+//! a port inside the clone's network.
 //!
 //! # Rules
 //!
@@ -39,7 +45,7 @@ use view::View;
 
 pub(crate) use sealed::SealedTree;
 
-/// The part of a definition that makes it a clone.
+/// The part of an application's stored description that makes it a clone.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Origin {
     /// The name of the original.
@@ -48,7 +54,7 @@ pub struct Origin {
     pub directory: PathBuf,
     /// The original's services, in the order of the clone's own.
     pub units: Vec<Unit>,
-    /// Where each `--to` leads inside the clone.
+    /// The ports inside the clone. Each is reached through the machine's address at the same position of `--to`.
     pub ports: Vec<InnerPort>,
     pub outbound: Outbound,
 }
@@ -105,11 +111,15 @@ pub struct Bridges(Vec<Bridge>);
 /// Creates the mounts and directories that a clone needs before its start. It does nothing for other applications.
 /// This call blocks.
 pub fn prepare(settings: &Settings) -> io::Result<()> {
-    // A project sees only what it binds, which may be on the mount.
-    let hidden = matches!(settings.workload, Workload::Units { .. }).then_some(&*settings.mount);
-    if let Some(tree) = SealedTree::from_settings(settings) {
-        tree.mount(hidden, &[])?;
+    // The sealed copy for a service leaves the replicated mount out. That for a project keeps it, because containers
+    // see only the paths that they bind, and one of those may be on the mount.
+    let hidden_mount =
+        matches!(settings.workload, Workload::Units { .. }).then_some(&*settings.mount);
+    if let Some(sealed_copy) = SealedTree::from_settings(settings) {
+        let writable_directories = &[];
+        sealed_copy.mount(hidden_mount, writable_directories)?;
     }
+    // Only a service or a command has a view.
     let (Some(origin), Some(view)) = (settings.mode.origin(), View::from_settings(settings)) else {
         return Ok(());
     };
@@ -132,6 +142,7 @@ fn unshare(outbound: Outbound) -> io::Result<()> {
         fs::write("/proc/self/uid_map", format!("{0} {0} 1", uid.as_raw()))?;
         fs::write("/proc/self/gid_map", format!("{0} {0} 1", gid.as_raw()))?;
     }
+    // In a new network namespace, the loopback interface is down.
     if outbound == Outbound::Blocked { raise_loopback() } else { Ok(()) }
 }
 
@@ -152,7 +163,7 @@ impl Isolation {
     /// Binds the bridges' ports, and then moves this process into the namespaces of a cloned command. The process must
     /// not have a second thread yet.
     pub(crate) fn enter(&self) -> io::Result<Bridges> {
-        // A socket stays in the network in which it was made.
+        // The ports are bound first, because a socket stays in the network namespace in which it was made.
         let bind = |(address, port): &(SocketAddr, InnerPort)| Bridge::bind(*address, port.clone());
         let bridges = self.bridges.iter().map(bind).collect::<io::Result<_>>()?;
         if let Some((view, outbound)) = &self.namespaces {

@@ -5,8 +5,9 @@
 //! the database or the mail server of its original through a socket. So it sees the machine's files only in this copy.
 //!
 //! A read-only mount does not stop `connect`. But the kernel finds a listener by the inode of its path (`unix_find_bsd`
-//! in `net/unix/af_unix.c`), and `OverlayFS` has inodes of its own. So each mount gets an overlay, which also holds for
-//! the sockets that are made later. All functions here block the calling thread.
+//! in `net/unix/af_unix.c`), and `OverlayFS` has inodes of its own. So nothing is really copied: each mount of the
+//! machine gets an overlay, which also seals the sockets that are made later. All functions here block the calling
+//! thread.
 
 use std::collections::BTreeMap;
 use std::ffi::CString;
@@ -28,24 +29,24 @@ use crate::settings::{Settings, Workload};
 use crate::tree::join;
 use litefs_py_base::procfs::mounts;
 
-/// These cannot be below an overlay, and nobody can make a socket in them.
+/// These get no overlay. `OverlayFS` cannot have them as a layer, and nobody can make a socket in them.
 const KERNEL_DIRECTORIES: [&str; 3] = ["/proc", "/sys", "/dev/pts"];
 
-/// An overlay that is mounted deeper than this is taken for the root of a container. It is left out, because a copy
-/// would keep it busy.
+/// An overlay whose mount point has more path components than this is taken for the root of a container. It is left
+/// out, because a copy would keep it busy.
 const OVERLAY_DEPTH_MAX: usize = 2;
 
 /// The location of one clone's sealed copy, whether that is mounted or not.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct SealedTree {
-    /// A tmpfs is mounted here, which has the copy and the layers of its overlays.
+    /// A tmpfs is mounted here. It has the copy in `root`, and for each overlay a numbered directory with its layers.
     directory: PathBuf,
 }
 
 /// The flags that make a mount read-only, and keep its other restrictions. A mount or a remount has only those that it
 /// names (`mount(2)`).
 pub fn read_only_flags(point: &Path) -> MountFlags {
-    let present = statvfs(point).map_or(StatVfsMountFlags::empty(), |found| found.f_flag);
+    let present = statvfs(point).map_or(StatVfsMountFlags::empty(), |disk| disk.f_flag);
     let mut flags = MountFlags::RDONLY;
     flags.set(MountFlags::NOSUID, present.contains(StatVfsMountFlags::NOSUID));
     flags.set(MountFlags::NODEV, present.contains(StatVfsMountFlags::NODEV));
@@ -53,29 +54,31 @@ pub fn read_only_flags(point: &Path) -> MountFlags {
     flags
 }
 
-fn is_of_kernel(path: &Path) -> bool {
+fn is_in_kernel_directory(path: &Path) -> bool {
     KERNEL_DIRECTORIES.iter().any(|top| path.starts_with(top))
 }
 
-/// The mount points of the machine that the copy has. With `node_mount`, the path of a litefs-py mount, it lacks all
-/// mounts of that file system type.
-fn points(node_mount: Option<&Path>) -> io::Result<Vec<PathBuf>> {
-    let kinds: BTreeMap<_, _> = mounts()?.into_iter().map(|it| (it.point, it.kind)).collect();
-    let is_copied = |(point, kind): &(&PathBuf, &String)| {
-        let is_container = *kind == "overlay" && point.iter().skip(1).count() > OVERLAY_DEPTH_MAX;
-        let is_of_node =
-            kind.starts_with("fuse") && node_mount.and_then(|it| kinds.get(it)) == Some(kind);
-        !is_container
-            && !is_of_node
-            && !is_of_kernel(point)
-            && !["autofs", "nsfs"].contains(&&***kind)
+/// The mount points of the machine that the copy has. `hidden_mount` is the path of litefs-py's own FUSE mount, if that
+/// is to be left out. All other mounts of its file system type are then left out too.
+fn points_to_copy(hidden_mount: Option<&Path>) -> io::Result<Vec<PathBuf>> {
+    let type_by_point: BTreeMap<_, _> =
+        mounts()?.into_iter().map(|mount| (mount.point, mount.kind)).collect();
+    let hidden_type = hidden_mount.and_then(|point| type_by_point.get(point));
+    let is_copied = |(point, fs_type): &(&PathBuf, &String)| {
+        let is_container =
+            *fs_type == "overlay" && point.iter().skip(1).count() > OVERLAY_DEPTH_MAX;
+        let is_hidden = fs_type.starts_with("fuse") && hidden_type == Some(fs_type);
+        // These are the triggers of automounts and the handles of namespaces.
+        let has_no_files = matches!(fs_type.as_str(), "autofs" | "nsfs");
+        !is_container && !is_hidden && !is_in_kernel_directory(point) && !has_no_files
     };
-    Ok(kinds.iter().filter(is_copied).map(|(point, _)| point.clone()).collect())
+    Ok(type_by_point.iter().filter(is_copied).map(|(point, _)| point.clone()).collect())
 }
 
 impl SealedTree {
-    /// The copy that the guard of a cloned service or project mounts. Returns `None` for a clone that may connect
-    /// outwards, for a command, whose watchdog process makes its own copy, and for all that is no clone.
+    /// The copy that the supervising process (the *guard*) mounts for a cloned service or Compose project. Returns `None`
+    /// in three cases: the application is no clone, the clone may connect outwards, or it is a command. A command's copy is
+    /// made inside its own mount namespace.
     pub fn from_settings(settings: &Settings) -> Option<Self> {
         let is_blocked = settings.mode.origin()?.outbound == Outbound::Blocked;
         let is_command = matches!(settings.workload, Workload::Command(_));
@@ -102,20 +105,21 @@ impl SealedTree {
         join(&self.root(), path.strip_prefix("/").unwrap_or(path))
     }
 
-    /// What to bind in place of a path of the machine. An absolute link would lead out of the copy, so links are
-    /// resolved.
+    /// The source for a bind mount that shows a path of the machine to the clone: that path within the copy, or the path
+    /// itself in a kernel directory. Symbolic links are resolved first, because an absolute one would lead out of the copy.
     pub fn source_for(&self, path: &Path) -> PathBuf {
         let real = path.canonicalize().unwrap_or_else(|_| path.to_owned());
-        if is_of_kernel(&real) { real } else { self.path_of(&real) }
+        if is_in_kernel_directory(&real) { real } else { self.path_of(&real) }
     }
 
     /// Mounts the copy, in place of an earlier one. The `scratch` directories can be written, and their changes are
-    /// kept in memory. `node_mount`, the replicated mount, is left out.
-    pub fn mount(&self, node_mount: Option<&Path>, scratch: &[PathBuf]) -> io::Result<()> {
+    /// kept in memory. `hidden_mount`, litefs-py's replicated mount, is left out.
+    pub fn mount(&self, hidden_mount: Option<&Path>, scratch: &[PathBuf]) -> io::Result<()> {
         self.unmount();
-        let mut points = points(node_mount)?;
+        let mut points = points_to_copy(hidden_mount)?;
         points.extend(scratch.iter().filter_map(|path| path.canonicalize().ok()));
         points.push("/".into());
+        // In this order, `/` is the first, and each mount point comes before those below it.
         points.sort();
         points.dedup();
         fs::create_dir_all(&self.directory)?;
@@ -123,12 +127,13 @@ impl SealedTree {
         fs::create_dir(self.root())?;
         for (number, point) in points.iter().enumerate() {
             let layers = self.directory.join(number.to_string());
-            match self.copy(point, &layers, scratch.contains(point)) {
-                Err(error) if number == 0 => {
+            let is_root = number == 0;
+            match self.mount_overlay(point, &layers, scratch.contains(point)) {
+                Err(error) if is_root => {
                     let why = format!("OverlayFS does not take the root file system: {error}");
                     return Err(io::Error::other(why));
                 }
-                // The clone then sees what is below that mount. OverlayFS takes no FAT, for example.
+                // `OverlayFS` takes no FAT, for example. The clone then sees the directory that this mount covers.
                 Err(error) => tracing::debug!("a clone does not see {}: {error}", point.display()),
                 Ok(()) => {}
             }
@@ -138,34 +143,39 @@ impl SealedTree {
 
     /// Shows one mount point in the copy, as an overlay whose own directories are in `layers`. A single file or device
     /// is bound read-only instead.
-    fn copy(&self, point: &Path, layers: &Path, is_scratch: bool) -> io::Result<()> {
-        let (found, target) = (point.metadata()?, self.path_of(point));
+    fn mount_overlay(&self, point: &Path, layers: &Path, is_scratch: bool) -> io::Result<()> {
+        let (metadata, target) = (point.metadata()?, self.path_of(point));
         let mut flags = read_only_flags(point);
-        if found.is_file() || found.file_type().is_char_device() {
+        if metadata.is_file() || metadata.file_type().is_char_device() {
             mount_bind(point, &target)?;
             return Ok(mount_remount(&target, flags | MountFlags::BIND, "")?);
         }
-        // The options name descriptors, because a path may have commas and colons.
-        let opened = |path: &Path| {
+
+        // Make two empty directories. A writable overlay uses them as its upper layer and its work directory. A
+        // read-only overlay has no upper layer, and then needs two lower ones, so it uses `empty` as the second.
+        let [upper, empty] = ["upper", "other"].map(|name| layers.join(name));
+        [&upper, &empty].into_iter().try_for_each(fs::create_dir_all)?;
+        fs::set_permissions(&upper, metadata.permissions())?;
+
+        // The mount options name the directories by descriptors, because a path may have commas and colons.
+        let open_directory = |path: &Path| {
             open(path, OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())
         };
-        let [upper, other] = ["upper", "other"].map(|name| layers.join(name));
-        [&upper, &other].into_iter().try_for_each(fs::create_dir_all)?;
-        fs::set_permissions(&upper, found.permissions())?;
-        let descriptors = [opened(point)?, opened(&upper)?, opened(&other)?];
-        let [lower, upper, other] =
-            descriptors.each_ref().map(|it| format!("/proc/self/fd/{}", it.as_raw_fd()));
+        let descriptors =
+            [open_directory(point)?, open_directory(&upper)?, open_directory(&empty)?];
+        let [lower, upper, empty] = descriptors
+            .each_ref()
+            .map(|descriptor| format!("/proc/self/fd/{}", descriptor.as_raw_fd()));
         flags.set(MountFlags::RDONLY, !is_scratch);
         let options = if is_scratch {
-            format!("lowerdir={lower},upperdir={upper},workdir={other}")
+            format!("lowerdir={lower},upperdir={upper},workdir={empty}")
         } else {
-            // Without an upper layer, an overlay needs two lower ones.
-            format!("lowerdir={lower}:{other}")
+            format!("lowerdir={lower}:{empty}")
         };
         Ok(mount("overlay", &target, "overlay", flags, &*CString::new(options)?)?)
     }
 
-    /// Binds `/proc`, `/sys` and `/dev/pts` into the copy, which a process needs that has it as its root.
+    /// Binds `/proc`, `/sys` and `/dev/pts` into the copy. A process needs those if the copy is its root directory.
     pub fn mount_kernel_directories(&self) -> io::Result<()> {
         let mut present = KERNEL_DIRECTORIES.iter().map(Path::new).filter(|path| path.exists());
         Ok(present.try_for_each(|path| mount_bind_recursive(path, self.path_of(path)))?)

@@ -36,8 +36,9 @@ const DROPPED: [&str; 12] = [
     "PrivateTmp",
 ];
 
-/// The settings for directories that systemd makes, each with the parent directory and the variable that names them.
-/// They are dropped too, because systemd would make the original's, and remove its runtime directory at a stop.
+/// The settings for directories that systemd makes. Each entry has the setting, the parent of its directories, and the
+/// environment variable that names them. A clone does not get these settings either, because systemd would make the
+/// original's directories, and remove its runtime directory at a stop. [`make_directories`] makes the clone's instead.
 const DIRECTORIES: [(&str, &str, &str); 4] = [
     ("StateDirectory", "/var/lib", "STATE_DIRECTORY"),
     ("RuntimeDirectory", "/run", "RUNTIME_DIRECTORY"),
@@ -45,8 +46,8 @@ const DIRECTORIES: [(&str, &str, &str); 4] = [
     ("CacheDirectory", "/var/cache", "CACHE_DIRECTORY"),
 ];
 
-/// The name of the unit that clones `original`. It keeps the instance of a template, which the unit's specifiers stand
-/// for.
+/// The name of the unit that clones `original`, for the clone `application`. It ends with the original's whole name, so
+/// the instance of a template stays, and `%i` means the same.
 pub fn name_of_clone(application: &str, original: &Unit) -> Unit {
     Unit(format!("litefs-py-clone-{application}-{}", original.0))
 }
@@ -70,12 +71,13 @@ pub fn check(original: &Unit) -> Result<(), GuardError> {
 
 /// Rewrites an entry of `BindPaths`, such as `-/srv/a:/a:rbind`, so that its source is in the sealed copy.
 fn sealed_bind(entry: &str, tree: &SealedTree) -> String {
+    // A leading minus says that the source may be missing.
     let (minus, entry) = entry.split_at(usize::from(entry.starts_with('-')));
     let mut parts = entry.splitn(3, ':');
     let source = parts.next().unwrap_or_default();
     let target = parts.next().unwrap_or(source);
     let options = parts.next().map_or_default(|options| format!(":{options}"));
-    // The specifiers of the entry stay.
+    // `word` quotes a path for a unit file, and doubles each `%`. That is undone, so that specifiers such as `%i` work.
     let quoted = |path: &Path| word(path).replace("%%", "%");
     format!(
         "{minus}{}:{}{options}",
@@ -84,55 +86,71 @@ fn sealed_bind(entry: &str, tree: &SealedTree) -> String {
     )
 }
 
-/// The settings in the output of `systemctl cat` that a clone keeps. That output begins each file with its path in a
-/// comment, by which the drop-ins of litefs-py itself are left out.
+/// The settings of the section `[Service]` that a clone keeps, from the output of `systemctl cat` for the original.
 fn kept_settings(printed: &str, tree: &SealedTree) -> String {
     let mut kept = String::new();
-    let (mut is_of_guard, mut is_service) = (false, false);
+    let mut is_in_litefs_drop_in = false;
+    let mut is_in_service_section = false;
+    // A backslash at the end of a line continues it.
     for line in printed.replace("\\\n", " ").lines().map(str::trim) {
+        // `systemctl cat` begins each file with its path in a comment. The drop-ins of litefs-py itself are left out.
         if let Some(file) = line.strip_prefix("# /") {
-            is_of_guard = file.contains(".d/litefs-py");
+            is_in_litefs_drop_in = file.contains(".d/litefs-py");
         } else if line.starts_with('[') {
-            is_service = line == "[Service]";
+            is_in_service_section = line == "[Service]";
         }
         if line.starts_with(['#', ';']) {
             continue;
         }
         let Some((key, value)) = line.split_once('=') else { continue };
         let (key, value) = (key.trim(), value.trim());
-        let is_dropped = DROPPED.contains(&key) || DIRECTORIES.iter().any(|it| it.0 == key);
-        if is_of_guard || !is_service || is_dropped {
+        let is_dropped =
+            DROPPED.contains(&key) || DIRECTORIES.iter().any(|(setting, ..)| *setting == key);
+        if is_in_litefs_drop_in || !is_in_service_section || is_dropped {
             continue;
         }
-        let (prefixes, rest) =
-            value.split_at(value.len() - value.trim_start_matches(['-', '@', ':', '+']).len());
-        let line = match key {
-            "BindPaths" | "BindReadOnlyPaths" => {
-                let binds: Vec<_> = words(value).iter().map(|it| sealed_bind(it, tree)).collect();
-                format!("BindReadOnlyPaths={}\n", binds.join(" "))
-            }
-            // Both prefixes mean root, but the first one also lifts the sandbox.
-            _ if key.starts_with("Exec") => format!("{key}={}{rest}\n", prefixes.replace('+', "!")),
-            _ => format!("{key}={value}\n"),
-        };
-        kept.push_str(&line);
+        kept.push_str(&setting_for_clone(key, value, tree));
     }
     kept
 }
 
-/// Each variable of [`DIRECTORIES`] that the original has, with the directories that it names.
-fn directories(original: &Unit) -> io::Result<Vec<(&'static str, Vec<PathBuf>)>> {
+/// The line for one setting, changed so that it does not lead out of the clone's sandbox.
+fn setting_for_clone(key: &str, value: &str, tree: &SealedTree) -> String {
+    match key {
+        "BindPaths" | "BindReadOnlyPaths" => {
+            let binds: Vec<_> = words(value).iter().map(|entry| sealed_bind(entry, tree)).collect();
+            format!("BindReadOnlyPaths={}\n", binds.join(" "))
+        }
+        // The prefix `+` of a command becomes `!`. Both run it as root, but `+` would also lift the sandbox.
+        _ if key.starts_with("Exec") => {
+            let command = value.trim_start_matches(['-', '@', ':', '+']);
+            let prefixes = &value[..value.len() - command.len()];
+            format!("{key}={}{command}\n", prefixes.replace('+', "!"))
+        }
+        _ => format!("{key}={value}\n"),
+    }
+}
+
+/// The directories that systemd makes for the original, such as `("STATE_DIRECTORY", ["/var/lib/web"])`, for each of the
+/// [`DIRECTORIES`] that the original uses.
+fn managed_directories(original: &Unit) -> io::Result<Vec<(&'static str, Vec<PathBuf>)>> {
     let properties = original.show(&DIRECTORIES.map(|(setting, ..)| setting).join(","))?;
-    let paths = |(setting, parent, variable): (&str, &str, &'static str)| {
-        let path =
+    let with_paths = |(setting, parent, variable): (&str, &str, &'static str)| {
+        // An entry is the name of a directory, which may be followed by a colon and the name of a link to it.
+        let path_of =
             |entry: &String| Path::new(parent).join(entry.split(':').next().unwrap_or_default());
-        (variable, words(properties.get(setting)).iter().map(path).collect::<Vec<_>>())
+        (variable, words(properties.get(setting)).iter().map(path_of).collect::<Vec<_>>())
     };
-    Ok(DIRECTORIES.map(paths).into_iter().filter(|(_, paths)| !paths.is_empty()).collect())
+    Ok(DIRECTORIES.map(with_paths).into_iter().filter(|(_, paths)| !paths.is_empty()).collect())
 }
 
 /// The unit file that clones `original`. It shares the network of `main`, the clone's main unit.
-fn text_of(original: &Unit, main: &Unit, view: &View, tree: &SealedTree) -> io::Result<String> {
+fn unit_file_text(
+    original: &Unit,
+    main: &Unit,
+    view: &View,
+    tree: &SealedTree,
+) -> io::Result<String> {
     let mut lines = vec![
         format!("[Unit]\nDescription=A clone of {}\nJoinsNamespaceOf={}\n", original.0, main.0),
         format!("[Service]\n{}", kept_settings(&systemctl(&["cat", "--", &original.0])?, tree)),
@@ -140,7 +158,8 @@ fn text_of(original: &Unit, main: &Unit, view: &View, tree: &SealedTree) -> io::
         "PrivateNetwork=yes\nPrivateIPC=yes\nProtectSystem=strict\nProtectHome=read-only"
             .to_owned(),
     ];
-    for (variable, paths) in directories(original)? {
+    // systemd does not set these variables, because their settings were dropped.
+    for (variable, paths) in managed_directories(original)? {
         let paths: Vec<_> = paths.iter().map(|path| path.to_string_lossy()).collect();
         lines.push(format!(
             "Environment={}",
@@ -165,21 +184,17 @@ pub fn install(settings: &Settings) -> Result<(), GuardError> {
     else {
         return Ok(());
     };
+    // `origin.units` are the original's services, and `units` are the clone's, in the same order.
     for (original, unit) in origin.units.iter().zip(units.all()) {
         check(original)?;
-        let write = || {
-            write_unit_file(
-                &Path::new(UNITS).join(&unit.0),
-                &text_of(
-                    original,
-                    &units.main,
-                    &view,
-                    &SealedTree::for_application(&settings.name),
-                )?,
-            )?;
+        let write_and_load = || {
+            let tree = SealedTree::for_application(&settings.name);
+            let text = unit_file_text(original, &units.main, &view, &tree)?;
+            write_unit_file(&Path::new(UNITS).join(&unit.0), &text)?;
+            // This reloads systemd, unless it has the present version of the file.
             unit.load(&unit.0)
         };
-        write().map_err(|error| unit.failure(error.to_string()))?;
+        write_and_load().map_err(|error| unit.failure(error.to_string()))?;
     }
     Ok(())
 }
@@ -187,7 +202,7 @@ pub fn install(settings: &Settings) -> Result<(), GuardError> {
 /// Removes the unit files of a clone.
 pub fn uninstall(units: &[Unit]) {
     for unit in units {
-        // It is missing if no guard has run since the boot.
+        // The file is missing if the clone has not been set up on this machine since the boot.
         let _ = fs::remove_file(Path::new(UNITS).join(&unit.0));
     }
 }
@@ -195,14 +210,14 @@ pub fn uninstall(units: &[Unit]) {
 /// Makes the directories that systemd would make for the original, inside the clone's private ones.
 pub(super) fn make_directories(original: &Unit, view: &View) -> io::Result<()> {
     let properties = original.show("User")?;
-    let owner = Some(properties.get("User"))
-        .filter(|user| !user.is_empty())
-        .map(User::named)
-        .transpose()?;
+    let owner = match properties.get("User") {
+        "" => None,
+        name => Some(User::named(name)?),
+    };
     let (uid, gid) = owner.map(|user| (user.uid, user.gid)).unzip();
-    for path in directories(original)?.into_iter().flat_map(|(_, paths)| paths) {
-        fs::create_dir_all(view.own(&path))?;
-        chown(view.own(&path), uid, gid)?;
+    for path in managed_directories(original)?.into_iter().flat_map(|(_, paths)| paths) {
+        fs::create_dir_all(view.private_path(&path))?;
+        chown(view.private_path(&path), uid, gid)?;
     }
     Ok(())
 }

@@ -10,6 +10,9 @@
 //! All else is read-only, and unless the clone may connect outwards, it is a [sealed copy](super::sealed), in which no
 //! Unix socket works. A command [enters](View::enter) the view in a mount namespace, and a service gets the binds in
 //! its unit file.
+//!
+//! There is one exception. In a `litefs-py dev` cluster, all nodes share one machine, and they and the user's programs
+//! may well be in `/tmp`. So the directories of the last item are not private there.
 
 use std::collections::BTreeMap;
 use std::env::set_current_dir;
@@ -38,23 +41,24 @@ use litefs_py_base::procfs::mounts;
 
 const RUN: &str = "/run";
 
-/// The directories that are private to a clone. Each has the number of levels of the machine's subdirectories that are
-/// made in it, because programs expect theirs to be there.
+/// The directories that are private to a clone. The number says how many levels of the machine's subdirectories are
+/// recreated in each, empty, because a program expects its own to be there, such as `/var/log/nginx`.
 const PRIVATE: [(&str, usize); 6] =
     [(RUN, 2), ("/tmp", 0), ("/var/tmp", 0), ("/dev/shm", 0), ("/var/log", 2), ("/var/cache", 2)];
 
 /// The mounts below these stay writable.
 const KERNEL_DIRECTORIES: [&str; 3] = ["/dev", "/proc", "/sys"];
 
-/// What a service needs of the machine's `/run` and `/dev`. A missing one is skipped.
+/// What a service needs of the machine's `/run` and `/dev`. [`PERMITS`] has the files that allow its unit to start. A
+/// missing path is skipped.
 const SHARED: [&str; 4] = [PERMITS, "/run/systemd/notify", "/run/systemd/journal", "/dev/pts"];
 
 /// The bind mounts of one clone.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct View {
-    /// The clone's private directories are below this one, at the paths that they replace.
+    /// The clone's private directories are below this one. The clone's `/tmp` is its subdirectory `tmp`, for example.
     private: PathBuf,
-    /// The source that is shown at each path. A path comes before those below it.
+    /// For each path that the clone sees, the source on the machine. The order puts a path before those below it.
     binds: BTreeMap<PathBuf, PathBuf>,
     /// The mount point of the replicated file system.
     node_mount: PathBuf,
@@ -71,11 +75,11 @@ pub struct BindMount<'a> {
 
 /// Makes empty directories with the owners and the modes of `original` and of those up to `levels` below it.
 fn copy_skeleton(original: &Path, copy: &Path, levels: usize) -> io::Result<()> {
-    // The machine's own may be removed at any time.
+    // The machine's directory may be removed at any time, which is no error.
     let Ok(metadata) = original.metadata() else { return Ok(()) };
     if !copy.exists() {
         fs::create_dir_all(copy)?;
-        // Only root can give it away, and nobody else needs to.
+        // This fails without root. The clone then runs as the present user, so it needs no other owner.
         let _ = chown(copy, Some(metadata.uid()), Some(metadata.gid()));
         fs::set_permissions(copy, metadata.permissions())?;
     }
@@ -95,7 +99,7 @@ fn make_read_only(point: &Path) -> rustix::io::Result<()> {
 }
 
 /// Returns a function for `map_err` that adds the path to an error.
-fn about(path: &Path) -> impl FnOnce(Errno) -> io::Error {
+fn with_path(path: &Path) -> impl FnOnce(Errno) -> io::Error {
     move |error| io::Error::other(format!("{}: {}", path.display(), io::Error::from(error)))
 }
 
@@ -108,35 +112,42 @@ impl View {
         }
         let private = settings.installation.as_ref()?.directory.join("private");
         let mut view = Self { private, binds: BTreeMap::new(), node_mount: settings.mount.clone() };
-        // Two exceptions: on a `dev` cluster, the nodes and the user's programs may well be in /tmp, and a clone that
-        // may connect outwards needs the name servers that are named in /run.
-        let is_private = |path: &&str| {
-            !settings.shares_machine && (*path != RUN || origin.outbound == Outbound::Blocked)
-        };
-        let own = PRIVATE.iter().map(|(path, _)| *path).filter(is_private).map(Path::new);
-        for path in own.filter(|path| path.is_dir()).chain([&*settings.mount]) {
-            view.binds.insert(path.to_owned(), view.own(path));
+
+        // Bind the private directories. A clone that may connect outwards keeps the machine's `/run`, because the name
+        // servers are named there. The replicated mount is replaced by a private, empty directory too.
+        let is_dev_cluster = settings.shares_machine;
+        let is_private =
+            |path: &&str| !is_dev_cluster && (*path != RUN || origin.outbound == Outbound::Blocked);
+        let private_paths = PRIVATE.iter().map(|(path, _)| *path).filter(is_private).map(Path::new);
+        for path in private_paths.filter(|path| path.is_dir()).chain([&*settings.mount]) {
+            view.binds.insert(path.to_owned(), view.private_path(path));
         }
-        let data = settings.data();
+
+        // Each path of `--replicate` shows the matching subdirectory of the clone's directory on the mount.
+        let clone_directory = settings.data();
         for path in &settings.choices.replicate {
-            view.binds.insert(path.clone(), data.join(Place::from_host_path(path).directory));
+            view.binds
+                .insert(path.clone(), clone_directory.join(Place::from_host_path(path).directory));
         }
-        view.binds.insert(settings.mount.join(&origin.directory), data.clone());
-        view.binds.insert(data.clone(), data);
-        if !origin.units.is_empty() {
+        // The whole of that directory appears under the original's name, and under its own.
+        view.binds.insert(settings.mount.join(&origin.directory), clone_directory.clone());
+        view.binds.insert(clone_directory.clone(), clone_directory);
+
+        let is_service = !origin.units.is_empty();
+        if is_service {
             view.binds.extend(SHARED.map(|path| (path.into(), path.into())));
         }
         Some(view)
     }
 
     /// Where a path in one of the clone's private directories really is on the machine.
-    pub fn own(&self, path: &Path) -> PathBuf {
+    pub fn private_path(&self, path: &Path) -> PathBuf {
         self.private.join(path.strip_prefix("/").unwrap_or(path))
     }
 
-    /// Whether the path is one of the clone's private directories.
-    fn is_own(&self, path: &Path) -> bool {
-        self.binds.get(path) == Some(&self.own(path))
+    /// Whether the path is one of the clone's private directories itself.
+    fn is_private(&self, path: &Path) -> bool {
+        self.binds.get(path) == Some(&self.private_path(path))
     }
 
     /// The bind mounts, in the order in which they have to be made.
@@ -150,19 +161,20 @@ impl View {
 
     /// Creates the clone's private directories, and the mount points in them. This call blocks.
     pub fn prepare(&self) -> io::Result<()> {
-        // As after a boot, no socket and no process id of an earlier instance is left.
-        remove_directory(&self.own(RUN.as_ref()))?;
+        // `/run` begins empty, as after a boot, so that no socket and no PID file of an earlier run is left.
+        remove_directory(&self.private_path(RUN.as_ref()))?;
         for (path, source) in &self.binds {
-            let own = self.own(path);
-            if self.is_own(path) {
-                let levels = PRIVATE.iter().find(|(its, _)| path == Path::new(its));
-                copy_skeleton(path, &own, levels.map_or(0, |(_, levels)| *levels))?;
-            } else if path.ancestors().any(|above| self.is_own(above)) && source.exists() {
+            let private_path = self.private_path(path);
+            if self.is_private(path) {
+                let entry = PRIVATE.iter().find(|(directory, _)| path == Path::new(directory));
+                copy_skeleton(path, &private_path, entry.map_or(0, |(_, levels)| *levels))?;
+            } else if path.ancestors().any(|above| self.is_private(above)) && source.exists() {
+                // This bind is within a private directory, and needs a mount point there, of the source's type.
                 if source.is_dir() {
-                    fs::create_dir_all(own)?;
+                    fs::create_dir_all(private_path)?;
                 } else {
-                    own.parent().iter().try_for_each(fs::create_dir_all)?;
-                    fs::write(own, "")?;
+                    private_path.parent().iter().try_for_each(fs::create_dir_all)?;
+                    fs::write(private_path, "")?;
                 }
             }
         }
@@ -171,55 +183,62 @@ impl View {
 
     /// Mounts the view for this process, which has to have a mount namespace of its own.
     pub fn enter(&self, outbound: Outbound) -> io::Result<()> {
+        // `DOWNSTREAM` is `MS_SLAVE`: the mounts below must not propagate to the machine.
         mount_change("/", MountPropagationFlags::DOWNSTREAM | MountPropagationFlags::REC)?;
-        let directory = std::env::current_dir();
+        let working_directory = std::env::current_dir();
         // All sources are opened beforehand, because the first binds hide the sources of later ones.
         let opened = self.binds.values().map(|source| {
-            open(source, OFlags::PATH | OFlags::CLOEXEC, Mode::empty()).map_err(about(source))
+            open(source, OFlags::PATH | OFlags::CLOEXEC, Mode::empty()).map_err(with_path(source))
         });
         let sources = opened.collect::<io::Result<Vec<_>>>()?;
         let bind_all = || {
             self.binds.keys().zip(&sources).try_for_each(|(path, source)| {
                 let source = format!("/proc/self/fd/{}", source.as_raw_fd());
-                mount_bind(source, path).map_err(about(path))
+                mount_bind(source, path).map_err(with_path(path))
             })
         };
         match outbound {
             Outbound::Blocked => self.change_root(bind_all)?,
-            Outbound::Allowed => bind_all().and_then(|()| self.close_others())?,
+            Outbound::Allowed => {
+                bind_all()?;
+                self.make_other_mounts_read_only()?;
+            }
         }
-        // The earlier working directory would lead out of the view.
-        directory.and_then(set_current_dir).or_else(|_| set_current_dir("/"))
+        // The working directory is still the machine's, and would lead out of the view. So its path is entered again.
+        working_directory.and_then(set_current_dir).or_else(|_| set_current_dir("/"))
     }
 
-    /// Makes a sealed copy the root. `bind_all` runs while the machine's mounts are still in the namespace, on top of the
-    /// new root, where no path leads to them (`pivot_root(2)`).
+    /// Makes a sealed copy of the machine's files the root, and calls `bind_all` to mount the view on it.
     fn change_root(&self, bind_all: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
         let tree = SealedTree::within(&self.private);
-        // On a `dev` cluster, these are not private. The clone sees the machine's files there, and its changes stay in
-        // memory.
-        let shared = PRIVATE.iter().map(|(path, _)| PathBuf::from(path));
-        tree.mount(Some(&self.node_mount), &Vec::from_iter(shared.filter(|it| !self.is_own(it))))?;
+        // In a `dev` cluster, the directories of `PRIVATE` are not private. The clone sees the machine's files there, and
+        // its changes stay in memory.
+        let candidates = PRIVATE.iter().map(|(path, _)| PathBuf::from(path));
+        let scratch: Vec<_> = candidates.filter(|path| !self.is_private(path)).collect();
+        tree.mount(Some(&self.node_mount), &scratch)?;
         tree.mount_kernel_directories()?;
+        // `pivot_root(".", ".")` stacks the old root on top of the new one, where no path leads to it (`pivot_root(2)`).
+        // The sources of the binds are in the old root, so that is detached only after them.
         set_current_dir(tree.root())?;
         pivot_root(".", ".")?;
         bind_all()?;
         Ok(unmount(".", UnmountFlags::DETACH)?)
     }
 
-    /// Makes all other mounts read-only. Landlock would refuse these writes too, but a kernel may lack it.
-    fn close_others(&self) -> io::Result<()> {
-        // On a `dev` cluster, the clone shares /tmp, which may be on any mount.
-        if !self.is_own(Path::new("/tmp")) {
+    /// Makes all mounts outside the view's binds read-only. A command also runs under Landlock, which would refuse these
+    /// writes too, but a kernel may lack that.
+    fn make_other_mounts_read_only(&self) -> io::Result<()> {
+        // In a `dev` cluster, the clone has to write to the machine's `/tmp`, which may be on any mount.
+        if !self.is_private(Path::new("/tmp")) {
             return Ok(());
         }
-        let is_open = |point: &Path| {
+        let stays_writable = |point: &Path| {
             self.binds.keys().any(|path| point.starts_with(path))
                 || KERNEL_DIRECTORIES.iter().any(|path| point.starts_with(path))
         };
         let points = mounts()?.into_iter().map(|mount| mount.point);
         points
-            .filter(|point| !is_open(point))
-            .try_for_each(|point| make_read_only(&point).map_err(about(&point)))
+            .filter(|point| !stays_writable(point))
+            .try_for_each(|point| make_read_only(&point).map_err(with_path(&point)))
     }
 }

@@ -1,9 +1,10 @@
 //! Finds the ports on which processes listen (`proc_pid_net(5)`).
 //!
-//! `litefs-py app add` records an application's ports, and the guard later compares them with those of each run to
-//! judge its health. It also checks that those ports are free on the machines that could take over.
+//! `litefs-py app add` records an application's ports. The *guard*, the process that supervises the application, later
+//! compares them with those of each run to judge its health. It also checks that those ports are free on the machines
+//! that could take over.
 //!
-//! Nothing here connects to a port. Servers log a connection that says nothing, and some ban its address.
+//! Nothing here connects to a port. Servers log a connection that sends no data, and some ban its address.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -62,12 +63,12 @@ impl Port {
     }
 
     /// Whether this port serves the clients that `earlier` has served. The addresses need not be equal, because
-    /// machines differ in their own ones, and in whether they have IPv6. Only a port on loopback does not replace a
-    /// public one.
+    /// machines differ in their own ones, and in whether they have IPv6. The exception is a port on loopback, which
+    /// cannot replace one that other machines could reach.
     pub fn replaces(&self, earlier: &Self) -> bool {
-        let is_private = |port: &Self| port.ip.is_some_and(|ip| ip.is_loopback());
+        let is_loopback = |port: &Self| port.ip.is_some_and(|ip| ip.is_loopback());
         (self.number, self.protocol) == (earlier.number, earlier.protocol)
-            && (is_private(earlier) || !is_private(self))
+            && (is_loopback(earlier) || !is_loopback(self))
     }
 }
 
@@ -77,7 +78,7 @@ fn listeners(process: &Process) -> Vec<(u64, Port)> {
     let tcp = tcp
         .filter(|socket| socket.state == TcpState::Listen)
         .map(|socket| (socket.inode, socket.local_address, Protocol::Tcp));
-    // A UDP socket that is not connected counts as closed.
+    // The kernel shows a UDP socket that is bound but not connected in the state `Close`.
     let udp = [process.udp(), process.udp6()].into_iter().flatten().flatten();
     let udp = udp
         .filter(|socket| socket.state == UdpState::Close)
@@ -105,19 +106,27 @@ pub fn sockets_of(process: &Process) -> impl Iterator<Item = u64> {
 /// `named`, for example in the application's settings, is not ephemeral even in the kernel's range, as with the 51820
 /// of `WireGuard`.
 pub fn listening_ports(pids: &[u32], named: &BTreeSet<u16>) -> BTreeSet<Port> {
-    let mut namespaces = BTreeSet::new();
-    let mut all = Vec::new();
-    let mut sockets = BTreeSet::new();
+    // `/proc` lists the listeners of a whole network namespace, so each namespace is read once. The inode numbers then
+    // tell which of those sockets belong to these processes.
+    let mut seen_namespaces = BTreeSet::new();
+    let mut all_listeners = Vec::new();
+    let mut open_sockets = BTreeSet::new();
     for pid in pids.iter().filter(|pid| Stat::read(pid).is_some_and(|stat| !stat.is_stopped())) {
         let Ok(process) = Process::new(pid.cast_signed()) else { continue };
-        if fs::read_link(format!("/proc/{pid}/ns/net")).is_ok_and(|it| namespaces.insert(it)) {
-            all.extend(listeners(&process));
+        if let Ok(namespace) = fs::read_link(format!("/proc/{pid}/ns/net"))
+            && seen_namespaces.insert(namespace)
+        {
+            all_listeners.extend(listeners(&process));
         }
-        sockets.extend(sockets_of(&process));
+        open_sockets.extend(sockets_of(&process));
     }
     let ephemeral = ephemeral_ports();
-    let own = all.into_iter().filter(|(inode, _)| sockets.contains(inode)).map(|(_, port)| port);
-    own.filter(|port| !ephemeral.contains(&port.number) || named.contains(&port.number)).collect()
+    all_listeners
+        .into_iter()
+        .filter(|(inode, _)| open_sockets.contains(inode))
+        .map(|(_, port)| port)
+        .filter(|port| !ephemeral.contains(&port.number) || named.contains(&port.number))
+        .collect()
 }
 
 /// The numbers in a text that could name a port.

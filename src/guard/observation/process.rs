@@ -1,7 +1,8 @@
 //! Reads from `/proc` who a process is and which files it uses (`proc(5)`).
 //!
-//! `litefs-py app add` infers from this where an application keeps its data and which programs it runs, and the guard
-//! finds data that it writes outside the replicated mount. Nothing here asks a FUSE mount, which may be stuck.
+//! `litefs-py app add` infers from this where an application keeps its data and which programs it runs. While the
+//! application runs, its supervisor uses it to find data that is written outside the replicated mount. A FUSE mount may
+//! be stuck, so files are examined with `STATX_DONT_SYNC`, which takes the kernel's cached attributes.
 
 use std::ffi::OsStr;
 use std::fs;
@@ -22,12 +23,14 @@ const INTERPRETERS: [&str; 14] = [
     "dash", "sh", "busybox", "sleep",
 ];
 
-/// Whether a program has the name of an interpreter, alone or followed by a version, such as `python3.13`.
-/// Python marks its free-threaded and its debug build with a letter, and Debian adds the architecture to Perl's version.
+/// Whether a program has the name of an interpreter, alone or followed by a version, such as `python3.13`. The version
+/// may have a suffix: Python marks its free-threaded and its debug build with `t` and `d`, and Debian adds the
+/// architecture to Perl's version, as in `perl5.36-x86_64-linux-gnu`.
 pub fn is_interpreter(program: &Path) -> bool {
     let name = program.file_name().unwrap_or_default().to_string_lossy();
     let (stem, version) = name.split_at(name.find(char::is_numeric).unwrap_or(name.len()));
-    let suffix = version.trim_start_matches(|it: char| it.is_numeric() || it == '.');
+    let suffix =
+        version.trim_start_matches(|character: char| character.is_numeric() || character == '.');
     INTERPRETERS.contains(&stem) && (matches!(suffix, "" | "t" | "d") || suffix.contains("-linux-"))
 }
 
@@ -41,10 +44,11 @@ pub(super) fn start_time(pid: u32) -> Option<SystemTime> {
 /// The files that a process has mapped as code (`proc_pid_maps(5)`).
 pub fn mapped_code(pid: u32) -> Vec<PathBuf> {
     let maps = fs::read_to_string(format!("/proc/{pid}/maps")).unwrap_or_default();
-    let code = maps
+    // A line has the range of addresses, the permissions such as `r-xp`, three more fields, and the path.
+    let executable = maps
         .lines()
-        .filter(|line| line.split(' ').nth(1).is_some_and(|rights| rights.contains('x')));
-    code.filter_map(|line| Some(line[line.find('/')?..].into())).collect()
+        .filter(|line| line.split(' ').nth(1).is_some_and(|permissions| permissions.contains('x')));
+    executable.filter_map(|line| Some(line[line.find('/')?..].into())).collect()
 }
 
 /// The identity of a file. A file has another path in each container, but the same device and inode numbers.
@@ -98,27 +102,31 @@ pub struct Process {
 /// The files that a process has open, each as a link in `/proc`, with whether it can write to them.
 fn open_files(pid: u32) -> impl Iterator<Item = (PathBuf, bool)> {
     let links = fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten();
-    // The mode of the link tells how the file was opened (`proc_pid_fd(5)`).
-    let open = links.filter_map(|link| {
+    // The owner's write bit of the link tells whether the file was opened for writing (`proc_pid_fd(5)`).
+    let by_descriptor = links.filter_map(|link| {
         Some((link.path(), link.metadata().ok()?.permissions().mode() & 0o200 != 0))
     });
-    // A writable shared mapping counts too, and needs no descriptor (`proc_pid_maps(5)`, `proc_pid_map_files(5)`).
+    // A writable shared mapping (`rw-s`) counts too, and needs no descriptor (`proc_pid_maps(5)`).
     let maps = fs::read(format!("/proc/{pid}/maps")).unwrap_or_default();
-    let mapped = |line: &str| {
+    let writable_mapping = |line: &str| {
         let (range, rest) = line.split_once(' ')?;
         if !rest.starts_with("rw-s") {
             return None;
         }
+        // Its link is named after its addresses, without leading zeros (`proc_pid_map_files(5)`).
         let (start, end) = range.split_once('-')?;
         let [start, end] = [start, end].map(|address| address.trim_start_matches('0'));
         Some((format!("/proc/{pid}/map_files/{start}-{end}").into(), true))
     };
-    open.chain(String::from_utf8_lossy(&maps).lines().filter_map(mapped).collect::<Vec<_>>())
+    let by_mapping: Vec<_> =
+        String::from_utf8_lossy(&maps).lines().filter_map(writable_mapping).collect();
+    by_descriptor.chain(by_mapping)
 }
 
 /// The files that a process can write, each as its link in `/proc` and as the path that the process sees.
 pub fn written_files(pid: u32) -> impl Iterator<Item = (PathBuf, PathBuf)> {
     open_files(pid).filter(|(_, is_written)| *is_written).filter_map(|(link, _)| {
+        // The link of a pipe or a socket has no absolute path.
         let path = fs::read_link(&link).ok().filter(|path| path.is_absolute())?;
         Some((link, path))
     })
@@ -144,27 +152,35 @@ pub fn path_in(word: &[u8]) -> Option<PathBuf> {
     value.starts_with(b"/").then(|| OsStr::from_bytes(value).into())
 }
 
+/// The first argument in the content of `cmdline` that names a regular file.
+fn first_file_argument(cmdline: &[u8], working_directory: &Path) -> Option<PathBuf> {
+    let is_file = |path: &PathBuf| {
+        statx(CWD, path, AtFlags::STATX_DONT_SYNC, StatxFlags::TYPE).is_ok_and(|file| {
+            FileType::from_raw_mode(file.stx_mode.into()) == FileType::RegularFile
+        })
+    };
+    let arguments = cmdline.split(|byte| *byte == 0).skip(1);
+    arguments.map(|word| working_directory.join(OsStr::from_bytes(word))).find(is_file)
+}
+
 impl Process {
     /// Reads the process with this id. Returns `None` if it has ended.
     pub fn from_pid(pid: u32) -> Option<Self> {
         let directory = PathBuf::from(format!("/proc/{pid}"));
         let status = status_of(pid)?;
-        let words =
+        let [cmdline, environ] =
             ["cmdline", "environ"].map(|file| fs::read(directory.join(file)).unwrap_or_default());
         let program = fs::read_link(directory.join("exe")).ok()?;
-        let replaced = program.to_str().and_then(|path| path.strip_suffix(" (deleted)"));
-        let existing = written_files(pid).filter(|(link, _)| FileId::at(link).is_some());
+        // The kernel adds this suffix if the executable was removed or replaced, as by an upgrade.
+        let path_of_deleted_program =
+            program.to_str().and_then(|path| path.strip_suffix(" (deleted)"));
+        let written = written_files(pid).filter(|(link, _)| FileId::at(link).is_some());
         let working_directory = fs::read_link(directory.join("cwd")).ok()?;
-        let has_script = is_interpreter(&program);
-        let arguments = words[0].split(|byte| *byte == 0).skip(1);
-        let mut paths = arguments.map(|word| working_directory.join(OsStr::from_bytes(word)));
-        let is_file = |path: &PathBuf| {
-            let found = statx(CWD, path, AtFlags::STATX_DONT_SYNC, StatxFlags::TYPE);
-            found.is_ok_and(|it| {
-                FileType::from_raw_mode(it.stx_mode.into()) == FileType::RegularFile
-            })
+        let script = if is_interpreter(&program) {
+            first_file_argument(&cmdline, &working_directory)
+        } else {
+            None
         };
-        let script = if has_script { paths.find(is_file) } else { None };
         Some(Self {
             pid,
             uid: status.fuid,
@@ -172,14 +188,14 @@ impl Process {
             groups: status.groups,
             started: start_time(pid),
             script,
-            program: replaced.map_or_else(|| program.clone(), PathBuf::from),
+            program: path_of_deleted_program.map_or_else(|| program.clone(), PathBuf::from),
             working_directory,
-            named_paths: words
-                .iter()
-                .flat_map(|all| all.split(|byte| *byte == 0))
+            named_paths: [&cmdline, &environ]
+                .into_iter()
+                .flat_map(|words| words.split(|byte| *byte == 0))
                 .filter_map(path_in)
                 .collect(),
-            written: existing.map(|(_, path)| path).collect(),
+            written: written.map(|(_, path)| path).collect(),
         })
     }
 }

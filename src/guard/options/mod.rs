@@ -1,9 +1,10 @@
 //! The options of a *guard*, the process that supervises an application on one machine, as the user has given them.
 //!
-//! [`Options`] is both a set of command-line arguments and a stored format. `litefs-py run`, `litefs-py app add`, a
-//! *seed* (the description of a whole cluster) and a *definition* (the stored description of one application) all use
-//! it. It has only what was given, so that an update can change single options. [`values`] converts each value to and
-//! from its text, and [`to_settings`] checks the options and fills in the defaults.
+//! [`Options`] is both a set of command-line arguments and a stored format. The user gives them in one of three ways: to
+//! `litefs-py run`, which runs a guard by hand; to `litefs-py app add`, which stores them in the cluster for all
+//! machines; or in a *seed*, a file that describes a whole cluster. The type has only what was given, so that an update
+//! can change single options. [`values`] converts each value to and from its text, with the serde modules `one`, `many`,
+//! `switch` and `write_behind`. [`to_settings`] checks the options and fills in the defaults.
 //!
 //! The comments on the fields of [`Options`] are the help of the command line.
 
@@ -27,7 +28,8 @@ use super::settings::WriteBehind;
 use super::systemd::Unit;
 use values::{Value, many, one, switch, write_behind};
 
-/// The stored form of [`Options`]: the texts of each option that was given, by its long name. A switch has none.
+/// The stored form of [`Options`]: the values of each option that was given, by its long name, such as
+/// `"lease": ["4s"]`. A switch has an empty list.
 pub type OptionTexts = BTreeMap<String, Vec<String>>;
 
 // The options that say what a guard runs, and how. This is no doc comment, because clap would show that as a command's
@@ -190,18 +192,22 @@ pub enum Arity {
 
 impl Options {
     /// The options that only `litefs-py run` takes.
+    // RENAME OF_RUN -> ONLY_FOR_RUN
     pub const OF_RUN: [&str; 1] = ["data-at"];
 
-    /// The options that only an added application takes, because only that has releases.
+    /// The options that only an application of `litefs-py app add` takes, because only that is updated in releases.
+    // RENAME OF_DEFINITION -> ONLY_FOR_ADDED
     pub const OF_DEFINITION: [&str; 2] = ["release-command", "release-service"];
 
     /// The long names of all options, each with the number of values that it takes.
     pub fn arities() -> BTreeMap<String, Arity> {
+        // The arguments are added to a throwaway command, so that clap can be asked about them.
         let command = <Self as clap::Args>::augment_args(clap::Command::new("run"));
         let describe = |argument: &clap::Arg| {
             let arity = match argument.get_action() {
                 clap::ArgAction::SetTrue => Arity::Switch,
                 clap::ArgAction::Append => Arity::Many,
+                // This is `--write-behind`, whose optional value needs `=`.
                 _ if argument.is_require_equals_set() => Arity::Optional,
                 _ => Arity::One,
             };
@@ -224,15 +230,16 @@ impl Options {
 
     /// The options as words of a command line.
     pub fn words(&self) -> Vec<String> {
-        let words = |(name, values): (String, Vec<String>)| match &values[..] {
+        let words_of_option = |(name, values): (String, Vec<String>)| match &values[..] {
             [] => vec![format!("--{name}")],
             values => values.iter().map(|value| format!("--{name}={value}")).collect(),
         };
-        self.texts().unwrap_or_default().into_iter().flat_map(words).collect()
+        self.texts().unwrap_or_default().into_iter().flat_map(words_of_option).collect()
     }
 
     /// Applies an update: it removes the options that `unset` names, and replaces those that `changes` has. The paths
-    /// of `--replicate` and `--local` are merged instead, so an earlier one stays unless `changes` names the same path.
+    /// of `--replicate` and `--local` are added to the earlier ones instead. A path that `changes` names in either list is
+    /// dropped from both earlier lists, so an update can move it from one to the other.
     pub fn changed(&self, unset: &[String], changes: &Self) -> Result<Self, GuardError> {
         let mut texts = self.texts()?;
         for name in unset {
@@ -240,16 +247,21 @@ impl Options {
                 || GuardError::Usage(format!("--unset {name}: the application has no such option"));
             texts.remove(name.trim_start_matches('-')).ok_or_else(unknown)?;
         }
-        let kept = Self::from_texts(&texts)?;
+        let earlier = Self::from_texts(&texts)?;
         texts.extend(changes.texts()?);
-        let is_named =
+        let is_in_changes =
             |path: &&PathBuf| changes.replicate.contains(path) || changes.local.contains(path);
-        let combined = |earlier: &[PathBuf], named: &[PathBuf]| {
-            earlier.iter().filter(|path| !is_named(path)).chain(named).cloned().collect()
+        let merged = |earlier_paths: &[PathBuf], new_paths: &[PathBuf]| {
+            earlier_paths
+                .iter()
+                .filter(|path| !is_in_changes(path))
+                .chain(new_paths)
+                .cloned()
+                .collect()
         };
         Ok(Self {
-            replicate: combined(&kept.replicate, &changes.replicate),
-            local: combined(&kept.local, &changes.local),
+            replicate: merged(&earlier.replicate, &changes.replicate),
+            local: merged(&earlier.local, &changes.local),
             ..Self::from_texts(&texts)?
         })
     }

@@ -41,9 +41,10 @@ pub struct OptionsError {
 }
 
 /// Resolves the path of `--data`. Returns the real path of the mount, and the application's directory relative to that.
-fn locate(data: &Path, config: &Config) -> Result<(PathBuf, String), GuardError> {
+fn locate_on_mount(data: &Path, config: &Config) -> Result<(PathBuf, String), GuardError> {
     let refuse = |why: String| GuardError::Usage(format!("--data {}: {why}", data.display()));
     let shown = config.mount.path.display();
+    // `resolve` follows symbolic links as far as the path exists.
     let Some(mount) = resolve(&config.mount.path).filter(|mount| is_mounted(mount)) else {
         return Err(refuse(format!(
             "{shown} is not mounted here; run this on the node's own machine"
@@ -66,40 +67,43 @@ fn locate(data: &Path, config: &Config) -> Result<(PathBuf, String), GuardError>
 }
 
 impl Options {
-    /// Makes the paths independent of the working directory.
+    /// Makes the paths independent of the working directory. `mount` is the path of the replicated mount.
     pub fn make_absolute(&mut self, mount: &Path) {
-        let has_volumes = !self.compose.is_empty();
-        for choice in self.replicate.iter_mut().chain(&mut self.local) {
-            // With --compose, a word without a slash is the name of a volume.
-            let is_name = !choice.to_string_lossy().contains('/')
-                && !choice.starts_with(".")
-                && !choice.starts_with("..");
-            if !(has_volumes && is_name) {
-                *choice = normalize(choice);
+        for path in self.replicate.iter_mut().chain(&mut self.local) {
+            // With --compose, a word without a slash is the name of a volume, and stays as it is.
+            let is_plain_word = !path.to_string_lossy().contains('/')
+                && !path.starts_with(".")
+                && !path.starts_with("..");
+            let is_volume_name = !self.compose.is_empty() && is_plain_word;
+            if !is_volume_name {
+                *path = normalize(path);
             }
         }
         for file in self.compose.iter_mut().chain(&mut self.env_file).chain(&mut self.data_at) {
             *file = normalize(file);
         }
         if let Some(data) = self.data.as_mut().filter(|data| data.is_relative()) {
-            // Unless it leads into the mount from the working directory, it is a path within the mount.
-            let both = resolve(data).zip(resolve(mount));
-            let leads_there = both.is_some_and(|(path, mount)| path.starts_with(mount));
-            *data = if leads_there { normalize(data) } else { mount.join(&data) };
+            // A relative --data is relative to the working directory if that leads into the mount. Otherwise it is
+            // relative to the mount.
+            let leads_into_mount = match (resolve(data), resolve(mount)) {
+                (Some(real_data), Some(real_mount)) => real_data.starts_with(real_mount),
+                _ => false,
+            };
+            *data = if leads_into_mount { normalize(data) } else { mount.join(&data) };
         }
     }
 
-    /// These options with their relative paths resolved against `root`. A word without a slash stays, as the name of a
-    /// volume.
+    /// These options with their relative paths resolved against `root` instead of the working directory. In `--replicate`
+    /// and `--local`, a word without a slash stays, as the name of a volume.
     #[must_use]
     pub fn within(&self, root: &Path) -> Self {
         let mut options = self.clone();
-        let choices = options
+        let volume_paths = options
             .replicate
             .iter_mut()
             .chain(&mut options.local)
-            .filter(|it| it.to_string_lossy().contains('/'));
-        for path in options.compose.iter_mut().chain(&mut options.env_file).chain(choices) {
+            .filter(|path| path.to_string_lossy().contains('/'));
+        for path in options.compose.iter_mut().chain(&mut options.env_file).chain(volume_paths) {
             *path = normalize(&root.join(&path));
         }
         options
@@ -115,34 +119,37 @@ impl Options {
     ) -> Result<Settings, GuardError> {
         let mut absolute = self.clone();
         absolute.make_absolute(&config.mount.path);
-        let (mount, directory) = locate(&absolute.data(name, config), config)?;
-        let settings = absolute.settings_at(name, command, config, mount, directory);
+        let (mount, directory) = locate_on_mount(&absolute.data_path(name, config), config)?;
+        let settings = absolute.build_settings(name, command, config, mount, directory);
         settings.map_err(|error| GuardError::Usage(error.message))
     }
 
     /// Finds the mistakes that do not depend on a machine.
     pub fn check(&self, name: &str, config: &Config) -> Result<(), OptionsError> {
         let mount = &config.mount.path;
-        let data = mount.join(self.data(name, config));
+        let data = mount.join(self.data_path(name, config));
         let Ok(directory) = data.strip_prefix(mount) else {
             let message = format!("--data has to be below the mount, {}", mount.display());
             return Err(OptionsError { options: &["data"], message });
         };
-        self.settings_at(name, &[], config, mount.clone(), directory.display().to_string())?;
+        // Building the settings makes all further checks, none of which needs the command.
+        self.build_settings(name, &[], config, mount.clone(), directory.display().to_string())?;
         Ok(())
     }
 
     /// The application's directory: that of `--data`, or by default the one on the mount that has its name.
-    fn data(&self, name: &str, config: &Config) -> PathBuf {
-        // The name is checked later, and has its own message.
-        let named = || config.mount.path.join(if is_valid_name(name) { name } else { "unnamed" });
-        self.data.clone().unwrap_or_else(named)
+    fn data_path(&self, name: &str, config: &Config) -> PathBuf {
+        // An invalid name is replaced here, so that it causes no error about the path. `build_settings` refuses it with a
+        // message of its own.
+        let default = || config.mount.path.join(if is_valid_name(name) { name } else { "unnamed" });
+        self.data.clone().unwrap_or_else(default)
     }
 
-    /// Checks what has to hold between the options. An update names only some of them, so clap cannot do that.
+    /// Checks what has to hold between the options. Clap cannot do that, because the command line of an update has only
+    /// the options that change.
     fn check_combination(&self, name: &str) -> Result<(), OptionFault> {
         let fault = |options, why| Err(OptionFault::new(options, why));
-        // A line break would begin another setting in a unit's drop-in.
+        // These paths are written into a systemd drop-in, where a line break would begin another setting.
         let has_control = |path: &PathBuf| path.to_string_lossy().contains(char::is_control);
         if self.local.iter().chain(&self.replicate).chain(&self.data_at).any(has_control) {
             let why = "a path has a line break or another control character; rename it";
@@ -171,7 +178,7 @@ impl Options {
     }
 
     /// Checks the options that make sense only with `--every-machine`, or only without it.
-    fn check_mode(&self) -> Result<(), OptionFault> {
+    fn check_every_machine(&self) -> Result<(), OptionFault> {
         let fault = |options, why| Err(OptionFault::new(options, why));
         let names_service = !self.once.is_empty() || self.release_service.is_some();
         if self.release_service.is_some() && self.release_command.is_none() {
@@ -185,6 +192,7 @@ impl Options {
             let why = "--once and --release-command need --every-machine; an update removes them with --unset";
             fault(&["once", "release-command"], why)
         } else if !self.every_machine {
+            // The remaining checks are for options that conflict with --every-machine.
             Ok(())
         } else if self.write_behind.is_some() {
             let why =
@@ -213,31 +221,38 @@ impl Options {
         let Some(units) = Units::new(self.unit.clone()) else {
             return Err(OptionFault::new(&["unit"], "the first --unit has to be a service"));
         };
+        // Without --data, the directories to replicate are derived from the units' own settings.
         Ok(Workload::Units { units, is_derived: self.data.is_none() })
     }
 
-    /// Resolves the addresses of `--listen` and of `--to`. Fails if the guard would forward a port to itself.
+    /// Resolves the addresses of `--listen`, on which the guard accepts clients, and of `--to`, to which it forwards them.
+    /// Without a host, the former are on all addresses and the latter on localhost. Fails if the guard would forward a
+    /// port to itself.
     fn addresses(&self) -> Result<(Vec<SocketAddr>, Vec<SocketAddr>), OptionFault> {
-        let listen = self.listen.iter().map(|one| one.resolve(Ipv6Addr::UNSPECIFIED.into()));
+        let listen =
+            self.listen.iter().map(|endpoint| endpoint.resolve(Ipv6Addr::UNSPECIFIED.into()));
         let listen = listen
             .collect::<Result<Vec<_>, _>>()
             .map_err(|why| OptionFault::new(&["listen"], why))?;
-        let to = self.to.iter().map(|one| one.resolve(Ipv4Addr::LOCALHOST.into()));
-        let to = to.collect::<Result<Vec<_>, _>>().map_err(|why| OptionFault::new(&["to"], why))?;
-        let is_same = |listen: &SocketAddr, to: &SocketAddr| {
-            listen.port() == to.port() && (listen.ip().is_unspecified() || listen.ip() == to.ip())
+        let targets = self.to.iter().map(|endpoint| endpoint.resolve(Ipv4Addr::LOCALHOST.into()));
+        let targets =
+            targets.collect::<Result<Vec<_>, _>>().map_err(|why| OptionFault::new(&["to"], why))?;
+        let is_same_port = |listen: &SocketAddr, target: &SocketAddr| {
+            listen.port() == target.port()
+                && (listen.ip().is_unspecified() || listen.ip() == target.ip())
         };
-        if listen.iter().any(|listen| to.iter().any(|to| is_same(listen, to))) {
+        if listen.iter().any(|listen| targets.iter().any(|target| is_same_port(listen, target))) {
             let why =
                 "--listen and --to are the same port; let the application listen on another one";
             return Err(OptionFault::new(&["listen", "to"], why));
         }
-        Ok((listen, to))
+        Ok((listen, targets))
     }
 
     /// Checks the options, and builds the settings for an application whose `directory` is relative to `mount`. They
-    /// are those of a guard that was started by hand, and the caller adapts them for an added application.
-    pub(crate) fn settings_at(
+    /// are those of `litefs-py run`. For an application of `litefs-py app add`, the caller then changes fields such as
+    /// `mode` and `installation`.
+    pub(crate) fn build_settings(
         &self,
         name: &str,
         command: &[OsString],
@@ -249,7 +264,8 @@ impl Options {
             options,
             message: format!("cannot run {name:?}: {why}"),
         };
-        let usage = |fault: OptionFault| error(fault.options, fault.why);
+        let from_fault = |fault: OptionFault| error(fault.options, fault.why);
+        // These options go into the Raft log, and `check_guard` applies the log's limits to them.
         let options = ApplicationOptions {
             directory,
             address: self.address.map(|address| address.ip.to_string()),
@@ -258,15 +274,15 @@ impl Options {
             proxy_protocol: self.proxy_protocol,
             keep_running: self.keep_running,
         };
-        check_guard(name, &options, self.app_version.as_deref()).map_err(usage)?;
-        self.check_combination(name).map_err(usage)?;
-        self.check_mode().map_err(usage)?;
+        check_guard(name, &options, self.app_version.as_deref()).map_err(from_fault)?;
+        self.check_combination(name).map_err(from_fault)?;
+        self.check_every_machine().map_err(from_fault)?;
         let probe = match self.health.as_deref().map(str::parse::<HealthUrl>) {
             Some(Ok(url)) => Probe::Url(url),
             Some(Err(bad)) => return Err(error(&["health"], &bad.to_string())),
             None => self.health_command.clone().map_or(Probe::Port, Probe::Command),
         };
-        let (listen, to) = self.addresses().map_err(usage)?;
+        let (listen, to) = self.addresses().map_err(from_fault)?;
         Ok(Settings {
             name: name.to_owned(),
             cluster: config.cluster.clone(),
@@ -281,7 +297,7 @@ impl Options {
                 .map(|text| ReleaseCommand { text, service: self.release_service.clone() }),
             write_behind: self.write_behind,
             version: self.app_version.clone(),
-            workload: self.workload(command).map_err(usage)?,
+            workload: self.workload(command).map_err(from_fault)?,
             choices: Choices {
                 replicate: self.replicate.clone(),
                 local: self.local.clone(),

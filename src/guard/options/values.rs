@@ -1,4 +1,4 @@
-//! Converts the values of a guard's options to and from text.
+//! Converts the values of an application's options, such as `--lease 4s`, to and from text.
 //!
 //! An option has the same text on the command line and in a stored *definition*, the description of an application that
 //! all machines share. There, each option that was given is a list of texts, such as `"lease": ["4s"]`. [`Value`]
@@ -65,7 +65,7 @@ impl Endpoint {
             return Ok(SocketAddr::new(default_host, self.port));
         }
         let found = format!("{}:{}", self.host, self.port).to_socket_addrs();
-        // An application that listens on "localhost" nearly always has 127.0.0.1.
+        // IPv4 is preferred, because an application that listens on "localhost" nearly always has 127.0.0.1.
         found.ok().and_then(|found| found.min_by_key(SocketAddr::is_ipv6)).ok_or(ENDPOINT_ADVICE)
     }
 }

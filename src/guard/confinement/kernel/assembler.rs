@@ -1,10 +1,30 @@
-//! A small assembler for BPF (RFC 9669), with only the instructions that the guard needs.
+//! A small assembler for BPF (RFC 9669), with only the instructions that litefs-py needs.
 //!
-//! The guard reports which writes of a confined application have failed, with a BPF program that reads the kernel's
-//! structures. Their offsets differ between kernels, so the program is built at run time. Each method of [`Assembler`]
-//! appends one instruction, and [`Assembler::finish`] resolves the jumps. Arithmetic is on 64 bits.
+//! An application may write only to some paths, and a BPF program reports the writes that the kernel has refused. That
+//! program reads the kernel's structures, whose offsets differ between kernels, so it is built at run time. The methods
+//! of [`Assembler`] append instructions or define labels, and [`Assembler::finish`] resolves the jumps. Arithmetic is
+//! on 64 bits.
 
 use std::os::fd::{AsRawFd, BorrowedFd};
+
+// These are the opcodes (RFC 9669, appendix A). The arithmetic ones take a constant as their second operand.
+const MOVE: u8 = 0xb7;
+const ADD: u8 = 0x07;
+const AND: u8 = 0x57;
+const SHIFT_LEFT: u8 = 0x67;
+const SHIFT_RIGHT: u8 = 0x77;
+const LOAD_WIDE_CONSTANT: u8 = 0x18;
+const LOAD: u8 = 0x79;
+const STORE: u8 = 0x7b;
+const JUMP: u8 = 0x05;
+const CALL: u8 = 0x85;
+const EXIT: u8 = 0x95;
+
+/// This bit of an opcode says that the second operand is a register (`BPF_X`).
+const FROM_REGISTER: u8 = 0x08;
+
+/// In place of the source register of [`LOAD_WIDE_CONSTANT`], this says that the constant is the descriptor of a map.
+const PSEUDO_MAP_FD: u8 = 1;
 
 /// One encoded instruction: `struct bpf_insn` of `linux/bpf.h`, on a little-endian processor.
 #[derive(Debug, Clone, Copy)]
@@ -53,7 +73,7 @@ impl From<i32> for Operand {
 
 /// The condition of a jump, with its opcode. Those that end in 32 look only at the lower half of a register.
 #[derive(Debug, Clone, Copy)]
-pub enum Test {
+pub enum JumpCondition {
     Equal = 0x15,
     Equal32 = 0x16,
     Greater = 0x25,
@@ -98,63 +118,65 @@ impl Assembler {
         self.instructions.push(Instruction { code, registers, offset, immediate });
     }
 
-    /// Appends an operation with the opcode for a constant operand. The bit 0x08 turns that into the one for a register.
+    /// Appends an operation. `code` is its opcode for a constant operand.
     fn operate(&mut self, code: u8, target: Register, operand: impl Into<Operand>) {
         match operand.into() {
-            Operand::Register(source) => self.push(code | 0x08, target, source as u8, 0, 0),
+            Operand::Register(source) => {
+                self.push(code | FROM_REGISTER, target, source as u8, 0, 0);
+            }
             Operand::Number(number) => self.push(code, target, 0, 0, number),
         }
     }
 
     pub fn set(&mut self, target: Register, operand: impl Into<Operand>) {
-        self.operate(0xb7, target, operand);
+        self.operate(MOVE, target, operand);
     }
 
     pub fn add(&mut self, target: Register, operand: impl Into<Operand>) {
-        self.operate(0x07, target, operand);
+        self.operate(ADD, target, operand);
     }
 
     pub fn and(&mut self, target: Register, mask: i32) {
-        self.operate(0x57, target, mask);
+        self.operate(AND, target, mask);
     }
 
     pub fn shift_left(&mut self, target: Register, bits: i32) {
-        self.operate(0x67, target, bits);
+        self.operate(SHIFT_LEFT, target, bits);
     }
 
     pub fn shift_right(&mut self, target: Register, bits: i32) {
-        self.operate(0x77, target, bits);
+        self.operate(SHIFT_RIGHT, target, bits);
     }
 
     /// Sets a register to a constant of 64 bits, which takes two instructions.
     pub fn set_wide(&mut self, target: Register, number: u64) {
-        self.push(0x18, target, 0, 0, (number as u32).cast_signed());
+        self.push(LOAD_WIDE_CONSTANT, target, 0, 0, (number as u32).cast_signed());
         self.push(0, Register::R0, 0, 0, ((number >> 32) as u32).cast_signed());
     }
 
     /// Sets a register to the address of a map. The kernel replaces the descriptor when it loads the program.
     pub fn set_map(&mut self, target: Register, map: BorrowedFd<'_>) {
-        self.push(0x18, target, 1, 0, map.as_raw_fd());
+        self.push(LOAD_WIDE_CONSTANT, target, PSEUDO_MAP_FD, 0, map.as_raw_fd());
         self.push(0, Register::R0, 0, 0, 0);
     }
 
     /// Loads 8 bytes from `base + offset`, which has to be memory that the program may access directly.
     pub fn load(&mut self, target: Register, base: Register, offset: i16) {
-        self.push(0x79, target, base as u8, offset, 0);
+        self.push(LOAD, target, base as u8, offset, 0);
     }
 
     /// Stores the 8 bytes of `source` at `base + offset`.
     pub fn store(&mut self, base: Register, offset: i16, source: Register) {
-        self.push(0x7b, base, source as u8, offset, 0);
+        self.push(STORE, base, source as u8, offset, 0);
     }
 
     pub fn call(&mut self, helper: Helper) {
-        self.push(0x85, Register::R0, 0, 0, helper as i32);
+        self.push(CALL, Register::R0, 0, 0, helper as i32);
     }
 
     /// Ends the program, with `R0` as its result.
     pub fn exit(&mut self) {
-        self.push(0x95, Register::R0, 0, 0, 0);
+        self.push(EXIT, Register::R0, 0, 0, 0);
     }
 
     /// Makes a label that has no position yet.
@@ -170,12 +192,18 @@ impl Assembler {
 
     pub fn jump(&mut self, to: Label) {
         self.jumps.push((self.instructions.len(), to));
-        self.push(0x05, Register::R0, 0, 0, 0);
+        self.push(JUMP, Register::R0, 0, 0, 0);
     }
 
-    pub fn jump_if(&mut self, left: Register, test: Test, right: impl Into<Operand>, to: Label) {
+    pub fn jump_if(
+        &mut self,
+        left: Register,
+        condition: JumpCondition,
+        right: impl Into<Operand>,
+        to: Label,
+    ) {
         self.jumps.push((self.instructions.len(), to));
-        self.operate(test as u8, left, right);
+        self.operate(condition as u8, left, right);
     }
 
     /// Fills in the distances of the jumps, and returns the program. All jumps have to go forwards.

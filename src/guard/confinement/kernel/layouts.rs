@@ -1,23 +1,33 @@
 //! Finds the offsets of fields in the running kernel's structures, from its BPF Type Format
 //! (`Documentation/bpf/btf.rst`).
 //!
-//! The guard's BPF program, which reports the failed writes of a confined application, follows pointers from the
-//! current task to its directories and its control group. The offsets differ between kernels, so they are read once
-//! before the program is built.
+//! litefs-py lets an application write only to some paths, and a BPF program reports the writes that the kernel has
+//! refused. That program follows pointers from the current task to its directories and its control group. The offsets
+//! differ between kernels, so they are read once before the program is built.
+//!
+//! A BTF file has a header, a section with the types, and a section with their names. All numbers are *words* of 32
+//! bits. A type begins with three words, and so does each member of a structure or a union, which follow it:
+//!
+//! | Word | Of a type | Of a member |
+//! |---|---|---|
+//! | 0 | The offset of its name | The offset of its name |
+//! | 1 | Its kind in the highest byte, and its number of members below | The number of its type |
+//! | 2 | Its size, or another type | Its offset in bits |
 
 use std::fs;
 use std::io;
 
-const DESCRIPTION: &str = "/sys/kernel/btf/vmlinux";
+const BTF_FILE: &str = "/sys/kernel/btf/vmlinux";
 
 /// The kinds of type that have members (`BTF_KIND_STRUCT`, `BTF_KIND_UNION`).
 const STRUCT: u32 = 4;
 const UNION: u32 = 5;
 
-/// The size of the head of a type, and also of each member of a structure: three words.
+/// The size of the three words that begin a type, and of those of a member.
 const ENTRY_BYTES: usize = 12;
 
-/// The offsets of the fields that the program reads, in bytes. Each is named after its structure and its field.
+/// The offsets of the fields that the program reads, in bytes. Each is named after its structure and its field, so
+/// `task_fs` is the offset of `fs` in `struct task_struct`.
 #[derive(Debug)]
 pub struct Layouts {
     pub task_real_parent: i32,
@@ -48,10 +58,10 @@ pub struct Layouts {
 
 /// The kernel's types, as slices of its BTF file.
 struct Types<'a> {
-    /// The bytes of each type. The first one has the number 1.
+    /// The bytes of each type. Types are numbered from 1, so the type with the number `n` is at the index `n - 1`.
     all: Vec<&'a [u8]>,
     /// The name and the bytes of each structure.
-    named: Vec<(&'a [u8], &'a [u8])>,
+    structures: Vec<(&'a [u8], &'a [u8])>,
     /// The section with all names, each of which ends with a zero byte.
     names: &'a [u8],
 }
@@ -61,6 +71,7 @@ fn word(bytes: &[u8], index: usize) -> Option<u32> {
     bytes.get(index * 4..)?.first_chunk().copied().map(u32::from_ne_bytes)
 }
 
+/// The kind (`BTF_KIND_*`) of the type at the beginning of `entry`.
 fn kind_of(entry: &[u8]) -> Option<u32> {
     Some(word(entry, 1)? >> 24 & 0x7f)
 }
@@ -68,52 +79,64 @@ fn kind_of(entry: &[u8]) -> Option<u32> {
 /// The length of the type at the beginning of `entry`, which depends on its kind (`BTF_KIND_*`) and its number of
 /// members. Returns `None` for a kind that is unknown.
 fn size_of_type(entry: &[u8]) -> Option<usize> {
-    let count = (word(entry, 1)? & 0xff_ffff) as usize;
-    let rest = match kind_of(entry)? {
+    let member_count = (word(entry, 1)? & 0xff_ffff) as usize;
+    let further_bytes = match kind_of(entry)? {
+        // PTR, FWD, TYPEDEF, VOLATILE, CONST, RESTRICT, FUNC, FLOAT and TYPE_TAG
         2 | 7..=12 | 16 | 18 => 0,
+        // INT, VAR and DECL_TAG
         1 | 14 | 17 => 4,
+        // ARRAY
         3 => 12,
-        6 | 13 => 8 * count,
-        STRUCT | UNION | 15 | 19 => 12 * count,
+        // ENUM and FUNC_PROTO
+        6 | 13 => 8 * member_count,
+        // The numbers are DATASEC and ENUM64.
+        STRUCT | UNION | 15 | 19 => 12 * member_count,
         _ => return None,
     };
-    Some(ENTRY_BYTES + rest)
+    Some(ENTRY_BYTES + further_bytes)
 }
 
 impl<'a> Types<'a> {
     /// Splits the file into its types. It stops at a kind that is unknown, which does no harm because the kernel's
     /// central structures are among the first.
     fn parse(file: &'a [u8]) -> Option<Self> {
-        let number = |index| word(file, index).map(|it| it as usize);
-        // Word 1 of the header is its length. The offset and the length of the types, and of the names, follow.
-        let section = |index| file.get(number(1)? + number(index)?..)?.get(..number(index + 1)?);
-        let mut types = Self { all: Vec::new(), named: Vec::new(), names: section(4)? };
+        let header_word = |index| word(file, index).map(|value| value as usize);
+        // Word 1 is the length of the header. Words 2 and 3 are the offset behind the header and the length of the
+        // section with the types. Words 4 and 5 are the same for the names.
+        let section = |offset_word| {
+            let start = header_word(1)? + header_word(offset_word)?;
+            file.get(start..)?.get(..header_word(offset_word + 1)?)
+        };
+        let mut types = Self { all: Vec::new(), structures: Vec::new(), names: section(4)? };
         let mut rest = section(2)?;
         while let Some(entry) = size_of_type(rest).and_then(|size| rest.split_off(..size)) {
             types.all.push(entry);
             if kind_of(entry)? == STRUCT {
-                types.named.push((types.name_of(entry)?, entry));
+                types.structures.push((types.name_of(entry)?, entry));
             }
         }
         Some(types)
     }
 
+    /// The name of a type or of a member. It is empty for an anonymous one.
     fn name_of(&self, entry: &[u8]) -> Option<&'a [u8]> {
         self.names.get(word(entry, 0)? as usize..)?.split(|byte| *byte == 0).next()
     }
 
-    /// The offset of a field in bits. It also looks into the members that have no name.
-    fn bits_before(&self, structure: &[u8], field: &str) -> Option<u32> {
+    /// The offset of a field in bits. It also finds a field within an anonymous structure or union.
+    fn bit_offset(&self, structure: &[u8], field: &str) -> Option<u32> {
         if !matches!(kind_of(structure)?, STRUCT | UNION) {
             return None;
         }
+        // The first chunk is the structure's own three words.
         structure.chunks(ENTRY_BYTES).skip(1).find_map(|member| {
             // The highest byte may have the size of a bit field.
             let bits = word(member, 2)? & 0xff_ffff;
             let name = self.name_of(member)?;
             if name.is_empty() {
-                let inner = self.all.get((word(member, 1)? as usize).checked_sub(1)?)?;
-                return Some(bits + self.bits_before(inner, field)?);
+                let type_number = word(member, 1)? as usize;
+                let anonymous = self.all.get(type_number.checked_sub(1)?)?;
+                return Some(bits + self.bit_offset(anonymous, field)?);
             }
             (name == field.as_bytes()).then_some(bits)
         })
@@ -121,26 +144,27 @@ impl<'a> Types<'a> {
 
     /// The offset of a field in bytes, by the names of its structure and of itself.
     fn offset(&self, structure: &str, field: &str) -> io::Result<i32> {
-        let mut named = self.named.iter().filter(|(name, _)| *name == structure.as_bytes());
-        let bits = named.find_map(|(_, entry)| self.bits_before(entry, field));
+        let mut candidates =
+            self.structures.iter().filter(|(name, _)| *name == structure.as_bytes());
+        let bits = candidates.find_map(|(_, entry)| self.bit_offset(entry, field));
         bits.map(|bits| (bits / 8).cast_signed())
             .ok_or_else(|| io::Error::other(format!("this kernel has no {structure}.{field}")))
     }
 }
 
 fn unreadable(why: impl std::fmt::Display) -> io::Error {
-    io::Error::other(format!("{DESCRIPTION} cannot be read: {why}"))
+    io::Error::other(format!("{BTF_FILE} cannot be read: {why}"))
 }
 
-/// Fails if the kernel does not describe itself.
+/// Fails if the kernel has no BTF file.
 pub fn check() -> io::Result<()> {
-    fs::metadata(DESCRIPTION).map(drop).map_err(unreadable)
+    fs::metadata(BTF_FILE).map(drop).map_err(unreadable)
 }
 
 impl Layouts {
     /// Reads the offsets of the running kernel. This call blocks.
     pub fn read() -> io::Result<Self> {
-        let file = fs::read(DESCRIPTION).map_err(unreadable)?;
+        let file = fs::read(BTF_FILE).map_err(unreadable)?;
         let types = Types::parse(&file).ok_or_else(|| unreadable("its format is unknown"))?;
         let offset = |structure, field| types.offset(structure, field);
         Ok(Self {

@@ -7,18 +7,28 @@
 //! before anybody could look at its working directory in `/proc`.
 //!
 //! [`failed_writes`] lists the steps of the program, and [`Header::split`] decodes an event.
+//!
+//! An event has four numbers, and then *names* that each end with a zero byte. Suppose that a service with the working
+//! directory `/srv/app` fails to create `logs/a`. The names are then:
+//!
+//! 1. the path as the caller gave it, `logs/a`;
+//! 2. the directories from where that path starts up to the root, `app` and `srv`;
+//! 3. the caller's control groups, also upwards, such as `app.service` and `system.slice`. A command's event has none.
+//!
+//! The Rust code here only *emits* instructions. A Rust `if` or `for` runs while the program is built, and a `jump_if`
+//! runs in the kernel. `R0` is for passing values, and the comments say what the other registers hold.
 
 use std::ffi::CStr;
 use std::os::fd::BorrowedFd;
 
 use super::assembler::Register::{Frame, R0, R1, R2, R3, R6, R7, R8, R9};
-use super::assembler::{Assembler, Helper, Instruction, Label, Register, Test};
+use super::assembler::{Assembler, Helper, Instruction, JumpCondition, Label, Register};
 use super::layouts::Layouts;
 
-/// Where `struct pt_regs` has the number of a call (`asm/ptrace.h`).
+/// Where `struct pt_regs`, the caller's saved registers, has the number of the system call (`asm/ptrace.h`).
 const NUMBER_OFFSET: i32 = if cfg!(target_arch = "aarch64") { 280 } else { 120 };
 
-/// Where it has the first five arguments.
+/// Where `struct pt_regs` has the first five arguments of the call.
 const ARGUMENT_OFFSETS: [i32; 5] =
     if cfg!(target_arch = "aarch64") { [272, 8, 16, 24, 32] } else { [112, 104, 96, 56, 72] };
 
@@ -30,12 +40,18 @@ const ANCESTORS_MAX: usize = 24;
 const DIRECTORIES_MAX: usize = 40;
 const CONTROL_GROUPS_MAX: usize = 8;
 
-/// An event has four numbers of 8 bytes at these offsets, and then names that each end with a zero byte.
+// These are the offsets within an event. Each of the four numbers takes 8 bytes.
+/// The [`Change`], as a number.
 const CHANGE: i16 = 0;
+/// The caller's uid in the lower half, and its gid in the upper one.
 const USER: i16 = 8;
+/// How many bytes of the names belong to the path.
 const PATH_BYTES: i16 = 16;
+/// How many bytes of names there are in all.
 const NAMES_BYTES: i16 = 24;
 const NAMES: i32 = 32;
+
+/// The limit on one name, and on the bytes of all names before it. So an event needs room for twice as much.
 const NAME_BYTES_MAX: i32 = 1024;
 const EVENT_BYTES: i32 = NAMES + 2 * NAME_BYTES_MAX;
 
@@ -46,6 +62,7 @@ const SAVED_DIRECTORY: i16 = -24;
 const SAVED_PATH: i16 = -32;
 
 /// The calls of the descendants of a process with this name are ignored. Those are the commands of `litefs-py app exec`.
+/// It has to have exactly 8 bytes, because the program compares it as one number.
 pub const IGNORED_ANCESTOR: &CStr = c"app-exec";
 
 /// What a program has tried to do to a path.
@@ -66,7 +83,7 @@ const CHANGES: [Change; 4] = [Change::Write, Change::Create, Change::MakeDirecto
 pub struct Header {
     pub change: Change,
     pub uid: u32,
-    /// So many bytes of the names are those of the path, and the others those of the control group.
+    /// So many bytes at the beginning of the names are those of the path. The rest are those of the control groups.
     pub path_bytes: usize,
 }
 
@@ -90,9 +107,9 @@ impl Header {
 /// Whose calls are reported.
 #[derive(Debug, Clone, Copy)]
 pub enum Selection {
-    /// The descendants of this process.
+    /// The descendants of this process. It is for a command, which runs under Landlock.
     Descendants { pid: u32 },
-    /// All processes at and below the control group with this id.
+    /// All processes at and below the control group with this id. It is for services, which have read-only mounts.
     ControlGroups { top_id: u64 },
 }
 
@@ -102,7 +119,7 @@ enum Effect {
     Always(Change),
     /// The argument after the path has the flags of `open(2)`.
     ByFlags,
-    /// The argument after the path points to them.
+    /// The argument after the path points to a `struct open_how`, which begins with those flags.
     ByOpenHow,
     /// The path is within the address of a socket, if that is of the family `AF_UNIX`.
     ByAddress,
@@ -203,22 +220,29 @@ struct Program<'a> {
 }
 
 impl Program<'_> {
-    /// Reads memory with a helper, from the address in a register plus an offset. The result is 0 if that cannot be read.
-    fn read_with(&mut self, helper: Helper, bytes: i32, to: Register, from: (Register, i32)) {
-        self.code.set(R3, from.0);
-        self.code.add(R3, from.1);
+    /// Reads up to 8 `bytes` at the address `base + offset` into `target`, which becomes 0 if that fails. A program may
+    /// not follow such a pointer by itself, so the `helper` copies the bytes to the stack. It destroys `R0` to `R5`.
+    fn read_with(
+        &mut self,
+        helper: Helper,
+        bytes: i32,
+        target: Register,
+        (base, offset): (Register, i32),
+    ) {
+        self.code.set(R3, base);
+        self.code.add(R3, offset);
         self.code.set(R1, 0);
         self.code.store(Frame, SCRATCH, R1);
         self.code.set(R1, Frame);
         self.code.add(R1, i32::from(SCRATCH));
         self.code.set(R2, bytes);
         self.code.call(helper);
-        self.code.load(to, Frame, SCRATCH);
+        self.code.load(target, Frame, SCRATCH);
     }
 
-    /// Reads 8 bytes of the kernel's memory.
-    fn read(&mut self, to: Register, base: Register, offset: i32) {
-        self.read_with(Helper::ProbeReadKernel, 8, to, (base, offset));
+    /// Reads 8 bytes of the kernel's memory: `target = *(base + offset)`.
+    fn read(&mut self, target: Register, base: Register, offset: i32) {
+        self.read_with(Helper::ProbeReadKernel, 8, target, (base, offset));
     }
 
     /// Exits unless the call has failed as a confinement makes it: with `EROFS`, with `EXDEV` for a move between
@@ -227,10 +251,10 @@ impl Program<'_> {
         let failed = self.code.label();
         // `R1` points to the tracepoint's arguments: the caller's registers, and the result of the call.
         self.code.load(R0, R1, 8);
-        self.code.jump_if(R0, Test::Equal, -libc::EROFS, failed);
-        self.code.jump_if(R0, Test::Equal, -libc::EXDEV, failed);
+        self.code.jump_if(R0, JumpCondition::Equal, -libc::EROFS, failed);
+        self.code.jump_if(R0, JumpCondition::Equal, -libc::EXDEV, failed);
         if matches!(self.selection, Selection::Descendants { .. }) {
-            self.code.jump_if(R0, Test::Equal, -libc::EACCES, failed);
+            self.code.jump_if(R0, JumpCondition::Equal, -libc::EACCES, failed);
         }
         self.code.jump(self.end);
         self.code.place(failed);
@@ -238,63 +262,69 @@ impl Program<'_> {
 
     /// Exits unless the call changes a path. Saves the change, the directory and the address of the path on the stack.
     fn select_call(&mut self) {
-        let arguments = ARGUMENT_OFFSETS;
-        let found = self.code.label();
+        let is_write = self.code.label();
+        // `R6` gets the caller's registers, and `R7` the number of the call.
         self.code.load(R6, R1, 0);
         self.read(R7, R6, NUMBER_OFFSET);
+        // Each known call gets a block. If the number matches, the block puts the descriptor of the directory into `R8`,
+        // the address of the path into `R9`, and the `Change` into `R7`.
         for Call { number, directory, path, effect } in CALLS.iter().chain(OLDER_CALLS).copied() {
-            let other = self.code.label();
-            self.code.jump_if(R7, Test::Unequal32, number as i32, other);
+            let next_block = self.code.label();
+            self.code.jump_if(R7, JumpCondition::Unequal32, number as i32, next_block);
             match directory {
-                Some(position) => self.read(R8, R6, arguments[position]),
+                Some(position) => self.read(R8, R6, ARGUMENT_OFFSETS[position]),
                 None => self.code.set(R8, libc::AT_FDCWD),
             }
-            self.read(R9, R6, arguments[path]);
+            self.read(R9, R6, ARGUMENT_OFFSETS[path]);
             match effect {
                 Effect::Always(change) => self.code.set(R7, change as i32),
                 Effect::ByFlags | Effect::ByOpenHow => {
-                    self.read(R0, R6, arguments[path + 1]);
+                    // `R0` gets the flags. With `O_CREAT` it is a creation, and with another writing flag a write.
+                    self.read(R0, R6, ARGUMENT_OFFSETS[path + 1]);
                     if matches!(effect, Effect::ByOpenHow) {
                         self.read_with(Helper::ProbeReadUser, 8, R0, (R0, 0));
                     }
                     self.code.set(R7, Change::Create as i32);
-                    self.code.jump_if(R0, Test::HasAnyBit, libc::O_CREAT, found);
+                    self.code.jump_if(R0, JumpCondition::HasAnyBit, libc::O_CREAT, is_write);
                     self.code.set(R7, Change::Write as i32);
                     self.code.and(R0, WRITING_FLAGS);
-                    self.code.jump_if(R0, Test::Equal, 0, self.end);
+                    self.code.jump_if(R0, JumpCondition::Equal, 0, self.end);
                 }
                 Effect::ByAddress => {
+                    // `struct sockaddr_un` has 2 bytes for the family, and then the path.
                     self.read_with(Helper::ProbeReadUser, 2, R0, (R9, 0));
-                    self.code.jump_if(R0, Test::Unequal, libc::AF_UNIX, self.end);
+                    self.code.jump_if(R0, JumpCondition::Unequal, libc::AF_UNIX, self.end);
                     self.code.add(R9, 2);
                     self.code.set(R7, Change::Create as i32);
                 }
             }
-            self.code.jump(found);
-            self.code.place(other);
+            self.code.jump(is_write);
+            self.code.place(next_block);
         }
         self.code.jump(self.end);
-        self.code.place(found);
+        self.code.place(is_write);
         self.code.store(Frame, SAVED_CHANGE, R7);
         self.code.store(Frame, SAVED_DIRECTORY, R8);
         self.code.store(Frame, SAVED_PATH, R9);
     }
 
-    /// Walks up the caller's ancestors. Exits at an [`IGNORED_ANCESTOR`], or if the selected process is not among them.
+    /// Walks up the caller's ancestors, and exits at an [`IGNORED_ANCESTOR`]. With [`Selection::Descendants`], it also
+    /// exits if the selected process is not among them.
     fn select_caller(&mut self) {
         let selected = self.code.label();
-        let ignored = IGNORED_ANCESTOR.to_bytes().first_chunk().copied().unwrap_or_default();
+        let ignored_name = IGNORED_ANCESTOR.to_bytes().first_chunk().copied().unwrap_or_default();
+        // `R8` is the task that the walk has reached. `R9` has the ignored name, for the first 8 bytes of a task's name.
         self.code.call(Helper::GetCurrentTask);
         self.code.set(R6, R0);
         self.code.set(R8, R0);
-        self.code.set_wide(R9, u64::from_ne_bytes(ignored));
+        self.code.set_wide(R9, u64::from_ne_bytes(ignored_name));
         for _ in 0..ANCESTORS_MAX {
             self.read(R8, R8, self.layouts.task_real_parent);
             self.read(R0, R8, self.layouts.task_comm);
-            self.code.jump_if(R0, Test::Equal, R9, self.end);
+            self.code.jump_if(R0, JumpCondition::Equal, R9, self.end);
             if let Selection::Descendants { pid } = self.selection {
                 self.read(R0, R8, self.layouts.task_tgid);
-                self.code.jump_if(R0, Test::Equal32, pid.cast_signed(), selected);
+                self.code.jump_if(R0, JumpCondition::Equal32, pid.cast_signed(), selected);
             }
         }
         if matches!(self.selection, Selection::Descendants { .. }) {
@@ -309,7 +339,7 @@ impl Program<'_> {
         self.code.set(R2, EVENT_BYTES);
         self.code.set(R3, 0);
         self.code.call(Helper::RingbufReserve);
-        self.code.jump_if(R0, Test::Equal, 0, self.end);
+        self.code.jump_if(R0, JumpCondition::Equal, 0, self.end);
         self.code.set(R7, R0);
         self.code.load(R0, Frame, SAVED_CHANGE);
         self.code.store(R7, CHANGE, R0);
@@ -319,16 +349,18 @@ impl Program<'_> {
         self.code.store(R7, NAMES_BYTES, R0);
     }
 
-    /// Appends the string at the address in `R3` to the names, and discards the event if that fails.
+    /// Appends the string at the address in `R3` to the event's names, and discards the event if that fails.
     fn append(&mut self, helper: Helper) {
         self.code.load(R2, R7, NAMES_BYTES);
-        self.code.jump_if(R2, Test::Greater, NAME_BYTES_MAX, self.discard);
+        self.code.jump_if(R2, JumpCondition::Greater, NAME_BYTES_MAX, self.discard);
+        // The helper copies to the end of the names so far (`R1`), at most `R2` bytes. It returns the length in `R0`,
+        // including the zero byte.
         self.code.set(R1, R7);
         self.code.add(R1, NAMES);
         self.code.add(R1, R2);
         self.code.set(R2, NAME_BYTES_MAX);
         self.code.call(helper);
-        self.code.jump_if(R0, Test::SignedAtMost, 0, self.discard);
+        self.code.jump_if(R0, JumpCondition::SignedAtMost, 0, self.discard);
         self.code.load(R1, R7, NAMES_BYTES);
         self.code.add(R1, R0);
         self.code.store(R7, NAMES_BYTES, R1);
@@ -338,78 +370,89 @@ impl Program<'_> {
     /// directory or that of a descriptor, as `path_init` in `fs/namei.c` does.
     fn find_start(&mut self) {
         let Layouts { task_fs, fs_root, fs_pwd, task_files, files_fdt, .. } = *self.layouts;
-        let [relative, by_descriptor, found] = [(); 3].map(|()| self.code.label());
+        let [relative, by_descriptor, done] = [(); 3].map(|()| self.code.label());
         self.read(R8, R6, task_fs);
+        // If the first byte of the path, which is in the event already, is a slash, the start is `task->fs->root`.
         self.code.load(R0, R7, NAMES as i16);
         self.code.and(R0, 0xff);
-        self.code.jump_if(R0, Test::Unequal, i32::from(b'/'), relative);
+        self.code.jump_if(R0, JumpCondition::Unequal, i32::from(b'/'), relative);
         self.code.add(R8, fs_root);
-        self.code.jump(found);
+        self.code.jump(done);
+        // With `AT_FDCWD`, it is `task->fs->pwd`.
         self.code.place(relative);
         self.code.load(R9, Frame, SAVED_DIRECTORY);
-        self.code.jump_if(R9, Test::Unequal32, libc::AT_FDCWD, by_descriptor);
+        self.code.jump_if(R9, JumpCondition::Unequal32, libc::AT_FDCWD, by_descriptor);
         self.code.add(R8, fs_pwd);
-        self.code.jump(found);
+        self.code.jump(done);
+        // Otherwise it is `task->files->fdt->fd[descriptor]->f_path`.
         self.code.place(by_descriptor);
         self.read(R8, R6, task_files);
         self.read(R8, R8, files_fdt);
         self.read(R8, R8, self.layouts.fdtable_fd);
+        // The descriptor is an `int`, so the upper bits are cleared. An element of the array has 8 bytes.
         self.code.and(R9, i32::MAX);
         self.code.shift_left(R9, 3);
         self.code.add(R8, R9);
         self.read(R8, R8, 0);
         self.code.add(R8, self.layouts.file_f_path);
-        self.code.place(found);
+        self.code.place(done);
     }
 
     /// Appends the caller's path, and the names of the directories from its start upwards, as `__prepend_path` in
     /// `fs/d_path.c` does.
     fn append_path(&mut self) {
-        let at = self.layouts;
+        let offsets = self.layouts;
         self.code.load(R3, Frame, SAVED_PATH);
         self.append(Helper::ProbeReadUserStr);
         self.find_start();
-        // `R9` has the `struct vfsmount`, which is a field of a `struct mount`, and `R8` has the `struct dentry`.
-        self.read(R9, R8, at.path_mnt);
-        self.read(R8, R8, at.path_dentry);
-        let top = self.code.label();
+        // The walk is at the directory in `R8` (a `struct dentry`), within the mount in `R9` (a `struct vfsmount`).
+        self.read(R9, R8, offsets.path_mnt);
+        self.read(R8, R8, offsets.path_dentry);
+        let reached_root = self.code.label();
         for _ in 0..DIRECTORIES_MAX {
             let (within_mount, next) = (self.code.label(), self.code.label());
-            self.read(R0, R9, at.vfsmount_mnt_root);
-            self.code.jump_if(R0, Test::Unequal, R8, within_mount);
-            self.read(R8, R9, at.mount_mnt_mountpoint - at.mount_mnt);
-            self.read(R0, R9, at.mount_mnt_parent - at.mount_mnt);
-            self.code.add(R0, at.mount_mnt);
-            self.code.jump_if(R0, Test::Equal, R9, top);
+            self.read(R0, R9, offsets.vfsmount_mnt_root);
+            self.code.jump_if(R0, JumpCondition::Unequal, R8, within_mount);
+            // At the top of a mount, the walk goes on at its mount point in the parent mount. A `struct vfsmount` is the
+            // field `mnt` of a `struct mount`, so subtracting `mount_mnt` leads to that outer structure.
+            self.read(R8, R9, offsets.mount_mnt_mountpoint - offsets.mount_mnt);
+            self.read(R0, R9, offsets.mount_mnt_parent - offsets.mount_mnt);
+            self.code.add(R0, offsets.mount_mnt);
+            // The root mount is its own parent.
+            self.code.jump_if(R0, JumpCondition::Equal, R9, reached_root);
             self.code.set(R9, R0);
             self.code.jump(next);
+            // Anywhere else, it appends the directory's name, and goes to the parent directory.
             self.code.place(within_mount);
-            self.read(R3, R8, at.dentry_d_name_name);
+            self.read(R3, R8, offsets.dentry_d_name_name);
             self.append(Helper::ProbeReadKernelStr);
-            self.read(R8, R8, at.dentry_d_parent);
+            self.read(R8, R8, offsets.dentry_d_parent);
             self.code.place(next);
         }
+        // The directory is deeper than `DIRECTORIES_MAX`.
         self.code.jump(self.discard);
-        self.code.place(top);
+        self.code.place(reached_root);
         self.code.load(R0, R7, NAMES_BYTES);
         self.code.store(R7, PATH_BYTES, R0);
     }
 
-    /// Appends the names of the control groups from the caller's upwards. The event of a caller in another container is
-    /// discarded, because that never comes to the top group.
+    /// Appends the names of the control groups from the caller's up to the group `top_id`. If the walk does not come to
+    /// that group, as for a caller in another container, the event is discarded.
     fn append_control_group(&mut self) {
         let Selection::ControlGroups { top_id } = self.selection else { return };
         let top = self.code.label();
+        // `R8` is the `struct cgroup` that the walk has reached, and `R9` its `struct kernfs_node`, with its id and name.
         self.read(R8, R6, self.layouts.task_cgroups);
         self.read(R8, R8, self.layouts.css_set_dfl_cgrp);
         for _ in 0..CONTROL_GROUPS_MAX {
             self.read(R9, R8, self.layouts.cgroup_kn);
             self.read(R0, R9, self.layouts.kernfs_node_id);
             self.code.set_wide(R1, top_id);
-            self.code.jump_if(R0, Test::Equal, R1, top);
+            self.code.jump_if(R0, JumpCondition::Equal, R1, top);
             self.read(R3, R9, self.layouts.kernfs_node_name);
             self.append(Helper::ProbeReadKernelStr);
-            // The field `self` is the first of a `struct cgroup`, so its parent is the parent group.
+            // This reads `cgroup->self.parent`, which points to the field `self` of the parent group. That field is
+            // the first of a `struct cgroup`, so its address is also the group's.
             self.read(R8, R8, self.layouts.cgroup_self_parent);
         }
         self.code.jump(self.discard);
