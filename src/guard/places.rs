@@ -1,11 +1,13 @@
 //! The directories of an application that move to the replicated mount, and the user's choices about them.
 //!
 //! An unchanged application expects its data at fixed paths, such as `/var/lib/gitea`. Each such directory, file or
-//! Docker volume is a [`Place`]. Its content is kept in the application's directory on the mount, and is bind-mounted
-//! at that *usual path* on the machine that runs the application.
+//! Docker volume is a [`Place`]. Its content is kept in the application's directory on the mount, for example in
+//! `/litefs/gitea/host/var/lib/gitea`. On the machine that runs the application, that copy is bind-mounted at
+//! `/var/lib/gitea`, the place's *usual path*.
 //!
 //! The user decides with `--replicate` and `--local` which paths become places, and which stay on each machine. Those
-//! are the [`Choices`]. The functions in between classify paths that need no choice, or that cannot be replicated.
+//! are the [`Choices`]. Some paths need no choice ([`belongs_to_the_machine`], [`is_runtime_file`]), and some cannot be
+//! replicated ([`is_system_directory`]).
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -29,16 +31,17 @@ const FILES_OF_THE_MACHINE: [&str; 2] = ["/etc/localtime", "/etc/timezone"];
 /// The extensions of runtime files, which are no data by themselves.
 const RUNTIME_EXTENSIONS: [&str; 5] = ["log", "pid", "lock", "sock", "out"];
 
-/// Neither these nor what is above them can be replaced by a directory on the mount.
+/// These directories, and their ancestors such as `/usr`, cannot be replicated as a whole. A subdirectory can.
 const SYSTEM_DIRECTORIES: [&str; 9] =
     ["/dev", "/proc", "/sys", "/run", "/etc", "/usr/bin", "/usr/lib", "/var/lib", "/home"];
 
-/// A directory that the application expects somewhere else, and that is kept on the mount.
+/// A directory or a file that the application expects at its usual path, and that is kept on the mount.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Place {
     /// Its name in messages to the user.
     pub label: String,
-    /// Where it is on the mount, relative to the application's directory.
+    /// Where it is on the mount, relative to the application's directory. It is empty if the place is that whole
+    /// directory. If `is_file` is set, this is the path of the file.
     pub directory: PathBuf,
     /// Its usual path, where this machine has it without litefs-py. A Docker volume that does not exist here has none.
     pub original: Option<PathBuf>,
@@ -56,7 +59,8 @@ impl Place {
         Self { label, directory, original: None, is_file: false, volume: None }
     }
 
-    /// Whether users know it by a path or a name. That holds for all but the anonymous volumes of containers.
+    /// Whether users know the place by a path or by a volume's name. That holds for all but the anonymous volumes of
+    /// containers, which are stored below `anonymous/` in the application's directory.
     pub fn has_usual_path(&self) -> bool {
         !self.directory.starts_with("anonymous")
     }
@@ -70,11 +74,15 @@ impl Place {
     /// Fails if this machine has files at the usual path, but the place is missing in `data`, the application's
     /// directory. The application would then start without its files.
     pub fn check_copied(&self, data: &Path) -> Result<(), GuardError> {
-        let is_behind = self.original.as_deref().is_some_and(|path| has_files(path, &[]));
-        let is_whole = self.directory == Path::new("");
-        let is_copied =
-            if is_whole { has_files(data, &[]) } else { data.join(&self.directory).exists() };
-        if is_behind && !is_copied {
+        let has_local_files = self.original.as_deref().is_some_and(|path| has_files(path, &[]));
+        // The application's directory itself may exist without a copy, so only files in it show that one was made.
+        let is_whole_directory = self.directory == Path::new("");
+        let is_copied = if is_whole_directory {
+            has_files(data, &[])
+        } else {
+            data.join(&self.directory).exists()
+        };
+        if has_local_files && !is_copied {
             return Err(GuardError::Input(format!(
                 "{} has files that are not on the mount; litefs-py app add copies them, or copy them to {} yourself",
                 self.label,
@@ -84,13 +92,15 @@ impl Place {
         Ok(())
     }
 
-    /// Creates the place in the application's directory `data` if it is missing, with the owner and the mode of the
-    /// original. Fails if a symbolic link leads to it.
+    /// Creates the place in the application's directory `data` if it is missing, with the owner and the mode that this
+    /// machine has at the usual path. Fails if any component of the place's path on the mount is a symbolic link.
     pub fn create(&self, data: &Path) -> io::Result<()> {
         let path = data.join(&self.directory);
         if !path.exists() {
             if self.is_file {
-                path.parent().iter().try_for_each(fs::create_dir_all)?;
+                if let Some(parent) = path.parent() {
+                    fs::create_dir_all(parent)?;
+                }
                 fs::write(&path, "")?;
             } else {
                 fs::create_dir_all(&path)?;
@@ -100,7 +110,8 @@ impl Place {
                 fs::set_permissions(&path, original.permissions())?;
             }
         }
-        // Whoever can change the application's files could otherwise give it any directory of the machine.
+        // The place will be bind-mounted for the application. Without this check, whoever can change the application's
+        // files could replace the place by a link, and so give the application any directory of the machine.
         if path.canonicalize()? != path {
             return Err(io::Error::other(format!("{} is behind a symbolic link", path.display())));
         }
@@ -115,16 +126,16 @@ pub fn outermost(mut places: Vec<Place>) -> Vec<Place> {
     places
 }
 
-/// Whether there is a regular file below this directory, apart from the `ignored` paths. What cannot be read counts as
-/// one.
+/// Whether there is a regular file below this directory, apart from the `ignored` paths. An entry or a directory that
+/// cannot be read counts as a file, because it may hold data.
 pub fn has_files(directory: &Path, ignored: &[PathBuf]) -> bool {
-    let is_file = |entry: fs::DirEntry| match entry.file_type() {
+    let is_or_has_file = |entry: fs::DirEntry| match entry.file_type() {
         Ok(kind) if kind.is_dir() => has_files(&entry.path(), ignored),
         Ok(kind) if !kind.is_file() => false,
         _ => !ignored.contains(&entry.path()),
     };
     match fs::read_dir(directory) {
-        Ok(mut entries) => entries.any(|entry| entry.map_or(true, is_file)),
+        Ok(mut entries) => entries.any(|entry| entry.map_or(true, is_or_has_file)),
         Err(error) => error.kind() != io::ErrorKind::NotFound,
     }
 }
@@ -175,8 +186,8 @@ pub struct Choices {
     pub whole: Option<PathBuf>,
     /// The paths that are known to be single files, even on a machine that lacks them.
     pub files: BTreeSet<PathBuf>,
-    /// The values of `--replicate` that are paths inside containers, and become anonymous volumes. The stored Compose
-    /// file of an added project has those volumes itself.
+    /// The values of `--replicate` that are paths inside containers. Each becomes an anonymous volume. The Compose file
+    /// that `litefs-py app add` stores for a project already declares those volumes.
     pub in_containers: BTreeSet<ContainerPath>,
 }
 
@@ -199,7 +210,7 @@ impl Choices {
         self.replicate.iter().any(|replicated| path.starts_with(replicated))
     }
 
-    /// Fails if these directories of the machine cannot be replicated.
+    /// Fails if one of the `replicated` paths of the machine cannot be kept on the replicated `mount`.
     pub fn check(&self, replicated: &[&Path], mount: &Path) -> Result<(), GuardError> {
         for path in replicated {
             let is_system_file = path.is_file() && path.parent() == Some(Path::new("/etc"));
@@ -225,7 +236,9 @@ impl Choices {
     }
 }
 
-/// Fails if there are any `paths`, which `writer` can write and about which the user has not decided.
+/// Fails if there are any `paths`. The application can write them, but the user has given neither `--replicate` nor
+/// `--local` for them. `writer` names the application in the error.
+// RENAME undecided -> refuse_undecided
 pub fn undecided(writer: &str, paths: BTreeSet<PathBuf>) -> Result<(), GuardError> {
     if paths.is_empty() {
         Ok(())

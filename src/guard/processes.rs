@@ -1,8 +1,12 @@
 //! Finds, signals and kills the processes of an application, by reading `/proc`.
 //!
-//! An *instance* is one run of the application on this machine. None of its processes may survive it, because the next
-//! instance may start on another machine. They are found in two ways: as descendants of the calling process, which is
-//! the guard or its watchdog, or by a marker in their environment, which also finds the orphans of an earlier guard.
+//! The *guard* is the process that supervises an application on this machine. It starts the application through a child
+//! process, the *watchdog*, and one such run is an *instance*. No process may outlive its instance, because the next
+//! instance may start on another machine and write the same data. The processes are found in two ways:
+//!
+//! - as descendants of the calling guard or watchdog ([`kill_descendants`]), or
+//! - by a marker in their environment ([`kill_marked`]), which also finds the orphans of an earlier guard.
+//!
 //! All functions here block the calling thread.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -19,6 +23,7 @@ use litefs_py_base::procfs::{Stat, pids};
 /// Every process of an instance inherits this variable. By its value, a guard finds what an earlier guard has left.
 pub const MARKER_VARIABLE: &str = "LITEFS_PY_INSTANCE_OF";
 
+/// The first and the longest pause between two rounds of [`kill_all`].
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 const POLL_INTERVAL_MAX: Duration = Duration::from_millis(100);
 
@@ -27,7 +32,7 @@ fn parents() -> BTreeMap<i32, i32> {
     pids().filter_map(|pid| Some((pid.cast_signed(), Stat::read(pid)?.ppid))).collect()
 }
 
-/// These processes and all their descendants.
+/// Appends all descendants of the processes in `found` to that list, breadth first, and returns it.
 fn with_descendants(parents: &BTreeMap<i32, i32>, mut found: Vec<i32>) -> Vec<i32> {
     let mut next = 0;
     while let Some(ancestor) = found.get(next).copied() {
@@ -61,6 +66,7 @@ fn kill_all(find: impl Fn() -> Vec<i32>) {
 /// cannot escape by losing its parent (`PR_SET_CHILD_SUBREAPER(2const)`).
 pub fn kill_descendants() {
     let own_pid = getpid().as_raw_nonzero().get();
+    // The list begins with this process itself, which is left out.
     kill_all(|| with_descendants(&parents(), vec![own_pid]).split_off(1));
 }
 
@@ -74,9 +80,10 @@ fn descendants() -> Vec<u32> {
         .collect()
 }
 
-/// The descendants of this process, for periodic checks. It reads only their own part of `/proc`, so the cost of many
-/// guards on a machine does not grow with the square of their number. It can miss a process while a sibling of that
-/// ends (`proc_tid_children(5)`).
+/// The descendants of this process, for periodic checks. Unlike [`descendants`], it follows the `children` files and
+/// does not read all of `/proc`, so the cost of many guards on a machine does not grow with the square of their number.
+/// The kernel may leave a process out of that file while one of its siblings exits (`proc_tid_children(5)`), so the
+/// result is not reliable enough for killing.
 pub fn sample_descendants() -> Vec<u32> {
     // The kernel has this file only with `CONFIG_PROC_CHILDREN`.
     if !Path::new("/proc/thread-self/children").exists() {
@@ -85,9 +92,15 @@ pub fn sample_descendants() -> Vec<u32> {
     let mut found = BTreeSet::new();
     let mut unread = vec![std::process::id()];
     while let Some(pid) = unread.pop() {
+        // A process or a thread that cannot be read has ended meanwhile, and is skipped.
         let threads = Process::new(pid.cast_signed()).and_then(|process| process.tasks());
-        let children = threads.into_iter().flatten().flatten().flat_map(|it| it.children());
-        unread.extend(children.flatten().filter(|child| found.insert(*child)));
+        for thread in threads.into_iter().flatten().flatten() {
+            for child in thread.children().unwrap_or_default() {
+                if found.insert(child) {
+                    unread.push(child);
+                }
+            }
+        }
     }
     found.into_iter().collect()
 }
@@ -133,10 +146,13 @@ pub fn kill_marked(marker: &str) {
     kill_all(|| marked(MARKER_VARIABLE, marker));
 }
 
-/// Signals the processes that have this value in a variable, with their descendants. Returns whether there are any.
+/// Signals the processes that have this value in a variable, with their descendants. Returns whether any got the signal.
 pub fn signal_marked(variable: &str, marker: &str, signal: Signal) -> bool {
-    let found = marked(variable, marker).into_iter().filter_map(Pid::from_raw);
-    found.filter(|pid| kill_process(*pid, signal).is_ok()).count() > 0
+    let mut has_signalled = false;
+    for pid in marked(variable, marker).into_iter().filter_map(Pid::from_raw) {
+        has_signalled |= kill_process(pid, signal).is_ok();
+    }
+    has_signalled
 }
 
 #[cfg(test)]

@@ -4,9 +4,13 @@
 //! paths and hashes in the application's *definition*, which all machines share. The machine that runs the application
 //! [`record`]s its hashes in the application's directory, and the others [`check`] theirs against that.
 //!
-//! A hash does not say which of two programs is the newer one. So only the machine that has run the application last
-//! can bring in another program by itself, and `app update` can bring in one that has never run. All functions here
-//! block the calling thread.
+//! A hash does not say which of two programs is the newer one. So a program that differs from the recorded one may start
+//! in only two cases, in which it can be taken for an upgrade:
+//!
+//! - This machine has run the application last, so the program was replaced where it ran.
+//! - `litefs-py app update` has put the program into the definition, and no later program has replaced it since.
+//!
+//! All functions here block the calling thread.
 //!
 //! # Rules
 //!
@@ -30,8 +34,8 @@ use super::observation::FileId;
 use super::settings::Settings;
 use litefs_py_base::{durable, hex};
 
-/// This file in the application's directory has the programs that have run. A restore takes it back together with the
-/// data.
+/// This file in the application's directory has the programs that have run. A restore from the backup brings its old
+/// content back together with the data, so that the program of that time may start again.
 pub const RECORD_FILE: &str = "litefs-py-programs.json";
 
 /// How many earlier sets of programs the record has.
@@ -40,7 +44,7 @@ const REPLACED_MAX: usize = 64;
 /// The hash of each program file, by its path. The hash of a missing file is empty.
 pub type Programs = BTreeMap<PathBuf, String>;
 
-/// Identifies one version of a file, by the time of its last change, which nobody can set back.
+/// Identifies one version of a file, by its inode and its ctime, which a program cannot set back as it can the mtime.
 #[derive(Clone, Copy, PartialEq, Eq)]
 struct Stamp {
     file: FileId,
@@ -48,7 +52,7 @@ struct Stamp {
     ctime_nsec: i64,
 }
 
-/// A cache of hashes. The guard compares every few seconds, and a program can have hundreds of megabytes.
+/// A cache of hashes, because [`check`] runs every few seconds, and a program can have hundreds of megabytes.
 static KNOWN_HASHES: Mutex<BTreeMap<PathBuf, (Stamp, String)>> = Mutex::new(BTreeMap::new());
 
 /// The content of [`RECORD_FILE`].
@@ -59,7 +63,7 @@ struct ProgramRecord {
     node: String,
     /// The programs that its machine had.
     programs: Programs,
-    /// The fingerprints of the programs that have run before those, the latest first.
+    /// The [`fingerprint`] of each set of programs that ran before `programs`, the latest first.
     replaced: Vec<String>,
 }
 
@@ -73,7 +77,9 @@ fn hash_of(path: &Path) -> io::Result<String> {
         ctime_nsec: metadata.ctime_nsec(),
     };
     let mut known = KNOWN_HASHES.lock().unwrap_or_else(PoisonError::into_inner);
-    if let Some((_, hash)) = known.get(path).filter(|(its, _)| *its == stamp) {
+    if let Some((known_stamp, hash)) = known.get(path)
+        && *known_stamp == stamp
+    {
         return Ok(hash.clone());
     }
     let (mut hash, mut buffer) = (Sha256::new(), vec![0; 64 << 10]);
@@ -102,20 +108,25 @@ impl ProgramRecord {
             .unwrap_or_default()
     }
 
-    /// The first file that keeps a node with the programs `own` from starting, or `None` if it may start. `defined` are
-    /// the programs of the definition.
+    /// The path of the first program that keeps `node` from starting the application, or `None` if it may start. `local`
+    /// are the programs on that node's machine, and `defined` those of the definition.
     fn obstacle<'a>(
         &self,
         node: &str,
-        own: &'a Programs,
+        local: &'a Programs,
         defined: &Programs,
     ) -> Option<&'a PathBuf> {
-        let is_newly_defined = own == defined && !self.replaced.contains(&fingerprint(own));
+        let has_run_last = self.node == node;
+        // The definition's programs count as an upgrade, unless the record shows that they have been replaced.
+        let is_newly_defined = local == defined && !self.replaced.contains(&fingerprint(local));
+        if has_run_last || is_newly_defined {
+            return None;
+        }
+        // Each program has to be the one that ran last. If none has run at its path, it has to be the definition's.
         let differs = |(path, hash): &(&PathBuf, &String)| {
             self.programs.get(*path).or_else(|| defined.get(*path)) != Some(*hash)
         };
-        let different = own.iter().find(differs).map(|(path, _)| path);
-        if self.node == node || is_newly_defined { None } else { different }
+        local.iter().find(differs).map(|(path, _)| path)
     }
 
     /// The record after `node` has run the application with `programs`.
@@ -128,9 +139,12 @@ impl ProgramRecord {
     }
 }
 
-/// The programs of the definition. Returns `None` if there are none, or if `--app-version` orders the versions instead.
+/// The programs that the definition lists. Returns `None` if there is nothing to compare: the definition lists none, or
+/// the user states each machine's version with `--app-version`, by which the leader tells old from new.
 fn defined(settings: &Settings) -> Option<&Programs> {
-    let has_version = settings.installation.as_ref().is_some_and(|it| it.version_file.is_some());
+    let has_version =
+        settings.installation.as_ref().is_some_and(|installed| installed.version_file.is_some());
+    // This is what `app add` saw of the running application. One that was started by hand or cloned has none.
     let programs = &settings.mode.adopted()?.programs;
     (!programs.is_empty() && !has_version).then_some(programs)
 }
@@ -138,8 +152,8 @@ fn defined(settings: &Settings) -> Option<&Programs> {
 /// Fails if this machine has another program than the one that has run last.
 pub fn check(settings: &Settings) -> Result<(), GuardError> {
     let Some(defined) = defined(settings) else { return Ok(()) };
-    let (own, data) = (read(defined.keys()), settings.data());
-    let Some(path) = ProgramRecord::read(&data).obstacle(&settings.node, &own, defined) else {
+    let (local, data) = (read(defined.keys()), settings.data());
+    let Some(path) = ProgramRecord::read(&data).obstacle(&settings.node, &local, defined) else {
         return Ok(());
     };
     Err(GuardError::Obstacle(format!(
@@ -152,14 +166,16 @@ pub fn check(settings: &Settings) -> Result<(), GuardError> {
 pub fn record(settings: &Settings) -> Result<(), GuardError> {
     let Some(defined) = defined(settings) else { return Ok(()) };
     let data = settings.data();
-    // A program may refuse to set up a directory that is not empty, and there is nothing to protect yet.
+    // The application may refuse to initialise a directory that is not empty, so the record must not be the first file
+    // there. An empty directory has no data to protect anyway.
     if fs::read_dir(&data).is_ok_and(|mut entries| entries.next().is_none()) {
         return Ok(());
     }
     let (last, path) = (ProgramRecord::read(&data), data.join(RECORD_FILE));
     let new = last.clone().after(&settings.node, read(defined.keys()));
     let write = || durable::write(&path, &serde_json::to_vec_pretty(&new)?);
-    // Machines that start at the same time must not all write it.
+    // If the application runs on every machine, a record that differs only in its node is not rewritten, because all
+    // machines would keep overwriting each other's name.
     let is_known = new == last || (settings.every_machine && new.programs == last.programs);
     if is_known { Ok(()) } else { write().map_err(failed("write", &path)) }
 }

@@ -35,13 +35,14 @@ pub enum Workload {
     /// The Docker Compose project of `--compose`.
     Compose {
         invocation: Invocation,
-        /// The user's own file, if the files of `invocation` are a copy of the project.
+        /// The user's own Compose file, if `invocation` names copies of the project's files instead.
         original_file: Option<PathBuf>,
     },
 }
 
 /// What returns before a quorum has it.
-// The value of `--write-behind`: with `Files`, only changes of files return early, and with `All` also unsynced commits.
+// The value of `--write-behind`, which lets the application's writes return before a quorum of the nodes has them. With
+// `Files`, that holds only for changes of ordinary files. With `All`, it also holds for SQLite commits without a sync.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 pub enum WriteBehind {
     Files,
@@ -77,13 +78,15 @@ pub struct Settings {
     pub options: ApplicationOptions,
     /// The application runs on all machines at once.
     pub every_machine: bool,
-    /// The services of its project that run only on the active machine.
+    /// The values of `--once`: the services of a Compose project that run on one machine only, although `every_machine`
+    /// is set.
     pub once: Vec<String>,
     /// The command that runs once before each new release, such as a migration.
     pub release_command: Option<ReleaseCommand>,
     /// Which writes return before a quorum has them. With `None`, none does.
     pub write_behind: Option<WriteBehind>,
-    /// The version by which the leader orders the guards: `--app-version`, or the revision of a definition.
+    /// The version of the application on this machine, by which the leader tells newer from older ones: `--app-version`,
+    /// or the revision of a definition.
     pub version: Option<String>,
     pub workload: Workload,
     /// The paths that the user has chosen to replicate, or to leave local.
@@ -92,9 +95,9 @@ pub struct Settings {
     pub user: Option<String>,
     /// Whether the application was started by hand, added or cloned.
     pub mode: Mode,
-    /// It is `None` unless the guard runs a definition.
+    /// The definition that the guard runs. It is `None` for an application that was started by hand.
     pub installation: Option<InstalledDefinition>,
-    /// The applications after which it starts, on the same machine.
+    /// The values of `--with`: the applications that have to run on the same machine, and start before this one.
     pub with: Vec<String>,
     /// The guards of the other nodes run on this machine too, as in `litefs-py dev`. They all listen on the same ports.
     pub shares_machine: bool,
@@ -105,6 +108,7 @@ pub struct Settings {
     /// The floating IP address that follows the application, and the network interface for it.
     pub address: Option<AddressSpec>,
     pub interface: Option<String>,
+    /// How the application's health is checked.
     pub health: Health,
     /// How long the application may take to become healthy.
     pub start_timeout: Duration,
@@ -118,7 +122,8 @@ impl Settings {
         self.mount.join(&self.options.directory)
     }
 
-    /// The application's directory, if the container images that have run are recorded there.
+    /// The application's directory, if the guard keeps a record there of the container images that have run on the data.
+    /// That record keeps an older image from starting on data that a newer one has migrated.
     pub(super) fn data_with_images(&self) -> Option<PathBuf> {
         self.mode.policy().records_images.then(|| self.data())
     }
@@ -134,17 +139,19 @@ impl Settings {
     /// The other applications that have to run on the same machine: those of `--with`, and those that share a Docker
     /// network.
     pub fn ties(&self) -> BTreeSet<String> {
-        let shared = self.mode.observation().into_iter().flat_map(|it| &it.ties);
-        self.with.iter().chain(shared).cloned().collect()
+        // The shared networks are known from what `app add` saw of the running application.
+        let on_shared_networks =
+            self.mode.observation().into_iter().flat_map(|observed| &observed.ties);
+        self.with.iter().chain(on_shared_networks).cloned().collect()
     }
 
-    /// Whether the machine can serve clients while it has no instance, by forwarding them to the other machines.
+    /// Whether this machine can serve clients while the application is down here, by forwarding them to other machines.
     pub(super) fn forwards_to_other_instances(&self) -> bool {
         self.every_machine && !self.listen.is_empty()
     }
 
-    /// Whether updates replace one instance after the other. If such an update fails, the cluster brings the earlier
-    /// images back without restoring their data.
+    /// Whether updates are rolling: they restart the application on one machine after the other. If such an update fails,
+    /// the cluster brings the earlier images back without restoring their data.
     pub(super) fn rolls(&self) -> bool {
         self.every_machine && self.installation.is_some()
     }

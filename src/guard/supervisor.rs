@@ -1,14 +1,21 @@
 //! Runs the application on this machine for as long as one grant lasts.
 //!
-//! A *grant* is the leader's permission for this machine to run the application, and its *epoch* is its serial number.
-//! It expires unless the [`Heartbeat`] keeps getting *renewals*. For each grant, the guard's main loop creates one
-//! [`Supervisor`]. That starts the *instance* (the application's processes), restarts it after a crash, and stops it.
-//! The instance runs below a *watchdog* process, to which the supervisor passes each renewal as a deadline for killing
-//! it.
+//! The *guard* is the process that supervises an application on this machine. It may run the application only while it
+//! has a *grant*, a permission of the cluster's leader, whose serial number is its *epoch*. The [`Heartbeat`] keeps
+//! sending the guard's *report* to the leader, through the local daemon (the *node*). Each answer is a [`Renewal`],
+//! which extends the grant and carries the leader's instructions.
 //!
-//! A *release* is a new version of the application, brought by an update. It is *on trial* until it has passed its
-//! first health check, and clients must not reach it until then, so that a failed release can be rolled back with its
-//! data.
+//! For each grant, the guard's main loop creates one [`Supervisor`]. That starts the *instance* (the application's
+//! processes), restarts it after a crash, and stops it. The instance runs below a *watchdog* process, to which the
+//! supervisor passes each renewal as a deadline for killing it.
+//!
+//! # The first start of a new version
+//!
+//! An update brings a new *release*. If that fails, the cluster restores the data from before the update, which is safe
+//! only if no client has written to the release. So the release is *on trial* until it has passed its first health
+//! check, and a firewall closes its ports meanwhile ([`Supervisor::hold_until_passed`]). If the firewall fails, or the
+//! release fetches work by itself, the release is *exposed*. The supervisor tells the leader
+//! ([`Supervisor::report_exposure`]), which then does not roll the data back.
 //!
 //! # Rules
 //!
@@ -93,9 +100,10 @@ struct Exit {
     ready_for: Option<Duration>,
 }
 
-/// Whether this report tells the leader that the guard can keep all clients from a release on trial.
+/// Whether this report tells the leader that the guard can keep all clients from a release on trial. The guard reports
+/// an exposure by withdrawing that promise.
 fn can_close_ports(report: &GuardReport) -> bool {
-    report.findings.as_ref().is_some_and(|it| it.can_close_ports)
+    report.findings.as_ref().is_some_and(|findings| findings.can_close_ports)
 }
 
 /// Runs the application on this machine for one grant, which `epoch` names.
@@ -126,7 +134,8 @@ pub struct Supervisor<'a> {
     pub heartbeat: &'a Heartbeat,
     /// Relays the clients of `--listen` to the instance.
     pub forwarder: &'a Forwarder,
-    /// The floating address, if that is on the machine only while the instance is.
+    /// The floating IP address, if the supervisor has to add and remove it together with the instance. It is `None` if
+    /// there is none, or if the guard's main loop keeps it even without an instance.
     pub address: Option<&'a FloatingAddress>,
     /// It turns true when the guard has to exit.
     pub is_stopping: &'a watch::Sender<bool>,
@@ -135,7 +144,7 @@ pub struct Supervisor<'a> {
     /// The limit of open files that the application gets. `None` leaves the limit as it is.
     pub open_files: Option<u64>,
     pub epoch: u64,
-    /// The firewall in front of the instance, during a trial or a drain. `None` while the ports are open.
+    /// The firewall in front of the instance, during a trial or a [drain](Self::drain). `None` while the ports are open.
     pub closed_ports: Mutex<Option<ClosedPorts>>,
     /// The source addresses of the guard's own health checks, which must not be taken for clients.
     pub checks: ProbeSources,
@@ -147,19 +156,25 @@ impl Supervisor<'_> {
     pub async fn run(&self) -> Option<String> {
         let end = self.run_instances().await;
         self.remove_address();
+        // If a trial ends without a pass, the leader may roll the data back. So before that can happen, check that the
+        // firewall was in place for the whole time.
         if self.is_on_trial()
             && let Some(ports) = self.closed_ports.lock().await.as_mut()
-            && let Err(error) = ports.confirm(&self.checks()).await
+            && let Err(error) = ports.confirm(&self.probe_sources()).await
         {
             self.report_exposure(&error).await;
         }
         self.open_ports().await;
-        self.forwarder.gate.borrow().iter().for_each(|gate| gate.end());
+        // Connections whose answers still wait for this grant's writes have to fail now (see `open_output_gate`).
+        if let Some(gate) = self.forwarder.gate.borrow().as_ref() {
+            gate.end();
+        }
         self.heartbeat.update_findings(|findings| findings.trouble = None);
         match end {
             End::Requested => {
                 tracing::info!(epoch = self.epoch, "the application has stopped here");
-                // If a dead network interface is why the application has to move, the status shows that.
+                // The leader may have requested the stop because clients cannot reach the floating address here. That
+                // is then returned as the failure, so that the status shows it.
                 if !self.settings.every_machine {
                     return self.address.and_then(FloatingAddress::obstacle);
                 }
@@ -182,9 +197,10 @@ impl Supervisor<'_> {
             return end;
         }
         if self.is_on_trial() {
-            // A guard that has promised to keep all clients away also blocks the instance's outgoing connections.
-            let is_held = can_close_ports(&self.heartbeat.until(|_| true).await.report);
-            let hold = if is_held { Hold::ClientsAndAnswers } else { Hold::Clients };
+            // If the guard has promised the leader to keep all work from the release, the firewall also holds back the
+            // answers to the instance's own connections, through which it could fetch work, as from a queue.
+            let has_promised = can_close_ports(&self.last_renewal().await.report);
+            let hold = if has_promised { Hold::ClientsAndAnswers } else { Hold::Clients };
             if let Err(error) = self.close_ports(hold).await {
                 self.report_exposure(&error).await;
             }
@@ -196,6 +212,7 @@ impl Supervisor<'_> {
         if let Err(end) = self.run_release_command().await {
             return end;
         }
+        // Start the instance again after each exit, until the grant ends or `restarts` gives up.
         let mut restarts = Restarts::default();
         let mut last_failure = None;
         loop {
@@ -203,13 +220,14 @@ impl Supervisor<'_> {
             self.kill().await;
             let Exit { how, ready_for } = match ran {
                 Ok(Some(exit)) => exit,
+                // A requested restart is no failure. Its drain has closed the ports, so they are opened again.
                 Ok(None) => {
                     self.open_ports().await;
                     continue;
                 }
                 Err(end) => return end,
             };
-            if let Some(end) = self.end_by_renewal() {
+            if let Some(end) = self.reason_to_end() {
                 return end;
             }
             // A new release gets one start, because each further one would run its migrations again.
@@ -220,6 +238,7 @@ impl Supervisor<'_> {
                 return End::Failed(format!("it {when} ({how})"));
             };
             tracing::warn!(epoch = self.epoch, "the application has exited ({how}); restarting it");
+            // A single crash of an instance that had worked is only logged. Anything worse is shown in the status.
             last_failure = restarts
                 .is_failing()
                 .then(|| one_line(&format!("it had to be started again ({how})")));
@@ -234,18 +253,21 @@ impl Supervisor<'_> {
     /// Waits until the node shows everything that earlier instances have committed, so that the next one reads no old
     /// data. Then it waits for the applications of `--with`, and checks that the application's ports are free.
     async fn prepare(&self) -> Result<(), End> {
+        // The answer has an obstacle, a reason why the instance cannot start yet, until the node has caught up.
         let is_prepared = |renewal: &Renewal| renewal.answer.obstacle.is_none();
         let prepared = timeout(PREPARE_TIMEOUT, self.heartbeat.until(is_prepared));
         if self.while_granted(None, prepared).await?.is_err() {
-            let obstacle = self.heartbeat.until(|_| true).await.answer.obstacle;
+            let obstacle = self.last_renewal().await.answer.obstacle;
             return Err(End::Failed(obstacle.unwrap_or_default()));
         }
         self.open_output_gate();
         self.set_readiness(Readiness::NotReady);
         self.while_granted(None, self.until_partners_run()).await?;
-        // Otherwise the clients would be sent to whatever listens there.
+        // If another program has one of the application's ports, the clients would be forwarded to that program.
         match first_in_use(&self.settings.to).await {
-            Some(to) => Err(End::Failed(GuardError::TargetInUse(to).to_string())),
+            Some(busy_address) => {
+                Err(End::Failed(GuardError::TargetInUse(busy_address).to_string()))
+            }
             None => Ok(()),
         }
     }
@@ -254,9 +276,10 @@ impl Supervisor<'_> {
     /// application's answers to clients until a quorum has the writes before them. Until the node gets this report, it
     /// lets no write return early, because an answer could overtake that write.
     fn open_output_gate(&self) {
-        let offered = self.heartbeat.renewal.borrow().as_ref().and_then(|it| it.answer.output_gate);
+        let is_offered = self.heartbeat.last_answer_says(|answer| answer.output_gate.is_some());
         let node = &self.heartbeat.node;
-        let counters = if offered.is_some() {
+        // The counters tell the gate how many of the application's writes a quorum has.
+        let counters = if is_offered {
             let failed = |error: &_| tracing::warn!(%error, "write-behind stays off, because its output gate cannot be opened");
             node.counters(self.epoch).inspect_err(failed).ok()
         } else {
@@ -269,7 +292,8 @@ impl Supervisor<'_> {
     }
 
     /// Checks that the instance may start, creates its directory, and records which container images run on the data.
-    /// Returns the files that a command's Landlock rules will refer to, so that their replacement can be noticed.
+    /// Returns the inodes that a command's Landlock rules will refer to. A rule stays with its inode, so the command has
+    /// to be restarted if a writable path later leads to another one.
     async fn prepare_start(&self) -> Result<RuleTargets, End> {
         let checked = self.while_granted(None, check_start(&self.settings, &self.payload)).await?;
         let images = checked.map_err(|error| End::Failed(error.to_string()))?;
@@ -277,6 +301,8 @@ impl Supervisor<'_> {
         let payload = Arc::clone(&self.payload);
         let has_other_instances = settings.every_machine && !self.is_on_trial();
         let making = spawn_blocking(move || -> std::io::Result<_> {
+            // The instances on other machines use the same files. So those must not be a database server's, and
+            // their owners must not be changed to this machine's user ids.
             if has_other_instances {
                 sharing::check_servers(&settings, &payload).map_err(std::io::Error::other)?;
                 sharing::check_owners(&settings, &payload)?;
@@ -285,6 +311,7 @@ impl Supervisor<'_> {
             if let Some(data) = settings.data_with_images()
                 && !images.is_empty()
             {
+                // A failed rolling update goes back to the older images on the same data. The record has to follow.
                 if settings.rolls() && images::first_older(&images, &data).is_some() {
                     settings.forget_images().map_err(std::io::Error::other)?;
                 }
@@ -309,7 +336,7 @@ impl Supervisor<'_> {
         started.map_err(|error| End::Failed(format!("it cannot be started: {error}")))
     }
 
-    /// Runs `--release-command` to its end, if this machine has the first instance of a release.
+    /// Runs `--release-command`, such as a migration, to its end, if this machine has the first instance of a release.
     async fn run_release_command(&self) -> Result<(), End> {
         let is_due = self.heartbeat.last_answer_says(|answer| answer.is_first_of_release);
         let command = match &self.settings.release_command {
@@ -327,6 +354,7 @@ impl Supervisor<'_> {
                     never = self.hold_until_passed() => match never {},
                 }
             };
+            // `?` returns if the grant has ended. The `Err` that remains is the timeout.
             let why = match self.while_granted(Some(&process), ended).await? {
                 Ok(_) if process.has_succeeded() => return Ok(()),
                 Ok(how) => {
@@ -347,15 +375,20 @@ impl Supervisor<'_> {
     /// an error if the grant ends. `last_failure` describes the previous exit, which is reported until this instance is
     /// stable.
     async fn run_instance(&self, last_failure: Option<&str>) -> Result<Option<Exit>, End> {
-        // Each request for a restart has a random number. This start fulfils the latest one.
-        let restart = self.heartbeat.renewal.borrow().as_ref().and_then(|it| it.answer.restart);
-        self.heartbeat.update_findings(|findings| findings.restart = restart);
+        // The node announces each `litefs-py app restart` with a random number. This start fulfils the latest request,
+        // so its number is reported back, and only a different number causes another restart.
+        let fulfilled_restart =
+            self.heartbeat.renewal.borrow().as_ref().and_then(|renewal| renewal.answer.restart);
+        self.heartbeat.update_findings(|findings| findings.restart = fulfilled_restart);
         let rule_targets = self.prepare_start().await?;
         tracing::info!(epoch = self.epoch, "starting the application");
         let started_ms = unix_ms();
+        // If the application runs on every machine, only the *active* one also runs the services of `--once`. Otherwise
+        // the machine with the grant is always the active one.
         let is_active = self.heartbeat.active_until().is_some();
         let instance = self.start(if is_active { &Task::Active } else { &Task::Further })?;
         let mut ready_since = None;
+        // Watch the instance, and pass signals on to it, until something ends this run.
         let watched = async {
             let mut signals = self.signals.subscribe();
             let monitor = Monitor {
@@ -376,16 +409,20 @@ impl Supervisor<'_> {
                 }
             });
             let mut unhealthy = pin!(async {
-                // An instance that has not even been started must not pass for one that has not exited.
+                // The health checks begin only once the watchdog starts the application. Before that, a check that
+                // only asks whether it has not exited would pass.
                 match timeout(self.settings.start_timeout, instance.until_starting()).await {
                     Ok(()) => monitoring.await,
                     Err(_) => "its watchdog has not started it within --start-timeout".to_owned(),
                 }
             });
             let mut remounted = pin!(rule_targets.until_replaced());
-            let mut held = pin!(self.hold_until_passed());
+            let mut trial_firewall = pin!(self.hold_until_passed());
             let mut replaced = pin!(self.watch_project());
-            let is_new = |it: &Renewal| it.answer.restart.is_some_and(|new| Some(new) != restart);
+            let asks_for_restart = |renewal: &Renewal| {
+                renewal.answer.restart.is_some_and(|request| Some(request) != fulfilled_restart)
+            };
+            // `refusal.explain` adds the last write that the sandbox has refused, which may have caused the failure.
             loop {
                 tokio::select! {
                     how = instance.exited() => return Outcome::Exited(instance.refusal.explain(how)),
@@ -393,20 +430,22 @@ impl Supervisor<'_> {
                         tracing::info!("starting the application again, so that it can write the new {}", path.display());
                         return Outcome::Restart;
                     }
-                    never = &mut held => match never {},
+                    never = &mut trial_firewall => match never {},
                     why = &mut unhealthy => return Outcome::Unhealthy(instance.refusal.explain(why)),
-                    _ = self.heartbeat.until(is_new) => return Outcome::Restart,
+                    _ = self.heartbeat.until(asks_for_restart) => return Outcome::Restart,
                     why = &mut replaced => return Outcome::Replaced(why),
                     signal = signals.recv() => if let Ok(signal) = signal { instance.signal(signal) },
                 }
             }
         };
         let outcome = self.while_granted(Some(&instance), Box::pin(watched)).await;
+        // What the monitor has reported about the instance's health is no longer true.
         self.heartbeat.update_findings(|findings| {
             findings.steady_epoch = None;
             findings.trouble = None;
         });
-        let ready_for = ready_since.map(|at: Instant| at.elapsed());
+        let ready_for = ready_since.map(|since: Instant| since.elapsed());
+        // Stop the instance gracefully, if it still runs. The caller then kills whatever is left.
         let end = match outcome {
             Ok(Outcome::Exited(how)) => return Ok(Some(Exit { how, ready_for })),
             Ok(Outcome::Restart) => {
@@ -415,6 +454,7 @@ impl Supervisor<'_> {
                 return Ok(None);
             }
             Ok(Outcome::Replaced(why)) => {
+                // This becomes a warning in the status, so that the user learns that the change was undone.
                 self.heartbeat.undone_change.send_replace(Some(why.clone()));
                 self.stop(&instance, ready_for.is_some()).await;
                 return Ok(Some(Exit { how: why, ready_for }));
@@ -422,6 +462,7 @@ impl Supervisor<'_> {
             Ok(Outcome::Unhealthy(why)) => End::Failed(why),
             Err(end) => end,
         };
+        // The grant ends. Only a planned stop waits for open requests, and a lost grant leaves no time for any stop.
         if matches!(end, End::Requested) {
             self.drain(&instance).await;
         }
@@ -431,8 +472,9 @@ impl Supervisor<'_> {
         Err(end)
     }
 
-    /// Watches an added Compose project for containers that somebody else creates. Returns only if those must not stay,
-    /// with the reason. It also restarts other containers that mount the data, such as a backup, so that they see it.
+    /// Watches the Compose project of an application that `litefs-py app add` has taken over, for containers that
+    /// somebody else creates. Returns only if those must not stay, with the reason. It also restarts the containers
+    /// outside the project that mount its data, such as a backup tool, so that they see the replicated data.
     async fn watch_project(&self) -> String {
         let project = match self.payload.project() {
             Some(project) if self.payload.installation.is_some() => project,
@@ -451,7 +493,8 @@ impl Supervisor<'_> {
             let _ = self.heartbeat.report.subscribe().wait_for(is_ready).await;
             replacements::watch(project, &self.settings).await
         };
-        tokio::join!(restart_readers, watch).1
+        let ((), why) = tokio::join!(restart_readers, watch);
+        why
     }
 
     /// Waits until the applications of `--with` run on this machine, because this one depends on them and could not
@@ -469,7 +512,9 @@ impl Supervisor<'_> {
                         ApplicationState::Stopped | ApplicationState::Failed => false,
                         _ => true,
                     },
+                    // The cluster knows no such application.
                     Ok(None) => false,
+                    // The node does not answer, so ask again.
                     Err(_) => true,
                 };
                 if !is_awaited {
@@ -480,14 +525,20 @@ impl Supervisor<'_> {
         }
     }
 
-    fn checks(&self) -> Vec<std::net::SocketAddr> {
+    /// The leader's last answer, with the report that it answers. It waits only if there has been none yet.
+    async fn last_renewal(&self) -> Renewal {
+        self.heartbeat.until(|_| true).await
+    }
+
+    /// The addresses from which the guard's own health checks have connected.
+    fn probe_sources(&self) -> Vec<std::net::SocketAddr> {
         self.checks.borrow().clone()
     }
 
     /// Tells the node that the instance takes no new connections, and installs the firewall unless it is there already.
     async fn close_ports(&self, hold: Hold) -> std::io::Result<()> {
         self.heartbeat.update_findings(|findings| findings.has_closed_ports = true);
-        self.pass_on_closed_ports();
+        self.update_forwarder_draining();
         let mut ports = self.closed_ports.lock().await;
         if ports.is_none() {
             *ports = Some(ClosedPorts::close(&self.settings, &self.payload, hold).await?);
@@ -502,12 +553,12 @@ impl Supervisor<'_> {
             ports.open().await;
         }
         self.heartbeat.update_findings(|findings| findings.has_closed_ports = false);
-        self.pass_on_closed_ports();
+        self.update_forwarder_draining();
         *ports = None;
     }
 
     /// Puts the forwarder's relays into draining mode while the ports are closed, as the node does with its own relays.
-    fn pass_on_closed_ports(&self) {
+    fn update_forwarder_draining(&self) {
         self.forwarder.requests.set_draining(self.heartbeat.report.borrow().has_closed_ports());
     }
 
@@ -518,6 +569,7 @@ impl Supervisor<'_> {
             tracing::warn!("clients can reach the new release before it has passed: {why}");
             self.heartbeat.update_findings(|findings| findings.can_close_ports = false);
         }
+        // An answer to a report without the promise shows that the log has recorded the exposure.
         let mut logged = pin!(self.heartbeat.until(|renewal| !can_close_ports(&renewal.report)));
         while !self.is_lost() && timeout(CHECK_INTERVAL, &mut logged).await.is_err() {}
     }
@@ -526,13 +578,15 @@ impl Supervisor<'_> {
     /// returns.
     async fn hold_until_passed(&self) -> Infallible {
         let mut passed = pin!(self.heartbeat.until(|renewal| !renewal.answer.is_on_trial));
-        let renew = async {
+        // This never ends, also if the ports are open already.
+        let maintain_firewall = async {
             let mut ports = self.closed_ports.lock().await;
             while let Some(ports) = ports.as_mut() {
                 ports.until_due().await;
-                if let Err(error) = ports.renew(&self.checks()).await {
+                if let Err(error) = ports.renew(&self.probe_sources()).await {
                     self.report_exposure(&error).await;
-                    if !can_close_ports(&self.heartbeat.until(|_| true).await.report) {
+                    // Once the log has recorded the exposure, the instance's own connections may get their answers.
+                    if !can_close_ports(&self.last_renewal().await.report) {
                         ports.admit_answers().await;
                     }
                 }
@@ -543,14 +597,16 @@ impl Supervisor<'_> {
         tokio::select! {
             biased;
             _ = &mut passed => {}
-            () = renew => {}
+            () = maintain_firewall => {}
         }
         self.open_ports().await;
         std::future::pending().await
     }
 
-    /// Makes new connections wait, and returns when the open requests are answered, or the stop timeout is over.
+    /// Prepares a planned stop: makes new connections wait, and returns when the open requests are answered, or the stop
+    /// timeout is over.
     async fn drain(&self, instance: &Instance) {
+        // The forwarder has a local route only while the instance is ready and not on trial.
         let has_clients = self.forwarder.route.borrow().local.is_some();
         if !has_clients {
             return;
@@ -558,11 +614,12 @@ impl Supervisor<'_> {
         let stop_timeout = self.payload.stop_timeout(&self.settings, has_clients);
         self.set_readiness(Readiness::NotReady);
         let drained = timeout(stop_timeout, self.until_answered(stop_timeout));
+        // The grant has to be renewed meanwhile. This ends only if it is lost.
         let keep_running = async {
             let mut renewals = self.heartbeat.renewal.subscribe();
             while !self.is_lost() {
                 if timeout(CHECK_INTERVAL, renewals.changed()).await.is_ok() {
-                    // Without its address, the instance still answers the other clients.
+                    // This fails only if the floating address cannot be held. The instance can still answer other clients.
                     let _ = self.pass_on_renewal(Some(instance));
                 }
             }
@@ -576,9 +633,9 @@ impl Supervisor<'_> {
         }
     }
 
-    /// Closes the ports, and returns when no request is open, apart from those that have been silent for longer than
-    /// `silence_max`. Requests come in three ways: relayed by the node from other machines, directly, or by the
-    /// forwarder.
+    /// Closes the ports, and returns when no request is open. A request's *silence* is the time since it last made
+    /// progress. One that has been silent for longer than `silence_max` is not waited for. Requests come in three ways:
+    /// relayed by the node from other machines, directly to the instance's own port, or through the forwarder.
     async fn until_answered(&self, silence_max: Duration) {
         if let Err(error) = self.close_ports(Hold::Clients).await {
             tracing::debug!(%error, "direct clients can connect until the stop");
@@ -588,18 +645,26 @@ impl Supervisor<'_> {
         let Ok(direct) = found.await else { return };
         loop {
             let mut renewals = self.heartbeat.renewal.subscribe();
-            // This triggers a report at once. The node's answer says whether it relays an open request.
+            // An empty change sends a report at once. While the report says that the ports are closed, the node's answer
+            // has the shortest silence among the requests that it relays, or `None` if none is open.
             self.heartbeat.report.send_modify(|_| ());
-            let is_closed =
-                |it: &Option<Renewal>| it.as_ref().is_some_and(|it| it.report.has_closed_ports());
+            let knows_closed_ports = |renewal: &Option<Renewal>| {
+                renewal.as_ref().is_some_and(|renewal| renewal.report.has_closed_ports())
+            };
             let answer = async {
                 renewals.changed().await.ok()?;
-                renewals.wait_for(is_closed).await.ok()?.as_ref()?.answer.request_silence_ms
+                renewals
+                    .wait_for(knows_closed_ports)
+                    .await
+                    .ok()?
+                    .as_ref()?
+                    .answer
+                    .request_silence_ms
             };
-            let of_node = timeout(DRAIN_ANSWER_TIMEOUT, answer).await.ok().flatten();
+            let relayed_silence_ms = timeout(DRAIN_ANSWER_TIMEOUT, answer).await.ok().flatten();
             let direct = Arc::clone(&direct);
             let silences = [
-                of_node.map(Duration::from_millis),
+                relayed_silence_ms.map(Duration::from_millis),
                 spawn_blocking(move || direct.shortest_silence()).await.ok().flatten(),
                 self.forwarder.requests.shortest_silence(),
             ];
@@ -640,18 +705,20 @@ impl Supervisor<'_> {
                 epoch = self.epoch,
                 "a process of the application does not end; it may be waiting for the mount"
             );
-            // The grant then expires, so that another machine does not have to wait for this one.
+            // Reporting `Unknown` stops the renewals. The grant expires, so another machine need not wait for this one.
             self.heartbeat.set_instance(InstanceReport::Unknown);
             self.remove_address();
             let _ = killed.await;
         }
-        // Docker's proxy closes its port only some time after the container's end.
+        // If the application's port still answers, some process has survived, and the user gets a warning. A Compose
+        // project is not checked, because Docker's proxy closes its port only some time after the container's end.
         if self.payload.project().is_none() {
             self.heartbeat.surviving_port.send_replace(first_in_use(&self.settings.to).await);
         }
     }
 
-    /// Runs `work` unless the grant ends first. Meanwhile it passes each renewal on to the watchdog and the address.
+    /// Runs `work` unless the grant ends first. Meanwhile it passes each renewal on to the watchdog of `instance`, and to
+    /// the floating address. `instance` is `None` while nothing runs.
     async fn while_granted<T>(
         &self,
         instance: Option<&Instance>,
@@ -662,14 +729,14 @@ impl Supervisor<'_> {
         let mut is_stopping = self.is_stopping.subscribe();
         renewals.mark_changed();
         loop {
-            if let Some(end) = self.end_by_renewal() {
+            if let Some(end) = self.reason_to_end() {
                 return Err(end);
             }
             tokio::select! {
                 biased;
                 _ = renewals.changed() => self.pass_on_renewal(instance)?,
                 _ = is_stopping.changed() => {}
-                value = &mut work => return self.end_by_renewal().map_or(Ok(value), Err),
+                value = &mut work => return self.reason_to_end().map_or(Ok(value), Err),
                 () = sleep(CHECK_INTERVAL) => {}
             }
         }
@@ -694,14 +761,18 @@ impl Supervisor<'_> {
     /// The time since boot at which the grant expires. Returns `None` if the leader says that this epoch is over.
     fn granted_until(&self) -> Option<Duration> {
         let renewal = self.heartbeat.renewal.borrow();
-        renewal.as_ref().filter(|it| it.answer.epoch == Some(self.epoch)).map(|it| it.until)
+        let renewal = renewal.as_ref()?;
+        (renewal.answer.epoch == Some(self.epoch)).then_some(renewal.until)
     }
 
-    /// The time since boot at which the instance has to be dead, unless the grant is renewed.
+    /// The time since boot at which the instance has to be dead, unless the grant is renewed. With `--keep-running`, the
+    /// grant never expires by time, and only the leader's answer ends it.
     fn deadline(&self) -> Duration {
-        let keep_running = self.settings.options.keep_running;
-        self.granted_until()
-            .map_or(Duration::ZERO, |until| if keep_running { Duration::MAX } else { until })
+        match self.granted_until() {
+            None => Duration::ZERO,
+            Some(_) if self.settings.options.keep_running => Duration::MAX,
+            Some(until) => until,
+        }
     }
 
     /// Whether the grant has expired or was revoked.
@@ -710,7 +781,7 @@ impl Supervisor<'_> {
     }
 
     /// Why the grant has to end now. Returns `None` if it goes on.
-    fn end_by_renewal(&self) -> Option<End> {
+    fn reason_to_end(&self) -> Option<End> {
         if self.is_lost() {
             return Some(End::Lost);
         }
@@ -718,6 +789,7 @@ impl Supervisor<'_> {
         (is_ending || *self.is_stopping.borrow()).then_some(End::Requested)
     }
 
+    /// Tells the leader and the forwarder whether the instance is ready for clients.
     fn set_readiness(&self, readiness: Readiness) {
         let is_ready = readiness == Readiness::Ready;
         self.heartbeat.set_instance(InstanceReport::Running { epoch: self.epoch, is_ready });
@@ -728,7 +800,8 @@ impl Supervisor<'_> {
         self.heartbeat.last_answer_says(|answer| answer.is_on_trial)
     }
 
-    /// Whether the instance belongs to a release that has not proven itself, so that its failure fails the release.
+    /// Whether the instance belongs to a release that has not proven itself, so that its failure fails the release. That
+    /// is one on trial, or one that is *rolling*: replacing the instances of all machines, one after the other.
     fn is_new_release(&self) -> bool {
         self.heartbeat.last_answer_says(|answer| answer.is_on_trial || answer.is_rolling)
     }
@@ -737,14 +810,17 @@ impl Supervisor<'_> {
     fn admit_clients(&self) {
         let ready = InstanceReport::Running { epoch: self.epoch, is_ready: true };
         let is_open = self.heartbeat.report.borrow().instance == ready && !self.is_on_trial();
-        let local = is_open.then_some(self.epoch);
-        self.forwarder
-            .route
-            .send_if_modified(|route| std::mem::replace(&mut route.local, local) != local);
+        let local_epoch = is_open.then_some(self.epoch);
+        self.forwarder.route.send_if_modified(|route| {
+            let previous = std::mem::replace(&mut route.local, local_epoch);
+            previous != local_epoch
+        });
     }
 
     fn remove_address(&self) {
-        if let Some(Err(error)) = self.address.map(FloatingAddress::remove) {
+        if let Some(address) = self.address
+            && let Err(error) = address.remove()
+        {
             tracing::warn!("{error}");
         }
     }

@@ -1,10 +1,16 @@
 //! Shows an application's replicated data at its *usual paths*, such as `/var/lib/gitea`, while it runs on this machine.
 //!
-//! Each directory or file that is kept on the replicated mount is a [`Place`]. Before a start, the guard bind-mounts it
-//! at its usual path on the host, so a service keeps its whole sandbox, and other programs see the data too. For an
-//! application that `litefs-py app add` has taken over, [`UsualPaths`] does two more things on each machine: it *sets
-//! aside* (renames) the machine's own old files, and mounts a *cover* beneath the bind, which shows when the
-//! application runs elsewhere.
+//! Each directory or file that is kept on the replicated mount is a [`Place`]. Before a start, the process that
+//! supervises the application (its *guard*) bind-mounts the place at its usual path on the host. So a service keeps its
+//! whole sandbox, and other programs see the data too. For an application that was started by hand, [`bind`] is all.
+//!
+//! For an application that `litefs-py app add` has taken over, [`UsualPaths`] does more, on each machine:
+//!
+//! 1. [`UsualPaths::take`] *sets aside* the machine's own files, by renaming them to `/var/lib/gitea.before-litefs-py`.
+//!    It then mounts a *cover* at `/var/lib/gitea`, which makes reading and writing fail.
+//! 2. While the application runs here, [`UsualPaths::bind`] mounts the data on top of the cover.
+//! 3. When it stops, [`UsualPaths::unbind`] removes that mount, and the cover shows again.
+//! 4. [`UsualPaths::release`] removes the cover, and can rename the machine's own files back.
 //!
 //! A cover is a read-only file system with one entry, whose name says why the data is not here. That entry is a FUSE
 //! mount of another user, which the kernel lets nobody look at, not even root (`fuse_allow_current_process`,
@@ -40,11 +46,13 @@ pub const PRIVATE_STATE: &str = "/var/lib/private";
 /// What a machine had at a path before the application was added gets this suffix.
 pub const ASIDE_SUFFIX: &str = ".before-litefs-py";
 
-/// The data of a Docker volume is shown here, and the volume's own directory is a link to that. Docker refuses to remove
-/// such a volume, whereas it would delete all files behind a bind (`Remove` in moby's `volume/local/local.go`).
+/// The data of a Docker volume is mounted in here, and the volume's own directory `_data` becomes a link to that mount.
+/// Docker refuses to remove such a volume. If the data were mounted at `_data` itself, `docker volume rm` would delete
+/// all replicated files (`Remove` in moby's `volume/local/local.go`).
 const VOLUMES: &str = "/var/lib/litefs-py-volumes";
 
-/// The name of a read-only bind beside that link, so that a backup of Docker's whole directory has the data too.
+/// The name of a second, read-only mount of a volume's data, beside the link `_data`. A backup of Docker's whole
+/// directory does not follow the link, but finds the data here.
 const BESIDE_VOLUME: &str = "replicated";
 
 /// This file lists the managed paths of one application.
@@ -63,7 +71,7 @@ struct ManagedPath {
     directory: PathBuf,
     /// The path as the application names it.
     original: PathBuf,
-    /// The same path without its symbolic links.
+    /// `original` with its symbolic links resolved. This is what gets renamed and covered.
     path: PathBuf,
     is_file: bool,
     /// The name of the Docker volume whose directory it is.
@@ -71,18 +79,19 @@ struct ManagedPath {
     /// Where the machine's own files are set aside. It is `None` if there were none, or if they cannot be renamed, as
     /// at a mount point. They then stay beneath the cover.
     aside: Option<PathBuf>,
-    /// The files have been set aside. It is stored as false first, so that an interrupted attempt is repeated.
+    /// Whether [`Self::set_aside`] has finished. The entry is stored with false first, so that an interrupted attempt
+    /// is repeated.
     is_complete: bool,
 }
 
 /// The usual paths that one application has taken over on this machine.
 pub struct UsualPaths {
-    /// The local directory of the application's installed definition, which has the [`STATE_FILE`].
+    /// The application's directory on this machine's own disk, which has its description and the [`STATE_FILE`].
     installation: PathBuf,
     taken: Vec<ManagedPath>,
 }
 
-/// The mount that is visible at a mount point. Returns `None` if the path is none.
+/// The mount that is visible at a mount point. Returns `None` if nothing is mounted there.
 fn topmost(point: &Path) -> Option<Mount> {
     mounts().ok()?.into_iter().rfind(|one| one.point == point)
 }
@@ -96,12 +105,14 @@ fn is_bind(mount: &Mount) -> bool {
     mount.kind.starts_with("fuse") && mount.source.contains("litefs") && !is_cover(mount)
 }
 
-/// Unmounts from the top for as long as the mount at `point` `is_ours`. It never waits for the node, which may be gone
-/// or stuck.
+/// Removes the topmost mount at `point` for as long as `is_ours` accepts it. It detaches lazily, so it never waits for
+/// the daemon behind the replicated mount, which may be gone or stuck.
 fn unmount_all(point: &Path, is_ours: impl Fn(&Mount) -> bool) {
-    while topmost(point).is_some_and(|it| is_ours(&it))
-        && unmount(point, UnmountFlags::DETACH).is_ok()
-    {}
+    while topmost(point).is_some_and(|mount| is_ours(&mount)) {
+        if unmount(point, UnmountFlags::DETACH).is_err() {
+            break;
+        }
+    }
 }
 
 /// Mounts a FUSE file system without a server, which nobody can access. `kind` is the file type of its root.
@@ -114,7 +125,7 @@ fn mount_inaccessible(point: &Path, kind: u32) -> io::Result<()> {
 
 /// Mounts a cover, unless a cover or the data is there already. A file is covered by the inaccessible mount alone.
 fn mount_cover(point: &Path, is_file: bool) -> io::Result<()> {
-    if topmost(point).is_some_and(|it| is_cover(&it) || is_bind(&it)) {
+    if topmost(point).is_some_and(|mount| is_cover(&mount) || is_bind(&mount)) {
         return Ok(());
     }
     create_mount_point(point, is_file)?;
@@ -129,14 +140,16 @@ fn mount_cover(point: &Path, is_file: bool) -> io::Result<()> {
 
 /// Creates an empty directory or file, and the directories above it, as far as they are missing.
 fn create_mount_point(point: &Path, is_file: bool) -> io::Result<()> {
-    // What is above the data may be all that keeps other users from it.
-    let is_private = [PRIVATE_STATE, VOLUMES, "/root"].iter().any(|it| point.starts_with(it));
+    // In these directories, the data itself may be readable by all, and rely on a parent with mode 0700 for protection.
+    let is_private = [PRIVATE_STATE, VOLUMES, "/root"].iter().any(|top| point.starts_with(top));
     let mut directories = DirBuilder::new();
     directories.recursive(true).mode(if is_private { 0o700 } else { 0o755 });
     if !is_file {
         return directories.create(point);
     }
-    point.parent().iter().try_for_each(|parent| directories.create(parent))?;
+    if let Some(parent) = point.parent() {
+        directories.create(parent)?;
+    }
     File::options().append(true).create(true).open(point).map(drop)
 }
 
@@ -171,7 +184,7 @@ pub enum OwnFiles {
     LeaveAside,
 }
 
-/// Removes the covers and binds of the definition that is installed in this directory, so that the paths are the
+/// Removes the covers and binds of the application whose local directory is `installation`, so that the paths are the
 /// machine's again.
 pub fn give_back(installation: &Path, own_files: OwnFiles) -> Result<(), GuardError> {
     let failed = GuardError::system("give the usual paths back");
@@ -197,9 +210,9 @@ pub fn free_name_beside(path: &Path) -> PathBuf {
     names.find(|name| name.symlink_metadata().is_err()).unwrap_or_default()
 }
 
-/// Where the files at a usual path would be set aside. Returns `None` if they stay beneath the cover, or if there are
-/// none.
-fn aside_of(path: &Path) -> Option<PathBuf> {
+/// Chooses the name under which the files at a usual path will be set aside. Returns `None` if there are no files, or if
+/// the path is a mount point, which cannot be renamed. Its files then stay beneath the cover.
+fn choose_aside_path(path: &Path) -> Option<PathBuf> {
     let path = resolve(path)?;
     (has_content(&path) && topmost(&path).is_none()).then(|| free_name_beside(&path))
 }
@@ -230,6 +243,7 @@ impl ManagedPath {
     /// Renames the machine's own files, and leaves an empty mount point with their owner and mode. It can be repeated
     /// after an interruption.
     fn set_aside(&mut self) -> io::Result<()> {
+        // If `aside` exists, an interrupted attempt has done the rename already.
         if let Some(aside) = self.aside.as_ref().filter(|aside| !aside.exists()) {
             match fs::rename(&self.path, aside) {
                 // An overlay cannot rename a directory of its lower layer (`Documentation/filesystems/overlayfs.rst`).
@@ -246,7 +260,8 @@ impl ManagedPath {
             && let Some(aside) = &self.aside
             && let Ok(original) = aside.metadata()
         {
-            // A package's scripts look at it while the cover is lifted.
+            // A package's scripts see this empty mount point while the cover is lifted, and expect the usual owner and
+            // mode. A Docker volume needs none, because `cover` puts a link there.
             create_mount_point(&self.path, self.is_file)?;
             chown(&self.path, Some(original.uid()), Some(original.gid()))?;
             fs::set_permissions(&self.path, original.permissions())?;
@@ -294,7 +309,7 @@ impl ManagedPath {
 }
 
 impl UsualPaths {
-    /// Reads the list of the definition that is installed in this directory. It is empty if no path was taken yet.
+    /// Reads the list of managed paths from the application's local directory. It is empty if no path was taken yet.
     pub fn load(installation: &Path) -> io::Result<Self> {
         let bytes = unless_removed(fs::read(installation.join(STATE_FILE)))?;
         let taken = bytes.map(|bytes| serde_json::from_slice(&bytes)).transpose()?;
@@ -319,7 +334,9 @@ impl UsualPaths {
     /// Takes over the usual paths of these places, and gives all others back. It sets the machine's files aside and
     /// mounts the covers. Nothing may be running on those files.
     pub fn take(&mut self, places: &[Place]) -> io::Result<()> {
+        // Give back the paths that are no longer among the places.
         self.release_where(|one| !places.iter().any(|place| one.is(place)), OwnFiles::PutBack)?;
+        // Record each new path before anything is renamed, so that a crash cannot leave renamed files that no list names.
         for place in places {
             let Some(original) = &place.original else { continue };
             if !self.taken.iter().any(|one| one.is(place)) {
@@ -329,15 +346,16 @@ impl UsualPaths {
                     path: resolve(original).unwrap_or_else(|| original.clone()),
                     is_file: place.is_file,
                     volume: place.volume.clone(),
-                    aside: aside_of(original),
+                    aside: choose_aside_path(original),
                     is_complete: false,
                 });
                 self.store()?;
             }
         }
-        while let Some(begun) = self.taken.iter_mut().find(|one| !one.is_complete) {
-            begun.set_aside()?;
-            begun.is_complete = true;
+        // Set the files aside, also those of an earlier call that was interrupted.
+        while let Some(incomplete) = self.taken.iter_mut().find(|one| !one.is_complete) {
+            incomplete.set_aside()?;
+            incomplete.is_complete = true;
             self.store()?;
         }
         self.cover()
@@ -354,8 +372,8 @@ impl UsualPaths {
         is_released: impl Fn(&ManagedPath) -> bool,
         own_files: OwnFiles,
     ) -> io::Result<()> {
-        while let Some(at) = self.taken.iter().position(&is_released) {
-            let released = self.taken.remove(at);
+        while let Some(index) = self.taken.iter().position(&is_released) {
+            let released = self.taken.remove(index);
             released.uncover()?;
             if own_files == OwnFiles::PutBack {
                 released.put_back()?;
@@ -374,7 +392,8 @@ impl UsualPaths {
         complete.try_for_each(|one| one.cover().map_err(|error| failed(one, error)))
     }
 
-    /// Shows the empty paths beneath the covers, until the next [`Self::cover`]. The scripts of packages need that.
+    /// Removes the covers until the next [`Self::cover`], which shows the mount points beneath them. The scripts of
+    /// packages would fail on a cover, so this is done while dpkg runs.
     pub fn lift_covers(&self) {
         for one in &self.taken {
             unmount_all(&one.path, is_cover);

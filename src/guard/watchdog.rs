@@ -54,8 +54,9 @@ use litefs_py_base::clock::unix_ms;
 /// The order that asks the instance to stop gracefully.
 pub const TERMINATE: u64 = 0;
 
-/// The order that says that the machine has become the active one, which also runs the services of `--once`. The
-/// numbers between [`TERMINATE`] and this are signals for the main process.
+/// The order that says that this machine has become the *active* one. If a Compose project runs on every machine, only
+/// the active one runs the services that the user has named with `--once`. The value is one above the highest signal
+/// number, because the orders between [`TERMINATE`] and this are signals for the main process.
 pub const ACTIVATE: u64 = 65;
 
 /// The highest order that is not a deadline.
@@ -73,7 +74,7 @@ const LAST_LINES_TIMEOUT: Duration = Duration::from_secs(1);
 /// What a watchdog runs.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub enum Task {
-    /// The whole application, on its active machine.
+    /// The whole application. This is the normal case. If it runs on every machine, it is that of the active one.
     Active,
     /// A further instance of an application that runs on every machine. It leaves out the services of `--once`.
     Further,
@@ -101,8 +102,10 @@ pub enum WatchdogEvent {
 impl WatchdogEvent {
     /// Sends the event to the guard. It never blocks, and a socket takes a short message whole or not at all.
     fn send(&self, mut guard: &std::os::unix::net::UnixStream) {
-        // The guard may be gone or frozen.
-        let _ = serde_json::to_string(self).map(|json| guard.write_all((json + "\n").as_bytes()));
+        if let Ok(json) = serde_json::to_string(self) {
+            // The guard may be gone or frozen.
+            let _ = guard.write_all((json + "\n").as_bytes());
+        }
     }
 }
 
@@ -118,28 +121,34 @@ pub async fn run(
     exec_socket: Option<&Path>,
     isolation: &Isolation,
 ) -> io::Result<()> {
-    // The application can run without it, for example on a full disk, and `app exec` says that it is missing.
-    let commands = exec_socket.and_then(|path| exec::listen(path).ok());
+    // The application can run without this socket, for example on a full disk. `app exec` then says that it is missing.
+    let exec_listener = exec_socket.and_then(|path| exec::listen(path).ok());
+    // A test clone gets namespaces of its own. The bridges are the machine's ports that are relayed into its network.
     let bridges = isolation
         .enter()
         .map_err(|error| io::Error::other(format!("the clone cannot be isolated: {error}")))?;
     set_child_subreaper(Some(getpid()))?;
-    // systemd and terminals signal all processes at once. The guard then stops the instance gracefully.
+    // systemd and terminals send their signals to the guard and the watchdog at once. The watchdog must survive them, so
+    // that the guard can stop the instance gracefully.
     let _ignored = Signals::new()?;
+    // The socket to the guard: events are written to `events`, and orders are read from `guard`.
     let guard = std::os::unix::net::UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
     guard.set_nonblocking(true)?;
-    let answers = Arc::new(guard.try_clone()?);
+    let events = Arc::new(guard.try_clone()?);
     let mut guard = UnixStream::from_std(guard)?;
     let deadline = Duration::from_millis(guard.read_u64().await?);
+    // A release command starts no units, even if the application is a service.
     let units = if matches!(task, Task::Release(_)) { None } else { payload.units() };
-    let refusals = watch_refusals(units, launch, &answers);
-    WatchdogEvent::Starting.send(&answers);
-    // A guarded unit can start only while its permit file has a deadline in the future.
+    let refusals = watch_refusals(units, launch, &events);
+    WatchdogEvent::Starting.send(&events);
+    // A drop-in lets each unit start only while its *permit*, a file with the deadline, names a time in the future.
     if let Some(units) = units {
         units.permit(deadline)?;
     }
     let (pass_on, orders) = mpsc::unbounded_channel();
+    // The id of a command's main process, or 0 until it has been started.
     let main_pid = Cell::new(0);
+    // Tells `app exec` and the bridges where the application's processes are.
     let running = || match &payload.kind {
         PayloadKind::Command(_) => {
             RunningInstance::Process { pid: main_pid.get(), writable: launch.writable.clone() }
@@ -147,12 +156,13 @@ pub async fn run(
         PayloadKind::Units(units) => RunningInstance::Service(units.main.clone()),
         PayloadKind::Compose(project) => RunningInstance::Project(project.clone()),
     };
+    // Runs the task to its end, and describes that end for the user.
     let instance = async {
         let how = match (task, &payload.kind) {
             (Task::Release(command), kind) => {
                 let status = run_release_command(command, kind, launch, orders).await?;
                 if status.success() {
-                    WatchdogEvent::Succeeded.send(&answers);
+                    WatchdogEvent::Succeeded.send(&events);
                 }
                 Ok(status.to_string())
             }
@@ -161,22 +171,22 @@ pub async fn run(
                 status.map(|status| status.to_string())
             }
             (_, PayloadKind::Units(units)) => run_units(units, orders).await,
-            (_, PayloadKind::Compose(project)) => {
-                run_project(project, task, orders, &answers).await
-            }
+            (_, PayloadKind::Compose(project)) => run_project(project, task, orders, &events).await,
         };
+        // The guard has to get the last refused writes before the end, because they may explain it.
         if let Some(refusals) = &refusals {
             refusals.settle().await;
         }
         how
     };
+    // Run until the task ends, the deadline passes or the guard is gone. Then kill whatever is left.
     let how = tokio::select! {
         how = instance => how.unwrap_or_else(|error| error.to_string()),
         () = follow_orders(&mut guard, deadline, units, &pass_on) => "its lease expired".to_owned(),
-        never = exec::serve(commands, running) => match never {},
+        never = exec::serve(exec_listener, running) => match never {},
         never = bridges.serve(running) => match never {},
     };
-    WatchdogEvent::Ended(how).send(&answers);
+    WatchdogEvent::Ended(how).send(&events);
     payload.kill_with_descendants();
     Ok(())
 }
@@ -188,6 +198,7 @@ fn watch_refusals(
     launch: &Launch,
     guard: &Arc<std::os::unix::net::UnixStream>,
 ) -> Option<Refusals> {
+    // Without writable paths, the instance has no sandbox.
     if launch.writable.is_empty() {
         return None;
     }
@@ -211,6 +222,7 @@ async fn follow_orders(
     loop {
         tokio::select! {
             biased;
+            // The end of the input, or an error, means that the guard is gone.
             read = guard.read_buf(&mut received) => if !matches!(read, Ok(1..)) { return },
             () = sleep(CHECK_INTERVAL) => if since_boot() >= deadline { return },
         }
@@ -221,8 +233,10 @@ async fn follow_orders(
                 let _ = pass_on.send(order);
             } else {
                 deadline = Duration::from_millis(order);
-                // Without a new permit the service keeps running, and only its restarts fail.
-                let _ = units.map(|units| units.permit(deadline));
+                if let Some(units) = units {
+                    // Without a new permit the service keeps running, and only its restarts fail.
+                    let _ = units.permit(deadline);
+                }
             }
         }
     }
@@ -265,11 +279,13 @@ async fn run_release_command(
             units.main.apply_environment(&mut child)?;
         }
         PayloadKind::Compose(project) => {
+            // This lets the project's containers start, which they cannot do without the grant.
             project.open()?;
             let run = command.in_container(project)?;
             return tokio::process::Command::from(run).kill_on_drop(true).status().await;
         }
     }
+    // Nobody needs the id of this process.
     run_command(child, &launch, orders, &Cell::new(0)).await
 }
 
@@ -285,7 +301,8 @@ async fn run_command(
     let pid = launch.start(child).await?;
     let main = Pid::from_raw(pid.cast_signed());
     main_pid.set(pid);
-    let mut how = None;
+    // The exit status of the main process, once it has been reaped.
+    let mut main_status = None;
     let mut is_terminating = false;
     loop {
         tokio::select! {
@@ -293,7 +310,7 @@ async fn run_command(
             Some(order) = orders.recv() => if order == TERMINATE {
                 is_terminating = true;
                 terminate_descendants();
-            } else if how.is_none() {
+            } else if main_status.is_none() {
                 send_signal(pid, order);
             },
         }
@@ -301,16 +318,15 @@ async fn run_command(
         let has_children = loop {
             match wait(WaitOptions::NOHANG) {
                 Ok(Some((pid, status))) if Some(pid) == main => {
-                    how = Some(ExitStatus::from_raw(status.as_raw()));
+                    main_status = Some(ExitStatus::from_raw(status.as_raw()));
                 }
                 Ok(Some(_)) => {}
                 waited => break waited.is_ok(),
             }
         };
-        if (!has_children || !is_terminating)
-            && let Some(how) = how.take()
-        {
-            return Ok(how);
+        let awaits_descendants = is_terminating && has_children;
+        if !awaits_descendants && let Some(status) = main_status.take() {
+            return Ok(status);
         }
     }
 }
@@ -342,9 +358,10 @@ async fn run_units(units: &Units, mut orders: mpsc::UnboundedReceiver<u64>) -> i
 }
 
 /// Starts the units, and returns a description when the main one has crashed or has not come up. A stop or a restart
-/// that somebody has asked systemd for is no crash. The health check notices if that lasts.
+/// that somebody has asked systemd for is no crash. If the service stays down then, the guard's health check notices.
 async fn until_crash(units: &Units) -> io::Result<String> {
     on_units(units, Units::start).await?;
+    // systemd's count of automatic restarts at the last look. A rise means a crash. The first look has nothing to compare.
     let mut restarts = u32::MAX;
     let mut is_first = true;
     loop {
@@ -361,7 +378,8 @@ async fn until_crash(units: &Units) -> io::Result<String> {
         }
         is_first = false;
         restarts = state.restarts;
-        // Looking into `/proc` is cheaper than asking systemd, so systemd is asked again when the main process is gone.
+        // Looking into `/proc` is cheaper than asking systemd, so systemd is asked again only when the main process is gone.
+        // A service that is up without a main process is asked every `UNIT_POLL_INTERVAL` instead.
         let process = format!("/proc/{}", state.pid);
         let asked = Instant::now();
         let has_no_process = state.pid == 0 && matches!(state.condition, Condition::Up);
@@ -410,6 +428,7 @@ async fn run_project(
     };
     let mut since_ms = unix_ms();
     let up = || compose(&["up", "--detach", "--pull=never", "--no-build", "--remove-orphans"]);
+    // `terminated` reads the orders: it notifies `activation` of `ACTIVATE`, and completes at `TERMINATE`.
     let activation = Notify::new();
     let mut terminated = pin!(async {
         while let Some(order) = orders.recv().await.filter(|order| *order != TERMINATE) {
@@ -420,10 +439,12 @@ async fn run_project(
     });
     let stop =
         async || tool::output_async(compose(&["stop"])).await.map(|_| "it was stopped".into());
-    // This lets containers start. It must not run on another thread, where it could finish after the kill.
+    // Start the project. Its containers can start only once `open` has created their control group and their permit file.
+    // That call must not run on another thread, where it could finish after the final kill, and let containers start again.
     project.open()?;
     let mut first_up = up();
     if matches!(task, Task::Active) {
+        // The services of `--once` have a permit file of their own.
         project.permit_once()?;
     } else {
         first_up.args(project.once.iter().map(|service| format!("--scale={service}=0")));
@@ -449,6 +470,7 @@ async fn run_project(
         WatchdogEvent::Activated.send(guard);
         std::future::pending().await
     });
+    // Follow the containers' output until the guard orders the stop.
     loop {
         // This ends when all containers have stopped, or when Docker does.
         let mut output = pin!(show_output(since_ms, &["--follow"]));

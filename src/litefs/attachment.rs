@@ -2,9 +2,9 @@
 //! it.
 //!
 //! When LiteFS attaches to a primary, it overwrites every database that differs, without a warning. After a failover,
-//! that would destroy transactions that only this node has, which we promise never to do (nothing-discarded). So the
-//! daemon's Consul stand-in, which LiteFS asks for the primary, names one only when `Litefs::attachment.allowed` says so.
-//! [`keep_attached`] runs on every node, and does this for each new primary:
+//! that would destroy transactions that only this node has. LiteFS learns who the primary is from the daemon, which
+//! stands in for Consul. So the daemon names a new primary only once `Litefs::attachment.allowed` has that primary's
+//! tenure. [`keep_attached`] runs on every node, and does this for each new primary:
 //!
 //! 1. It closes LiteFS's connections to the previous primary, so that the databases stop changing.
 //! 2. It sends the *position* (last transaction id and checksum) of each database to the new primary for comparison.
@@ -43,8 +43,8 @@ const COMPARE_TIMEOUT: Duration = Duration::from_secs(3);
 /// The interval between log lines while the databases cannot be compared.
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
-/// The file that stores the last tenure in which this node's LiteFS was the primary, or followed it. Elections compare
-/// it.
+/// The file that stores the last tenure in which this node's LiteFS was the primary, or followed it. An election prefers
+/// the node with the later tenure.
 const LAST_TENURE_FILE: &str = "last-tenure";
 
 /// Why the databases were not compared with the primary's. The comparison is retried.
@@ -67,23 +67,29 @@ pub async fn keep_attached(litefs: Arc<Litefs>) {
     let mut applied = litefs.raft.applied();
     let mut last_tenure = litefs.read_last_tenure();
     *litefs.attachment.last_tenure.lock() = last_tenure;
-    // The diverged databases, with their old positions. LiteFS follows the primary only when it has overwritten them.
-    let mut stale = Positions::new();
+    // The databases that LiteFS will overwrite after attaching, with the positions that they had before.
+    let mut to_overwrite = Positions::new();
     loop {
         applied.mark_unchanged();
         let holder = litefs.raft.state().lease().holder().cloned();
         if let Some(holder) = holder {
             let is_allowed = || *litefs.attachment.allowed.lock() == Some(holder.tenure);
+            // Steps 1 to 4, if another node has become the primary.
             if !is_allowed() && holder.node != litefs.node_id {
                 *litefs.attachment.allowed.lock() = None;
                 litefs.tunnels.close_all();
-                stale = litefs.allow_attachment(&holder, last_tenure).await;
+                to_overwrite = litefs.allow_attachment(&holder, last_tenure).await;
             }
+            // Record the tenure once this node is its primary, or follows it. A replica follows only when LiteFS has
+            // overwritten all diverged databases, because until then it still has data of an earlier tenure.
             let status = litefs.cached_status();
             let attached = status.attached_to.is_some() && is_allowed();
-            let overwritten =
-                || stale.iter().all(|(name, at)| status.positions.get(name) != Some(at));
-            let follows = attached && overwritten();
+            let all_overwritten = || {
+                to_overwrite
+                    .iter()
+                    .all(|(name, old_position)| status.positions.get(name) != Some(old_position))
+            };
+            let follows = attached && all_overwritten();
             let is_primary = holder.node == litefs.node_id && status.primary;
             let takes_part = is_primary || follows;
             if takes_part && last_tenure != Some(holder.tenure) {
@@ -91,8 +97,8 @@ pub async fn keep_attached(litefs: Arc<Litefs>) {
                 litefs.remember_tenure(holder.tenure).await;
             }
         } else if litefs.attachment.allowed.lock().take().is_some() {
-            // There is no primary. LiteFS may still wait for the old one, which does not answer any more, and could not
-            // acquire the lease while it waits.
+            // The lease has just become vacant, and `take` has withdrawn the permission to attach. LiteFS may still wait on
+            // its connection to the old primary, and cannot acquire the lease while it does. So that connection is closed.
             litefs.tunnels.close_all();
         }
         tokio::select! {
@@ -112,6 +118,7 @@ impl Litefs {
             .ok()
     }
 
+    /// Stores the tenure in memory and in [`LAST_TENURE_FILE`].
     async fn remember_tenure(&self, tenure: u64) {
         *self.attachment.last_tenure.lock() = Some(tenure);
         let path = self.settings.private_dir.join(LAST_TENURE_FILE);
@@ -132,13 +139,14 @@ impl Litefs {
     ) -> Positions {
         let mut logged: Option<Instant> = None;
         loop {
-            // The positions are final only once the commits that a killed LiteFS left in its WALs are recovered.
+            // The positions are final only once the commits that a killed LiteFS left in its WALs are recovered. Holding
+            // this lock also keeps a recovery from changing them during the comparison.
             let is_recovered = self.attachment.is_recovered.lock().await;
             if *is_recovered {
                 match self.compare_and_set_aside(holder, last_tenure).await {
-                    Ok(stale) => {
+                    Ok(to_overwrite) => {
                         *self.attachment.allowed.lock() = Some(holder.tenure);
-                        return stale;
+                        return to_overwrite;
                     }
                     Err(error) if logged.is_none_or(|at| at.elapsed() > LOG_INTERVAL) => {
                         let primary = self.name_of(holder.node);
@@ -179,42 +187,47 @@ impl Litefs {
         let primary = self.name_of(holder.node);
         // If LiteFS has followed this primary before, nobody else has written since, so the history cannot have diverged.
         let followed_before = last_tenure == Some(holder.tenure);
-        // LiteFS does not touch a database that the primary does not have.
-        let overwritten = |name: &String| {
+        // LiteFS overwrites each database whose history may differ. It leaves one alone that the primary does not have.
+        let will_be_overwritten = |name: &String| {
             matches!(compared.get(name), Some(Comparison::Diverged | Comparison::Unknown))
         };
-        let mut stale = ours.positions.clone();
-        stale.retain(|name, _| overwritten(name));
-        let kept = ours.positions.into_iter().filter_map(|(name, at)| {
+        let mut to_overwrite = ours.positions.clone();
+        to_overwrite.retain(|name, _| will_be_overwritten(name));
+        // A copy is made of each database that may have transactions which the primary lacks. That is not the same set:
+        // it includes the databases that the primary does not have at all.
+        let to_set_aside = ours.positions.into_iter().filter_map(|(name, position)| {
             let why = match compared.get(&name) {
+                // The primary has all of this node's transactions.
                 Some(Comparison::Follows) => return None,
                 Some(Comparison::Unknown) if followed_before => return None,
                 Some(Comparison::Unknown) => {
-                    format!("{primary} became primary, and no longer knows its checksum at {at}")
+                    format!(
+                        "{primary} became primary, and no longer knows its checksum at {position}"
+                    )
                 }
                 Some(Comparison::Diverged) => {
-                    format!("{primary} became primary, and has other transactions up to {at}")
+                    format!("{primary} became primary, and has other transactions up to {position}")
                 }
                 Some(Comparison::Lacking) | None => format!("{primary} became primary without it"),
             };
-            Some(Diverged { name, position: at, why })
+            Some(Diverged { name, position, why })
         });
-        let kept: Vec<_> = kept.collect();
-        if kept.is_empty() {
-            return Ok(stale);
+        let to_set_aside: Vec<_> = to_set_aside.collect();
+        if to_set_aside.is_empty() {
+            return Ok(to_overwrite);
         }
         let directory = self.settings.directory.clone();
         let aside = self.settings.aside.clone();
-        let set_aside =
-            tokio::task::spawn_blocking(move || set_all_aside(&directory, &aside, kept));
-        let set_aside = set_aside.await??;
-        self.attachment.set_aside.fetch_add(set_aside, Ordering::Relaxed);
-        // The copies are good only if LiteFS was attached to nobody in the meantime.
-        let now = self.current_status(COMPARE_TIMEOUT).await;
-        if now.primary || now.attached_to.is_some() {
+        let copying =
+            tokio::task::spawn_blocking(move || set_all_aside(&directory, &aside, to_set_aside));
+        let new_copies = copying.await??;
+        self.attachment.set_aside.fetch_add(new_copies, Ordering::Relaxed);
+        // The copies are consistent only if LiteFS wrote nothing meanwhile, as a primary or as an attached replica.
+        let after_copy = self.current_status(COMPARE_TIMEOUT).await;
+        if after_copy.primary || after_copy.attached_to.is_some() {
             return Err(CompareError::ChangedDuringCopy);
         }
-        Ok(stale)
+        Ok(to_overwrite)
     }
 }
 
@@ -232,15 +245,16 @@ fn set_all_aside(
     aside: &Path,
     diverged: Vec<Diverged>,
 ) -> Result<u64, SetAsideError> {
-    let mut number = 0;
-    for Diverged { name, position: at, why } in diverged {
+    let mut new_copies = 0;
+    for Diverged { name, position, why } in diverged {
         let database = DatabaseName::new(name.clone())?;
-        let copied = set_litefs_aside(directory, &database, at, aside, &why, unix_seconds());
+        let copied = set_litefs_aside(directory, &database, position, aside, &why, unix_seconds());
         let copied = copied.map_err(|source| SetAsideError::Io { name: name.clone(), source })?;
+        // It is `None` if an earlier attempt has made the copy at this position already.
         if let Some(place) = copied {
             tracing::error!(database = name, kept = %place.display(), why, "a database was set aside");
-            number += 1;
+            new_copies += 1;
         }
     }
-    Ok(number)
+    Ok(new_copies)
 }

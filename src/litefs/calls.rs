@@ -27,6 +27,7 @@ use litefs_py_mesh::{Call, HandlerError, Json, RpcHandler, calls};
 /// The method number that all calls of this crate share.
 pub const LITEFS_METHOD: u8 = ChangeCall::NUMBER;
 
+// Each line reads: name = method number: request type as "JSON tag" => answer type.
 calls! {
     /// To the leader: change the lease.
     pub ChangeCall = 90: Json<LeaseChange> as "Change" => Json<Result<(), Refused>>;
@@ -34,9 +35,9 @@ calls! {
     pub RenewCall = 90: Json<Renewal> as "Renew" => Json<bool>;
     /// To any node: report the status of your LiteFS.
     pub StatusCall = 90: Json<()> as "Standing" => Json<LitefsStatus>;
-    /// To the primary: compare these positions with your own.
+    /// To the primary: compare these positions (each database's last transaction id and checksum) with your own.
     pub CompareCall = 90: Json<Positions> as "Compare" => Json<BTreeMap<String, Comparison>>;
-    /// To any node: read your copy of a database, and verify its checksum.
+    /// To any node: read your copy of a database, and verify its checksum. `Copy` is the result, and not Rust's trait.
     pub CheckCall = 90: Json<Check> as "Check" => Json<Copy>;
     /// To the primary: hand the lease over, and answer with the new primary.
     pub HandOverCall = 90: Json<Handover> as "HandOver" => Json<Result<NodeId, RemoteError>>;
@@ -62,6 +63,7 @@ pub struct Handover {
     pub to: Option<NodeId>,
     /// Who requested the switchover.
     pub asked: String,
+    /// How long the handover may block writers.
     pub within_ms: u64,
 }
 
@@ -90,7 +92,8 @@ enum AnswerError {
 }
 
 impl Litefs {
-    /// Dispatches a request of the node `from` by its tag, and returns the encoded answer.
+    /// Dispatches a request of the node `from` by its tag, and returns the encoded answer. The methods that end in `_here`
+    /// do the work on this node, and forward nothing.
     async fn answer(self: &Arc<Self>, from: NodeId, request: &[u8]) -> Result<Bytes, HandlerError> {
         match Json::tag(request) {
             ChangeCall::TAG => {
@@ -139,10 +142,11 @@ impl Litefs {
         }
         let directory = self.settings.directory.clone();
         let compared = tokio::task::spawn_blocking(move || {
-            let compare_one = |(name, at): (String, Position)| {
+            let compare_one = |(name, their_position): (String, Position)| {
                 let ours = status.positions.get(&name).copied();
-                let ours_at_their_txid = litefs_checksum_at(&directory, &name, at.txid);
-                (name, compare(at, ours, ours_at_their_txid))
+                // If the other node is merely behind, our history has its checksum at its last transaction.
+                let ours_at_their_txid = litefs_checksum_at(&directory, &name, their_position.txid);
+                (name, compare(their_position, ours, ours_at_their_txid))
             };
             theirs.into_iter().map(compare_one).collect()
         });

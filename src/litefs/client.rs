@@ -61,13 +61,14 @@ impl Client {
     pub async fn status(&self, within: Duration) -> Result<LitefsStatus, ClientError> {
         let exchange = async {
             // This runs several times a second, so both requests share a connection.
-            let mut requests = self.connect().await?;
-            // Without `own`, LiteFS would ask the daemon whether it is a candidate.
-            let info = self.send_on(&mut requests, self.request(Method::GET, "/info?own")?).await?;
-            let (head, info) = info.into_parts();
+            let mut connection = self.connect().await?;
+            // Our patch of LiteFS makes a plain `/info` ask the daemon whether the node may become primary. `?own` skips
+            // that call back to this process.
+            let info = self.request(Method::GET, "/info?own")?;
+            let (head, info) = self.send_on(&mut connection, info).await?.into_parts();
             let info = self.body(info).await?;
             let variables = self.request(Method::GET, "/debug/vars")?;
-            let variables = self.send_on(&mut requests, variables).await?;
+            let variables = self.send_on(&mut connection, variables).await?;
             let variables = self.body(variables.into_body()).await?;
             parse_status(&head.headers, &info, &variables)
         };
@@ -220,6 +221,7 @@ impl Client {
         self.body(self.send(request).await?.into_body()).await
     }
 
+    /// Reads the whole body of an answer.
     async fn body(&self, body: Incoming) -> Result<Bytes, ClientError> {
         http::read_body(body).await.map_err(|why| self.unreachable(&why))
     }
@@ -247,13 +249,13 @@ impl Client {
     /// Sends a request on an open connection. Any status other than 200 is an error.
     async fn send_on<B: RequestBody>(
         &self,
-        requests: &mut SendRequest<B>,
+        connection: &mut SendRequest<B>,
         request: Request<B>,
     ) -> Result<Response<Incoming>, ClientError> {
         let what = format!("{} {}", request.method(), request.uri());
-        requests.ready().await.map_err(|error| self.unreachable(&error))?;
+        connection.ready().await.map_err(|error| self.unreachable(&error))?;
         let response =
-            requests.send_request(request).await.map_err(|error| self.unreachable(&error))?;
+            connection.send_request(request).await.map_err(|error| self.unreachable(&error))?;
         if response.status() == StatusCode::OK {
             return Ok(response);
         }
@@ -332,10 +334,11 @@ fn parse_status(
         .to_owned();
     let mut positions = Positions::new();
     for (name, database) in store.store.dbs {
-        let at = position(&database.txid, &database.checksum)
+        let current = position(&database.txid, &database.checksum)
             .ok_or_else(|| unexpected("/debug/vars", format!("{name} has no valid position")))?;
-        if at.txid.0 > 0 {
-            positions.insert(name, at);
+        // Transaction id 0 means that nothing was ever committed. Such a database is left out.
+        if current.txid.0 > 0 {
+            positions.insert(name, current);
         }
     }
     let attached_to =

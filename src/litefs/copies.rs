@@ -2,8 +2,8 @@
 //!
 //! LiteFS tracks a *position* for each database: the id of its last transaction, and the checksum that all its pages
 //! should have then. To verify a copy, its node exports the database to a temporary file, computes the checksum of that
-//! file, and compares the two. The result is a [`Copy`](enum@Copy): sound, damaged, missing or unread. The node's API
-//! calls the public methods.
+//! file, and compares the two. The result is a [`Copy`](enum@Copy), an enum that has nothing to do with Rust's trait:
+//! sound, damaged, missing, or unread if the check could not be made. The node's API calls the public methods.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -72,13 +72,14 @@ impl Litefs {
     /// Asks every member to verify its copy of a database, concurrently, and returns the result of each.
     pub async fn copies_of(&self, database: &str, within: Duration) -> BTreeMap<NodeId, Copy> {
         let members = self.raft.membership().borrow().members.clone();
-        let asked = members.keys().map(async |node| {
+        let checks = members.keys().map(async |node| {
             let copy = if *node == self.node_id {
                 self.check_here(database, within).await
             } else if self.mesh.peer_state(*node) != Some(PeerEventKind::Up) {
                 // Waiting for an unreachable node would make a check of many databases take too long.
                 Copy::Unread { why: "the node cannot be reached".to_owned() }
             } else {
+                // The other node gets half of the time, so that its answer arrives before the call times out.
                 let within_ms = u64::try_from(within.as_millis() / 2).unwrap_or(u64::MAX);
                 let request = Check { database: database.to_owned(), within_ms };
                 let answer = CheckCall::call(&self.mesh, *node, &request, within).await;
@@ -86,7 +87,7 @@ impl Litefs {
             };
             (*node, copy)
         });
-        futures::future::join_all(asked).await.into_iter().collect()
+        futures::future::join_all(checks).await.into_iter().collect()
     }
 
     /// Verifies this node's copy of a database. The position is read before and after the export. If a commit came in
@@ -94,27 +95,32 @@ impl Litefs {
     pub(super) async fn check_here(&self, database: &str, within: Duration) -> Copy {
         let begun = Instant::now();
         let unread = |why: String| Copy::Unread { why };
+        // The reason that is given if the time runs out.
         let mut why = format!("not read within {within:?}");
         while begun.elapsed() < within {
             let left = within.saturating_sub(begun.elapsed());
-            let before = match self.client.status(left).await {
+            // Read the position, export the database, and read the position again.
+            let position_before = match self.client.status(left).await {
                 Ok(status) => status.positions.get(database).copied(),
                 Err(error) => return unread(error.to_string()),
             };
-            let Some(position) = before else { return Copy::Missing };
-            let read = timeout(left, self.spool(database)).await;
-            let (spooled, _) = match read {
-                Ok(Ok(read)) => read,
+            let Some(position) = position_before else { return Copy::Missing };
+            let exported = timeout(left, self.spool(database)).await;
+            let (spooled, _) = match exported {
+                Ok(Ok(file_and_size)) => file_and_size,
                 Ok(Err(error)) => return unread(error.to_string()),
                 Err(_) => break,
             };
-            let after = self.client.status(left).await.ok();
-            if after.and_then(|status| status.positions.get(database).copied()) != Some(position) {
+            let status_after = self.client.status(left).await.ok();
+            let position_after =
+                status_after.and_then(|status| status.positions.get(database).copied());
+            if position_after != Some(position) {
                 "the database changed during every attempt to read it".clone_into(&mut why);
                 continue;
             }
+            // Compute the checksum of the exported file, and compare it with that of the position.
             let summed = tokio::task::spawn_blocking(move || {
-                // An export has no WAL and no journal.
+                // An export has no WAL and no journal, so a path that does not exist is given for both.
                 let absent = spooled.path.with_extension("none");
                 let file = SqliteFile::open_parts(&spooled.path, &absent, &absent)?;
                 Ok::<_, SqliteFileError>((file.checksum()?, file.pages()))

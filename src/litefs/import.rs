@@ -5,8 +5,9 @@
 //! the primary is first asked for its *positions*, the last transaction id and checksum of each database, to see whether
 //! the name is free. An application could still create such a database at the same moment. LiteFS cannot prevent that.
 //!
-//! LiteFS replicates asynchronously, so the import then waits until this node has the database, and so do all nodes that
-//! are not far behind. It fails if the primary has changed in the meantime, because the new one may not have it.
+//! LiteFS replicates asynchronously, so the import then waits until this node has the database, and for a few seconds
+//! until the other nodes have it too. It fails if the primary has changed in the meantime, because the new primary may
+//! not have the database.
 
 use std::time::Duration;
 
@@ -56,6 +57,7 @@ impl Litefs {
         as_wal: bool,
     ) -> Result<Imported, TransferError> {
         let unavailable_now = |why: String| unavailable(&name, &why);
+        // Check on the primary that the name is free.
         let holder =
             self.holder().ok_or_else(|| unavailable_now("no node is primary; try again".into()))?;
         let before = self
@@ -63,6 +65,7 @@ impl Litefs {
             .await
             .map_err(|error| unavailable_now(error.0))?;
         check_free(&name, &before)?;
+        // Stream the file to the primary's LiteFS.
         let primary = if holder.node == self.node_id {
             self.client.clone()
         } else {
@@ -79,6 +82,7 @@ impl Litefs {
         let chunks = read_ahead(file, is_wal);
         let sent = primary.import(name.as_str(), chunks, limit).await;
         sent.map_err(|error| refused(&name, &error))?;
+        // Learn the position that the import has given the database, and wait until the replicas have reached it.
         let after = self
             .positions_of(holder.node, STATUS_TIMEOUT)
             .await
@@ -87,12 +91,13 @@ impl Litefs {
             || unavailable_now("the primary has changed; check whether the database exists".into());
         let position = *after.get(name.as_str()).ok_or_else(lost)?;
         self.wait_for_copies(&name, position, limit).await;
-        // The tenure is a serial number that rises with each new primary.
+        // The tenure is a serial number that rises with each new primary, so it also shows a change there and back.
         if self.holder().is_none_or(|now| now.tenure != holder.tenure) {
             return Err(lost());
         }
         tracing::info!(database = %name, %position, "imported");
         let journal = if is_wal { JournalMode::Wal } else { JournalMode::Rollback };
+        // Only the built-in engine counts how often a name was deleted and created again.
         let incarnation = Incarnation::default();
         Ok(Imported { database: name, incarnation, position, page_size, pages, journal })
     }
@@ -105,15 +110,17 @@ impl Litefs {
     /// Waits until this node has the database, and for a while until the other nodes have it, so
     /// that a switchover does not lose it. The primary has it in any case.
     async fn wait_for_copies(&self, name: &DatabaseName, position: Position, limit: Duration) {
-        let has = |status: &LitefsStatus| {
-            let here = status.positions.get(name.as_str());
-            here.is_some_and(|here| here.txid >= position.txid)
+        let has_database = |status: &LitefsStatus| {
+            let reached = status.positions.get(name.as_str());
+            reached.is_some_and(|reached| reached.txid >= position.txid)
         };
         let begun = Instant::now();
         while begun.elapsed() < limit {
-            let here = self.client.status(STATUS_TIMEOUT).await.is_ok_and(|status| has(&status));
+            let is_here =
+                self.client.status(STATUS_TIMEOUT).await.is_ok_and(|status| has_database(&status));
             let wait_for_others = begun.elapsed() < REPLICATION_TIMEOUT;
-            if here && (!wait_for_others || self.all_statuses().await.values().all(has)) {
+            if is_here && (!wait_for_others || self.all_statuses().await.values().all(has_database))
+            {
                 return;
             }
             sleep(POLL_INTERVAL).await;
@@ -129,13 +136,17 @@ fn read_ahead(file: SqliteFile, is_wal: bool) -> BodyChunks {
         let mut offset = 0;
         while offset < file.bytes() {
             let mut chunk = vec![0; CHUNK_BYTES];
-            let read = file.read_at(offset, &mut chunk).map(|read| chunk.truncate(read));
+            let read = file.read_at(offset, &mut chunk);
+            if let Ok(len) = &read {
+                chunk.truncate(*len);
+            }
             if offset == 0 {
                 patch_header(&mut chunk, file.pages(), is_wal);
             }
             offset += chunk.len() as u64;
             let failed = read.is_err();
-            if sender.blocking_send(read.map(|()| chunk.into())).is_err() || failed {
+            // A read error is sent too, which aborts the request. The send fails if the request has ended already.
+            if sender.blocking_send(read.map(|_| chunk.into())).is_err() || failed {
                 return;
             }
         }
@@ -149,6 +160,7 @@ fn patch_header(first: &mut [u8], pages: u32, is_wal: bool) {
     if let Some(size) = first.get_mut(28..32) {
         size.copy_from_slice(&pages.to_be_bytes());
     }
+    // The write and read versions are both 2 in WAL mode.
     if is_wal && let Some(versions) = first.get_mut(18..20) {
         versions.fill(2);
     }
@@ -168,6 +180,7 @@ fn unavailable(name: &DatabaseName, why: &str) -> TransferError {
     TransferError::Unavailable(format!("{name} was not imported: {why}"))
 }
 
+/// The error for a failed import request. Unless LiteFS has clearly refused it, the import may still succeed.
 fn refused(name: &DatabaseName, error: &ClientError) -> TransferError {
     let advice = match error {
         ClientError::Refused { .. } => "try again",

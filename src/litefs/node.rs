@@ -57,13 +57,15 @@ pub struct Parts {
 /// A blocking function that removes a FUSE mount whose server has exited.
 pub type Unmount = Arc<dyn Fn(&Path) -> io::Result<()> + Send + Sync>;
 
-/// A blocking function that empties and protects the directory beneath the mount.
+/// A blocking function that empties the directory beneath the mount, and keeps programs from writing there while LiteFS is
+/// not mounted.
 pub type PrepareMountPoint = Arc<dyn Fn(&Path) -> io::Result<PreparedMountPoint> + Send + Sync>;
 /// The result of [`PrepareMountPoint`]. It has to be kept until LiteFS has mounted.
 pub type PreparedMountPoint = Box<dyn Send>;
 
 /// The supervisor of this node's LiteFS, and all that it knows about the process and the lease.
 pub struct Litefs {
+    /// Lets a method with only `&self` get an `Arc` (see [`Self::this`]).
     this: Weak<Self>,
 
     // The node and its connections.
@@ -71,7 +73,9 @@ pub struct Litefs {
     pub(super) mesh: Mesh,
     pub(super) raft: Arc<RaftNode>,
     pub(super) settings: Settings,
+    /// The client for the HTTP API of this node's LiteFS.
     pub(super) client: Client,
+    /// The local sockets through which this node's LiteFS reaches that of the primary.
     pub(super) tunnels: Tunnels,
     pub(super) unmount: Unmount,
     pub(super) prepare_mount_point: PrepareMountPoint,
@@ -80,8 +84,9 @@ pub struct Litefs {
     pub(super) process: ProcessState,
     pub(super) lease: LeaseState,
     pub(super) attachment: AttachmentState,
+    /// The `-shm` files that the daemon keeps open (see [`Self::update_wal_indexes`]).
     wal_indexes: WalIndexes,
-    /// Held during a switchover.
+    /// Held while this node hands the primary's role over to another one.
     pub(super) switchover: tokio::sync::Mutex<()>,
 
     pub(super) tasks: Tasks,
@@ -108,8 +113,8 @@ pub struct LeaseState {
     pub renewals: Mutex<Renewals>,
     /// On the holder: how recently a quorum has confirmed the lease.
     pub confirmation: Mutex<Confirmation>,
-    /// Sessions for which the lease was requested. The log may have granted it although LiteFS was
-    /// told otherwise.
+    /// The sessions for which this node has requested the lease. If such a request times out, LiteFS is refused, but the
+    /// log may still grant the lease later. So a release of one of these sessions is always proposed to the log.
     pub requested: Mutex<BTreeSet<String>>,
 }
 
@@ -144,7 +149,7 @@ impl Litefs {
     /// Creates the state. Nothing runs until [`Self::start`].
     #[must_use]
     pub fn new(parts: Parts) -> Arc<Self> {
-        let Parts { node_id: me, mesh, raft, settings, unmount, prepare_mount_point } = parts;
+        let Parts { node_id, mesh, raft, settings, unmount, prepare_mount_point } = parts;
         let process = ProcessState {
             status: Mutex::default(),
             is_mounted: Mutex::new(false),
@@ -155,7 +160,7 @@ impl Litefs {
         };
         Arc::new_cyclic(|this| Self {
             this: this.clone(),
-            node_id: me,
+            node_id,
             client: Client::new(settings.socket(sockets::LITEFS)),
             tunnels: Tunnels::new(mesh.clone(), settings.private_dir.clone()),
             mesh,
@@ -189,7 +194,8 @@ impl Litefs {
         membership.members.get(&node).map_or_else(|| node.to_string(), |member| member.name.clone())
     }
 
-    /// Whether LiteFS may be this cluster's replication engine. It may not once the log shows a use of the built-in one.
+    /// Whether LiteFS may be this cluster's replication engine. That is false once the Raft log shows that the cluster uses
+    /// the other engine, which is built into the daemon.
     pub(super) fn is_cluster_engine(&self) -> bool {
         self.raft.state().engine().admits(EngineKind::Litefs)
     }
@@ -207,13 +213,15 @@ impl Litefs {
             Ok(status) => status,
             Err(_) => self.status_from_files().await,
         };
-        // A node without databases has never followed a primary.
+        // Add what only the daemon knows, for elections. A node without databases has never followed a primary, whatever
+        // tenure it remembers. `declines` says that it refuses to become primary.
         let last_tenure = *self.attachment.last_tenure.lock();
         status.tenure = if status.positions.is_empty() { None } else { last_tenure };
         status.declines = !self.settings.candidate;
         status
     }
 
+    /// The cached status, with the positions and the cluster's id as LiteFS's data directory has them now.
     async fn status_from_files(&self) -> LitefsStatus {
         // If the process has exited, the cached status has only positions, so the result says that it does not run.
         let known = self.cached_status();
@@ -250,10 +258,12 @@ impl Litefs {
         if status.primary {
             return Some(Duration::ZERO);
         }
-        let (lag, at) = (*self.process.lag.lock())?;
-        // An attached LiteFS hears from its primary every second.
-        let silent = if status.attached_to.is_some() { Duration::ZERO } else { at.elapsed() };
-        Some(lag + silent)
+        let (lag, reported_at) = (*self.process.lag.lock())?;
+        // An attached LiteFS hears from its primary every second, so its figure is current. A detached one falls further
+        // behind with all the time since its last report.
+        let unreported =
+            if status.attached_to.is_some() { Duration::ZERO } else { reported_at.elapsed() };
+        Some(lag + unreported)
     }
 
     /// Whether applications can use the databases: LiteFS is primary or attached to one.
@@ -263,20 +273,25 @@ impl Litefs {
         status.running && self.mounted() && (status.primary || status.attached_to.is_some())
     }
 
-    /// Takes or releases the locks on the wal-indexes, as the node's role and its databases now require.
+    /// Opens or closes the wal-indexes (`-shm` files), as the node's role and its databases now require. If SQLite deleted
+    /// and recreated such a file while LiteFS applies a primary's transactions, the application could die of SIGBUS. The
+    /// daemon prevents that by holding the locks of an idle connection.
     pub(super) async fn update_wal_indexes(&self) {
         self.wal_indexes.update(&self.settings.mount, || self.replicated_databases()).await;
     }
 
-    /// Returns the databases that LiteFS itself may rewrite, whose wal-indexes (`-shm` files) the daemon has to keep
-    /// open. Those are all databases on a replica, and on a primary that is handing over.
+    /// Returns the databases to which LiteFS may apply another node's transactions, so that their wal-indexes have to stay
+    /// open. Those are all databases on a replica and on a primary that is handing over, and none on any other primary.
     fn replicated_databases(&self) -> Positions {
         let is_handing_over = self.switchover.try_lock().is_err();
         let mut status = self.cached_status();
         let stays_primary = status.primary && !is_handing_over && self.holds_lease();
         // An open file would keep LiteFS from unmounting.
         let is_serving = status.running && self.mounted() && !self.tasks.stopping.is_cancelled();
-        status.positions.retain(|_, at| is_serving && !stays_primary && is_existing(at));
+        // LiteFS still lists deleted databases, which `is_existing` filters out.
+        status
+            .positions
+            .retain(|_, position| is_serving && !stays_primary && is_existing(position));
         status.positions
     }
 
@@ -340,10 +355,12 @@ impl Litefs {
     /// Nothing was started.
     pub async fn start(self: &Arc<Self>) -> Result<(), LitefsError> {
         let settings = &self.settings;
-        // LiteFS lets everybody read what it stores, and its directory may hold other things too.
+        // LiteFS makes its files readable by all, so a directory above them has to be private. That is `dbs`, and not the
+        // whole data directory, in which the user may keep other things too.
         for path in [settings.private_dir.clone(), settings.directory.join("dbs")] {
             make_private(&path).map_err(|source| LitefsError::Directory { path, source })?;
         }
+        // Open the listeners first, so that a failure leaves no task running.
         let socket = settings.socket(sockets::DAEMON);
         let from_litefs = socket
             .listen()
@@ -352,16 +369,20 @@ impl Litefs {
             .await
             .map_err(|source| LitefsError::Port { port: settings.port, source })?;
         let program = own_program().map_err(LitefsError::Program)?;
+        // Answer LiteFS's requests for the lease, in place of Consul, and proxy its HTTP API to permitted local users.
         self.spawn(consul::server::serve(from_litefs, Arc::clone(self)));
         self.spawn(access::serve_port(
             from_users,
             settings.access,
             settings.socket(sockets::LITEFS),
         ));
+        // Hand over if this node becomes a learner, and compare the databases with those of each new primary.
         self.spawn(resign_when_demoted(Arc::clone(self)));
         self.spawn(keep_attached(Arc::clone(self)));
+        // Tend the lease: `watch_lease` acts while this node is the Raft leader, and `keep_lease` while it is the primary.
         self.spawn(watch_lease(Arc::clone(self)));
         self.spawn(keep_lease(Arc::clone(self)));
+        // Run LiteFS itself. When it has stopped for good, all tasks above end too.
         let this = Arc::clone(self);
         self.tasks.running.spawn(async move {
             supervise(&this, &OwnExecutable { program }).await;
@@ -390,14 +411,15 @@ impl Litefs {
             return;
         }
         // If all nodes stop at the same time, there is soon nobody to hand over to.
-        let alone = async {
+        let quorum_lost = async {
             while !self.lacks_quorum() {
                 sleep(POLL_INTERVAL).await;
             }
         };
+        // No target is named, so the most up-to-date replica is chosen, and no requester is recorded.
         let handed_over = tokio::select! {
             result = self.hand_over(None, None, within) => result,
-            () = alone => Err(HandoverError::NoQuorum),
+            () = quorum_lost => Err(HandoverError::NoQuorum),
         };
         match handed_over {
             Ok(to) => tracing::info!("handed over to {}", self.name_of(to)),

@@ -108,11 +108,13 @@ impl Settings {
                 "allow-other": allow_other,
                 "permissions": {"uid": uid, "gid": gid, "mode": mode},
             },
+            // With our patch, LiteFS takes a host name that ends in `.sock` for a Unix socket in its working directory, which is
+            // the private directory. The port is only there for the syntax.
             "http": {"addr": format!("{}:0", sockets::LITEFS)},
             "lease": {
                 "type": "consul",
                 "hostname": self.name,
-                // The daemons tell their own LiteFS how to reach the primary.
+                // Replicas never use this URL. Each daemon gives its own LiteFS a tunnel to the primary instead.
                 "advertise-url": format!("http://{}", sockets::LITEFS),
                 // The daemon decides who is a candidate, because a learner can become a voter while LiteFS runs.
                 "candidate": true,

@@ -70,7 +70,8 @@ impl Litefs {
         done.map_err(|RemoteError(why)| SwitchoverError::Unavailable(why))
     }
 
-    /// Carries out the switchover on the primary, and returns the new primary.
+    /// Carries out steps 1 to 5 on the primary, and returns the new primary. The arguments are those of
+    /// [`Self::switch_over`]. `asked` is `None` if the primary hands over because it shuts down.
     pub(super) async fn hand_over(
         self: &Arc<Self>,
         to: Option<NodeId>,
@@ -86,24 +87,28 @@ impl Litefs {
         if *self.process.before_exec.lock() == BeforeExec::NeedsPrimary && !self.is_retiring() {
             return Err(HandoverError::Preparing(self.settings.name.clone()));
         }
-        let (target, status) = self.choose_target(to, &ours.positions).await?;
-        // From now on only the target can acquire the lease, once it is handed over.
+        // Step 1. From now on only the target can acquire the lease, once it is handed over.
+        let (target, target_status) = self.choose_target(to, &ours.positions).await?;
         let choose = LeaseChange::Choose { node: target, asked: asked.clone() };
         self.propose(choose, REQUEST_TIMEOUT).await??;
+        // This node is about to be a replica, on which the daemon has to keep the `-shm` files open.
         self.update_wal_indexes().await;
-        let lock = i64::from(rand::random::<u32>());
+        // Steps 2 to 4. LiteFS identifies a HALT lock by a number that its taker chooses.
+        let lock_id = i64::from(rand::random::<u32>());
         let mut halted = Vec::new();
         let within = within.min(WRITES_BLOCKED_MAX);
         let handed =
-            timeout(within, self.halt_and_hand_over(&status, target, lock, &mut halted)).await;
+            timeout(within, self.halt_and_hand_over(&target_status, target, lock_id, &mut halted))
+                .await;
         let handed = handed.unwrap_or(Err(HandoverError::Timeout(within)));
+        // Step 5.
         for name in &halted {
-            if let Err(error) = self.client.unhalt(name, lock, REQUEST_TIMEOUT).await {
+            if let Err(error) = self.client.unhalt(name, lock_id, REQUEST_TIMEOUT).await {
                 tracing::warn!(database = name, %error, "cannot release a HALT lock; it will expire");
             }
         }
         if handed.is_err() && self.holds_lease() {
-            // Otherwise the target could acquire the lease later.
+            // The log still names the target as the next primary, so it could acquire the lease later. Undo that choice.
             let back = LeaseChange::Choose { node: self.node_id, asked: None };
             if let Err(error) = self.propose(back, REQUEST_TIMEOUT).await {
                 let why = error.to_string();
@@ -140,6 +145,7 @@ impl Litefs {
             }
         }
         let answers = self.all_statuses().await;
+        // A node declines if it has `litefs.candidate: false`.
         if let Some(to) = to.filter(|to| answers.get(to).is_some_and(|status| status.declines)) {
             return Err(HandoverError::Declines(self.name_of(to)));
         }
@@ -152,11 +158,11 @@ impl Litefs {
                 && status.attached_to.as_deref() == Some(self.settings.name.as_str())
         };
         let missing_transactions = |status: &LitefsStatus| {
-            let lack = |(name, at): (&String, &Position)| {
-                let theirs = status.positions.get(name).map_or(0, |position| position.txid.0);
-                u128::from(at.txid.0.saturating_sub(theirs))
+            let missing_in_database = |(name, our_position): (&String, &Position)| {
+                let their_txid = status.positions.get(name).map_or(0, |position| position.txid.0);
+                u128::from(our_position.txid.0.saturating_sub(their_txid))
             };
-            ours.iter().map(lack).sum::<u128>()
+            ours.iter().map(missing_in_database).sum::<u128>()
         };
         let attached = answers.into_iter().filter(can_take_over);
         let best = attached.min_by_key(|(_, status)| missing_transactions(status));
@@ -170,23 +176,23 @@ impl Litefs {
     /// whether there was such a database.
     async fn halt_remaining(
         &self,
-        lock: i64,
+        lock_id: i64,
         positions: &mut Positions,
         halted: &mut Vec<String>,
     ) -> Result<bool, HandoverError> {
-        let there = self.client.status(REQUEST_TIMEOUT).await?.positions;
-        let mut any = false;
-        for name in there.into_keys() {
+        let databases = self.client.status(REQUEST_TIMEOUT).await?.positions;
+        let mut has_halted_any = false;
+        for name in databases.into_keys() {
             if positions.contains_key(&name) {
                 continue;
             }
-            any = true;
+            has_halted_any = true;
             // Record the name first, because the lock must be released even if LiteFS's answer is lost.
             halted.push(name.clone());
-            let at = self.client.halt(&name, lock, HALT_TIMEOUT).await?;
-            positions.insert(name, at);
+            let final_position = self.client.halt(&name, lock_id, HALT_TIMEOUT).await?;
+            positions.insert(name, final_position);
         }
-        Ok(any)
+        Ok(has_halted_any)
     }
 
     /// Waits until `target` has reached `positions` in all databases. Fails if it stops following this primary.
@@ -214,17 +220,17 @@ impl Litefs {
     /// Steps 2 to 4. The caller has to release the lock on each database in `halted`, even if this fails or is cancelled.
     async fn halt_and_hand_over(
         &self,
-        status: &LitefsStatus,
+        target_status: &LitefsStatus,
         target: NodeId,
-        lock: i64,
+        lock_id: i64,
         halted: &mut Vec<String>,
     ) -> Result<(), HandoverError> {
         let mut positions = Positions::new();
         // Repeat this, because an application may create a database in the meantime.
-        while self.halt_remaining(lock, &mut positions, halted).await? {
+        while self.halt_remaining(lock_id, &mut positions, halted).await? {
             self.wait_until_caught_up(target, &positions).await?;
         }
-        self.client.hand_over(&status.litefs_id, REQUEST_TIMEOUT).await?;
+        self.client.hand_over(&target_status.litefs_id, REQUEST_TIMEOUT).await?;
         let begun = Instant::now();
         loop {
             let state = self.raft.state();
@@ -247,19 +253,23 @@ const RETRY_DELAY: (Duration, Duration) = (Duration::from_millis(100), Duration:
 const PROMOTION_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 impl Litefs {
-    /// Whether this node may become the primary, now or once it has become the voter that the cluster intends it to be.
+    /// Whether this node may become the primary, now or later. Unlike [`Self::is_eligible`], it is also true for a node
+    /// that has just joined as a learner, and that the cluster is going to make a voter.
     pub(crate) fn is_candidate(&self) -> bool {
-        let part = self.raft.state().registry().intended_role(self.node_id);
+        let intended_role = self.raft.state().registry().intended_role(self.node_id);
         self.settings.candidate
-            && part.map_or_else(|| self.votes(), |part| part == IntendedRole::Voter)
+            && match intended_role {
+                Some(role) => role == IntendedRole::Voter,
+                None => self.is_voter(),
+            }
     }
 
     /// Whether this node may take the lease now: it is a candidate, and a Raft voter.
     pub(crate) fn is_eligible(&self) -> bool {
-        self.settings.candidate && self.votes()
+        self.settings.candidate && self.is_voter()
     }
 
-    fn votes(&self) -> bool {
+    fn is_voter(&self) -> bool {
         self.raft.membership().borrow().voters.contains(&self.node_id)
     }
 
@@ -267,9 +277,10 @@ impl Litefs {
     /// command that wants this.
     pub(crate) async fn promote(self: &Arc<Self>, asker: &str) {
         let mut backoff = Backoff::new(RETRY_DELAY.0, RETRY_DELAY.1);
-        let mut logged = None;
+        let mut last_logged = None;
         while !(self.holds_lease() && self.cached_status().primary) {
             if self.holds_lease() {
+                // The lease is here already, but LiteFS has not reported its new role yet.
                 sleep(PROMOTION_POLL_INTERVAL).await;
                 continue;
             }
@@ -278,8 +289,9 @@ impl Litefs {
                 self.switch_over(Some(self.node_id), asked, SWITCHOVER_TIMEOUT).await
             {
                 let why = error.to_string();
-                if logged.replace(why.clone()).as_ref() != Some(&why) {
+                if last_logged.as_ref() != Some(&why) {
                     tracing::info!(why, "this node cannot become the primary yet");
+                    last_logged = Some(why);
                 }
                 sleep(backoff.next_delay()).await;
             } else {
@@ -294,7 +306,7 @@ impl Litefs {
 pub async fn resign_when_demoted(litefs: Arc<Litefs>) {
     let mut applied = litefs.raft.applied();
     while applied.changed().await.is_ok() {
-        while litefs.holds_lease() && !litefs.votes() {
+        while litefs.holds_lease() && !litefs.is_voter() {
             let asked = format!("the demotion of {}", litefs.settings.name);
             if let Err(error) = litefs.hand_over(None, Some(asked), SWITCHOVER_TIMEOUT).await {
                 tracing::warn!(%error, "this learner is still the primary");

@@ -104,6 +104,7 @@ async fn accept(
         };
         let mesh = mesh.clone();
         let mut close_signal = close_signal.clone();
+        // Only a `close_all` after this moment closes the new connection.
         close_signal.mark_unchanged();
         tokio::spawn(async move {
             // Connecting to a frozen node takes long. LiteFS must not wait for it once another node

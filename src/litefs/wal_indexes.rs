@@ -1,15 +1,19 @@
 //! Keeps SQLite's wal-index (the `-shm` file) of each database in place while LiteFS may rewrite it. The daemon calls
 //! [`WalIndexes::update`] after each poll of LiteFS, and before a switchover or a stop.
 //!
-//! SQLite's last connection deletes the wal-index, and the next one creates an empty file. On a replica, LiteFS extends
-//! that file without the kernel's knowledge, and then invalidates the inode (`updateSHM`, db.go). The kernel discards the
-//! answer to a GETATTR that an invalidation overtakes (`attr_version`, fs/fuse/inode.c), but `fstat` still reports it. So
-//! SQLite maps a region that lies beyond the kernel's end of the file, and its program dies of SIGBUS.
+//! SQLite's last connection deletes the wal-index, and the next one creates an empty file. On a replica, that can crash
+//! the application:
 //!
-//! The daemon therefore holds the locks of an idle connection: SHARED on the database, so that no connection is the
-//! last, and DMS on the wal-index, so that none is the first (`sqlite3WalClose` in wal.c, `unixLockSharedMemory` in
-//! `os_unix.c`). It maps nothing. It holds no lock on the primary, where a change of the journal mode needs the
-//! exclusive one.
+//! 1. LiteFS applies a transaction. It extends the empty file without the kernel's knowledge, and then invalidates the
+//!    inode (`updateSHM`, db.go).
+//! 2. Meanwhile SQLite calls `fstat`. The kernel does not cache the answer to a GETATTR that an invalidation overtakes
+//!    (`attr_version`, fs/fuse/inode.c), but `fstat` still reports the new size.
+//! 3. SQLite maps a region that lies beyond the kernel's end of the file, and its program dies of SIGBUS.
+//!
+//! The daemon therefore holds the locks of an idle connection. Its SHARED lock on the database keeps any other
+//! connection from being the last. Its read lock on the wal-index's "dead man switch" (DMS) keeps any from being the
+//! first (`sqlite3WalClose` in wal.c, `unixLockSharedMemory` in `os_unix.c`). It maps nothing. It holds no lock on the
+//! primary, where a change of the journal mode needs the exclusive lock.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -46,16 +50,18 @@ struct Journals(BTreeMap<String, Journal>);
 
 /// The journal mode of one database, with the files that are kept open for it.
 enum Journal {
-    /// Closing the files releases their locks. If the database is deleted, LiteFS cannot create it again before that, so
-    /// the deletion is always noticed.
+    /// The database is in WAL mode, and the open files hold the locks. If the database is deleted, LiteFS cannot create it
+    /// again until they are closed. So an update always sees the deletion, and the files never belong to an older database
+    /// of the same name.
     Wal { _database: File, _index: File },
-    /// The database had no wal-index at this position.
+    /// The database was not in WAL mode at this position (its last transaction), so no lock is needed. Only another
+    /// transaction can change the mode, so it is looked at again when the position changes.
     Rollback(Position),
 }
 
 impl WalIndexes {
-    /// Takes and releases locks, so that it holds the wal-indexes of the `wanted` databases. Those are asked for when all
-    /// earlier updates have ended.
+    /// Takes and releases locks, so that it holds the wal-indexes of exactly the databases that `wanted` returns. It calls
+    /// `wanted` only when all earlier updates have ended, so that it never acts on an outdated list.
     pub async fn update(&self, mount: &Path, wanted: impl FnOnce() -> Positions) {
         let update = async {
             let mut journals = Arc::clone(&self.journals).lock_owned().await;
@@ -70,18 +76,18 @@ impl WalIndexes {
 }
 
 impl Journals {
-    /// Holds the wal-indexes of exactly these databases. One that is locked at the moment waits for the next call.
-    /// Blocks.
+    /// Holds the wal-indexes of exactly these databases. A database that somebody has locked exclusively at the moment is
+    /// tried again in the next call. This call blocks.
     fn update(&mut self, mount: &Path, positions: &Positions) {
         self.0.retain(|name, journal| match journal {
             Journal::Wal { .. } => positions.contains_key(name),
-            Journal::Rollback(at) => positions.get(name) == Some(at),
+            Journal::Rollback(checked_at) => positions.get(name) == Some(checked_at),
         });
-        for (name, at) in positions {
+        for (name, position) in positions {
             if self.0.contains_key(name) {
                 continue;
             }
-            match hold(mount, name, *at) {
+            match hold(mount, name, *position) {
                 Ok(journal) => drop(self.0.insert(name.clone(), journal)),
                 Err(error) => tracing::debug!(database = name, %error, "cannot hold the wal-index"),
             }
@@ -90,17 +96,18 @@ impl Journals {
 }
 
 /// Opens a database as SQLite does, up to the point where it would map the wal-index.
-fn hold(mount: &Path, name: &str, at: Position) -> io::Result<Journal> {
+fn hold(mount: &Path, name: &str, position: Position) -> io::Result<Journal> {
     let database = File::open(mount.join(name))?;
     lock(&database, F_RDLCK, SHARED_FIRST, SHARED_SIZE)?;
     let mut bytes = [0; header::SIZE];
     database.read_exact_at(&mut bytes, 0)?;
     if !DatabaseHeader::parse(&bytes).is_ok_and(|header| header.is_wal()) {
-        return Ok(Journal::Rollback(at));
+        return Ok(Journal::Rollback(position));
     }
     let path = mount.join(format!("{name}-shm"));
     let index = File::options().read(true).write(true).create(true).truncate(false).open(path)?;
-    // The first user discards the old content. Otherwise a connection or LiteFS is at work, and sets the size.
+    // The write lock succeeds only for the wal-index's first user, which has to discard the old content. Otherwise another
+    // connection or LiteFS is using the file, and sets its size. Either way, the lock then becomes a read lock.
     if lock(&index, F_WRLCK, DMS, 1).is_ok() {
         index.set_len(0)?;
         index.set_len(REGION_SIZE as u64)?;

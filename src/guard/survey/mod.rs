@@ -2,12 +2,19 @@
 //! would leave behind.
 //!
 //! The user has to decide about each such directory: `--replicate` makes it a *place*, which is kept on the replicated
-//! mount, and `--local` leaves it on each machine. `litefs-py app add` surveys the whole machine to ask for those
-//! decisions. Later, the guard watches only the few directories that the confined application can still write.
+//! mount, and `--local` leaves it on each machine. A directory without a decision is *undecided*.
 //!
-//! For a user other than root, the candidates are the directories that the application's [`Identity`] can write. Root
-//! can write everywhere, so there the candidates are the paths that its processes name. All functions here block the
-//! calling thread.
+//! `litefs-py app add` calls [`Survey::search_machine`] to ask for those decisions. From then on, a sandbox keeps the
+//! application from writing most other paths. The process that supervises it calls [`Survey::left_behind`], which
+//! looks only at the few undecided directories that it can still write.
+//!
+//! A search has two parts, and [`Survey::classify`] sorts what either finds into [`Undecided`]:
+//!
+//! 1. For users other than root, [`Survey::visit`] walks the file system for directories that they can write.
+//! 2. Root can write everywhere, so that test says nothing about it. Its candidates are the directories that its
+//!    processes name ([`Survey::named_by_root`]).
+//!
+//! All functions here block the calling thread.
 
 #[cfg(test)]
 mod tests;
@@ -30,14 +37,14 @@ use super::usual_paths::ASIDE_SUFFIX;
 use litefs_py_base::accounts::{Accounts, FIRST_PERSON};
 use litefs_py_base::procfs::mounts;
 
-/// Every application can write to these, and their files outlast a boot (`file-hierarchy(7)`). So programs keep data
-/// there.
-const LASTING: [&str; 2] = ["/var/cache", "/var/tmp"];
+/// Every application can write to these scratch directories. Unlike those in `/tmp`, their files outlast a boot
+/// (`file-hierarchy(7)`), so some programs keep data there.
+const LASTING_SCRATCH: [&str; 2] = ["/var/cache", "/var/tmp"];
 
 /// Other units of a package keep copies of the data here, under the same user, as PostgreSQL's `pg_dump@.service` does.
 const BACKUPS: &str = "/var/backups";
 
-/// How many levels deep the search goes for directories that the users can write. It reads all that is in those.
+/// How many levels deep the search goes for writable directories. Within one that it finds, there is no limit.
 const DEPTH_MAX: usize = 8;
 
 /// What is written to a program's directory within this time of its creation is taken for a part of the program.
@@ -58,13 +65,16 @@ pub struct Undecided {
 pub struct Survey<'a> {
     /// The application's running processes.
     processes: &'a [Process],
+    /// The application's users and groups.
     identity: Identity,
-    /// What needs no decision: the mount, the places, the local paths, the declared caches and other mounts of FUSE.
+    /// What needs no decision, and is not searched: the mount, the places, the `--local` paths, the caches that the units
+    /// declare, and other FUSE mounts and automounts.
+    // RENAME settled -> skipped
     settled: Vec<PathBuf>,
-    /// The places that follow from the units' settings. No directory above one is offered, because `--local` for that
-    /// would take the place off the mount.
+    /// The places that follow from the units' settings, such as `StateDirectory`, and that the user has not named. The user
+    /// is never asked about a directory that contains such a place, because the answer `--local` would cover the place too.
     derived: Vec<PathBuf>,
-    /// The home directories of those of its users who are persons. They have the files of many programs.
+    /// The home directories of the application's users, except system users. Many programs keep files in such a home.
     homes: Vec<PathBuf>,
     /// When the oldest process was started.
     started: SystemTime,
@@ -72,11 +82,23 @@ pub struct Survey<'a> {
 
 /// Whether the machine empties the path at a boot, or keeps its logs there.
 fn is_transient(path: &Path) -> bool {
-    belongs_to_the_machine(path) && !is_lasting(path)
+    belongs_to_the_machine(path) && !is_lasting_scratch(path)
 }
 
-fn is_lasting(path: &Path) -> bool {
-    LASTING.iter().any(|top| path.starts_with(top))
+/// Whether the path is in one of [`LASTING_SCRATCH`].
+fn is_lasting_scratch(path: &Path) -> bool {
+    LASTING_SCRATCH.iter().any(|top| path.starts_with(top))
+}
+
+/// Whether a directory cannot belong to one application, as `/srv`, a whole home or anything in `/usr` cannot.
+fn is_shared_by_programs(directory: &Path) -> bool {
+    // The root is a component too, so `/srv` has two.
+    let is_top_level = directory.iter().count() < 3;
+    is_system_directory(directory)
+        || is_top_level
+        || directory.parent() == Some(Path::new("/home"))
+        || LASTING_SCRATCH.iter().any(|top| Path::new(top) == directory)
+        || ["/etc", "/usr", "/nix"].iter().any(|top| directory.starts_with(top))
 }
 
 /// The entries of a directory. It follows no link, and what cannot be read counts as empty.
@@ -99,22 +121,29 @@ impl<'a> Survey<'a> {
         users: &[User],
         caches: &[PathBuf],
     ) -> Self {
+        // The usual paths of the places, the `--local` paths (`accepted`), the caches and the mount.
         let places = payload.places.iter().filter_map(|place| place.original.as_ref());
-        let named = places.chain(&payload.accepted).chain(caches).chain([&settings.mount]);
-        let mut settled: Vec<_> = named.cloned().collect();
-        // A mount of FUSE may be stuck, and a look at an automount would mount it.
-        let others = mounts().unwrap_or_default().into_iter();
-        let others = others.filter(|it| it.kind.starts_with("fuse.") || it.kind == "autofs");
-        let others: Vec<_> = others.map(|it| it.point).filter(|it| it.parent().is_some()).collect();
-        let is_safe = |path: &&PathBuf| !others.iter().any(|other| path.starts_with(other));
-        let real: Vec<_> =
-            settled.iter().filter(is_safe).filter_map(|it| it.canonicalize().ok()).collect();
-        settled.extend(real.into_iter().chain(others));
-        Self::within(processes, users, settled)
+        let decided = places.chain(&payload.accepted).chain(caches).chain([&settings.mount]);
+        let mut skipped: Vec<_> = decided.cloned().collect();
+        // A FUSE mount may be stuck, and a look at an automount would mount it. So neither is touched, unless it is `/`.
+        let risky_mounts: Vec<_> = mounts()
+            .unwrap_or_default()
+            .into_iter()
+            .filter(|mount| mount.kind.starts_with("fuse.") || mount.kind == "autofs")
+            .map(|mount| mount.point)
+            .filter(|point| point.parent().is_some())
+            .collect();
+        // The search follows no link, so it meets each skipped path under its canonical name.
+        let is_safe = |path: &&PathBuf| !risky_mounts.iter().any(|point| path.starts_with(point));
+        let canonical: Vec<_> =
+            skipped.iter().filter(is_safe).filter_map(|path| path.canonicalize().ok()).collect();
+        skipped.extend(canonical.into_iter().chain(risky_mounts));
+        Self::within(processes, users, skipped)
     }
 
-    /// Prepares a survey that skips the `settled` paths.
-    fn within(processes: &'a [Process], users: &[User], settled: Vec<PathBuf>) -> Self {
+    /// Prepares a survey that leaves out the `skipped` paths.
+    // RENAME within -> skipping
+    fn within(processes: &'a [Process], users: &[User], skipped: Vec<PathBuf>) -> Self {
         let identity = Identity::new(processes, users);
         let accounts = Accounts::users();
         let persons = identity.uids.range(FIRST_PERSON..).filter_map(|uid| accounts.numbered(*uid));
@@ -123,23 +152,24 @@ impl<'a> Survey<'a> {
             processes,
             homes: persons.map(|person| person.home.clone()).collect(),
             identity,
-            settled,
+            settled: skipped,
             derived: Vec::new(),
             started: started.unwrap_or_else(SystemTime::now),
         }
     }
 
-    /// Looks at the whole machine. `derived` are the places that the user has not named, and `hints` the directories that
-    /// the application's names suggest.
+    /// Looks at the whole machine. `derived` becomes the field of that name. `hints` are the directories that are named
+    /// after the application, such as `/var/lib/gitea`.
     pub fn search_machine(mut self, derived: Vec<PathBuf>, hints: &[PathBuf]) -> Undecided {
         self.derived = derived;
         self.search(&[Path::new("/")], hints, &|_| true)
     }
 
-    /// The paths with data that the running application can still write. `watched` are the writable directories that
-    /// `app add` has found empty.
+    /// The undecided paths in which the running application has data, which a failover would leave behind. It looks in
+    /// [`LASTING_SCRATCH`], and in `watched`: the writable directories that `app add` has found empty.
     pub fn left_behind(&self, watched: &BTreeSet<PathBuf>) -> BTreeSet<PathBuf> {
-        let mut paths = self.search(&LASTING.map(Path::new), &[], &is_lasting).with_data;
+        let mut paths =
+            self.search(&LASTING_SCRATCH.map(Path::new), &[], &is_lasting_scratch).with_data;
         let has_data = |path: &&PathBuf| {
             self.is_undecided(path)
                 && path.metadata().is_ok_and(|metadata| self.has_data(path, &metadata))
@@ -149,7 +179,7 @@ impl<'a> Survey<'a> {
     }
 
     /// Searches below `tops` for what the application's users can write. It also classifies the `hints` and the
-    /// directories that root's processes name, as far as those are `is_wanted` and belong to one application.
+    /// directories that root's processes name, but of these only the ones that pass `is_wanted`.
     fn search(
         &self,
         tops: &[&Path],
@@ -157,26 +187,27 @@ impl<'a> Survey<'a> {
         is_wanted: &dyn Fn(&Path) -> bool,
     ) -> Undecided {
         let mut undecided = Undecided::default();
+        // Part 1: users other than root.
         if !self.identity.uids.is_empty() {
             for top in tops {
                 self.visit(top, 0, &mut undecided);
             }
         }
-        let named = self.named_by_root().chain(hints.iter().map(PathBuf::as_path));
-        // The first test goes by the name, so that it asks no mount.
-        let real = named.filter(|it| self.is_undecided(it)).filter_map(|it| it.canonicalize().ok());
-        for directory in real.collect::<BTreeSet<_>>() {
-            let is_shared = is_system_directory(&directory)
-                || directory.iter().count() < 3
-                || directory.parent() == Some(Path::new("/home"))
-                || LASTING.iter().any(|top| Path::new(top) == directory)
-                || ["/etc", "/usr", "/nix"].iter().any(|top| directory.starts_with(top));
-            if !is_shared
+        // Part 2: root, and the hints. `is_undecided` goes by the name alone. It comes before `canonicalize`, so that no
+        // stuck mount is touched, and again afterwards, because a link may lead into a skipped path.
+        let candidates: BTreeSet<_> = self
+            .named_by_root()
+            .chain(hints.iter().map(PathBuf::as_path))
+            .filter(|path| self.is_undecided(path))
+            .filter_map(|path| path.canonicalize().ok())
+            .collect();
+        for directory in candidates {
+            if !is_shared_by_programs(&directory)
                 && is_wanted(&directory)
                 && self.is_undecided(&directory)
                 && let Some(metadata) = directory.metadata().ok().filter(Metadata::is_dir)
-                // A directory with the application's name may have data that others write, such as the songs of a media
-                // server.
+                // A hinted directory counts even if the application cannot write it, because it may have data that
+                // others write, such as the songs of a media server.
                 && (hints.contains(&directory) || self.is_mounted_writable(&directory))
             {
                 self.classify(&directory, &metadata, &mut undecided);
@@ -187,25 +218,29 @@ impl<'a> Survey<'a> {
     }
 
     /// The working directories of root's processes, the paths in their arguments and variables, and the directories
-    /// below [`LASTING`] in which they are writing.
+    /// below [`LASTING_SCRATCH`] in which they are writing.
     fn named_by_root(&self) -> impl Iterator<Item = &Path> {
         self.processes.iter().filter(|process| process.uid == 0).flat_map(|process| {
-            let written =
-                process.written.iter().filter(|it| is_lasting(it) && !is_runtime_file(it));
+            let written = process
+                .written
+                .iter()
+                .filter(|file| is_lasting_scratch(file) && !is_runtime_file(file));
             let named = process.named_paths.iter().chain([&process.working_directory]);
             named.map(PathBuf::as_path).chain(written.filter_map(|file| file.parent()))
         })
     }
 
-    /// Whether the user would have to decide about this path. It goes by the name alone.
+    /// Whether the user would have to decide about this path. It goes by the name alone. A name with [`ASIDE_SUFFIX`] is
+    /// that of the old copy which litefs-py keeps of a replicated directory.
     fn is_undecided(&self, path: &Path) -> bool {
         !is_transient(path)
-            && !self.settled.iter().any(|settled| path.starts_with(settled))
+            && !self.settled.iter().any(|top| path.starts_with(top))
             && !path.to_string_lossy().contains(ASIDE_SUFFIX)
     }
 
     /// Whether neither the machine nor the application's own sandbox has mounted the path read-only.
     fn is_mounted_writable(&self, path: &Path) -> bool {
+        // `/proc/PID/root` leads into the mount namespace of a process. The empty prefix gives this process's own view.
         let is_writable = |root: &str| {
             let mut seen = std::ffi::OsString::from(root);
             seen.push(path);
@@ -227,12 +262,14 @@ impl<'a> Survey<'a> {
             return;
         }
         let is_home = self.homes.iter().any(|home| home == directory);
+        // An application that keeps its files right in a home needs that whole home.
         if is_home && self.works_in(directory) {
             undecided.with_data.insert(directory.to_owned());
             return;
         }
-        if LASTING.iter().any(|top| Path::new(top) == directory) || is_home {
-            // These directories are shared with other programs, so only single files in them count.
+        if LASTING_SCRATCH.iter().any(|top| Path::new(top) == directory) || is_home {
+            // These directories are shared with other programs. So only the application's own files right in them count,
+            // and in a home only its databases.
             let is_kept = |file: &Path, metadata: &Metadata| {
                 self.identity.owns(metadata) && (!is_home || is_database(file))
             };
@@ -241,7 +278,9 @@ impl<'a> Survey<'a> {
             && self.is_mounted_writable(directory)
         {
             let is_own = self.identity.is_granted(directory, &metadata, WRITE);
-            if self.classify(directory, &metadata, undecided) && is_own {
+            let covers_subdirectories = self.classify(directory, &metadata, undecided);
+            // If the application can write here only because anybody can, it may have its own directories further down.
+            if covers_subdirectories && is_own {
                 return;
             }
         }
@@ -262,23 +301,25 @@ impl<'a> Survey<'a> {
             && !self.files_in(home, &is_recent).is_empty()
     }
 
-    /// Adds a writable directory to the right set of `undecided`. Returns false if the directories in it have to be
-    /// classified one by one, because a derived place is among them.
+    /// Adds a writable directory to the right set of `undecided`. Returns whether that covers its subdirectories too. It
+    /// does not if a `derived` place is among them, so the caller has to classify them one by one.
     fn classify(&self, directory: &Path, metadata: &Metadata, undecided: &mut Undecided) -> bool {
         let is_recent = |_: &Path, file: &Metadata| {
             self.identity.owns(file) && is_changed_after(file, self.started)
         };
+        // For example `~/.config` or `~/.local/share/app`.
         let is_hidden_in_home = self.homes.iter().any(|home| {
             directory.strip_prefix(home).is_ok_and(|it| it.to_string_lossy().starts_with('.'))
         });
         if self.derived.iter().any(|place| place.starts_with(directory)) {
+            // The directory contains a place, so only the files right in it are added, and not the directory itself.
             let is_kept =
                 |file: &Path, metadata: &Metadata| !is_hidden_in_home || is_recent(file, metadata);
             undecided.with_data.extend(self.files_in(directory, &is_kept));
             return false;
         }
         if directory.starts_with("/etc") || is_hidden_in_home {
-            // These are settings or the files of other programs, unless they have changed while it ran.
+            // The files here are settings or belong to other programs, unless the application has changed them since its start.
             if self.has_file(directory, &is_recent) {
                 undecided.with_data.insert(directory.to_owned());
             }
@@ -295,6 +336,7 @@ impl<'a> Survey<'a> {
     /// Whether a directory has a file at any depth. If anybody can write there, only the files of the application's own
     /// users count.
     fn has_data(&self, directory: &Path, metadata: &Metadata) -> bool {
+        // `WRITE`, not shifted, is the bit for "others".
         let is_public = metadata.mode() & WRITE != 0
             && !self.identity.owns(metadata)
             && !self.identity.uids.is_empty();
@@ -307,6 +349,8 @@ impl<'a> Survey<'a> {
         let mut programs =
             self.processes.iter().flat_map(|it| it.script.iter().chain([&it.program]));
         let Ok(created) = metadata.created() else { return false };
+        // The installation is taken to have ended when the application started, or `INSTALLATION_TIME` after the
+        // directory was created, whichever came first.
         let installed = self.started.min(created + INSTALLATION_TIME);
         programs.any(|program| program.starts_with(directory))
             && !self.has_file(directory, &|path, file| {
@@ -315,7 +359,7 @@ impl<'a> Survey<'a> {
     }
 
     /// Whether this is a regular file that needs a decision, is no log or PID file, and passes `is_wanted`.
-    fn counts(&self, file: &Path, is_wanted: &dyn Fn(&Path, &Metadata) -> bool) -> bool {
+    fn is_data_file(&self, file: &Path, is_wanted: &dyn Fn(&Path, &Metadata) -> bool) -> bool {
         self.is_undecided(file)
             && !is_runtime_file(file)
             && file
@@ -329,11 +373,12 @@ impl<'a> Survey<'a> {
         directory: &Path,
         is_wanted: &dyn Fn(&Path, &Metadata) -> bool,
     ) -> Vec<PathBuf> {
-        entries(directory).map(|(path, _)| path).filter(|it| self.counts(it, is_wanted)).collect()
+        let paths = entries(directory).map(|(path, _)| path);
+        paths.filter(|path| self.is_data_file(path, is_wanted)).collect()
     }
 
-    /// Whether a file at any depth [counts](Self::counts). Python's compiled modules do not, because it makes them
-    /// again where they are missing (PEP 3147).
+    /// Whether there is a [data file](Self::is_data_file) at any depth. `__pycache__` is left out, because Python compiles
+    /// its modules again where they are missing (PEP 3147).
     fn has_file(&self, directory: &Path, is_wanted: &dyn Fn(&Path, &Metadata) -> bool) -> bool {
         entries(directory).any(|(path, kind)| {
             if kind.is_dir() {
@@ -341,7 +386,7 @@ impl<'a> Survey<'a> {
                     && !path.ends_with("__pycache__")
                     && self.has_file(&path, is_wanted)
             } else {
-                self.counts(&path, is_wanted)
+                self.is_data_file(&path, is_wanted)
             }
         })
     }
@@ -388,7 +433,8 @@ impl Identity {
         self.uids.contains(&metadata.uid())
     }
 
-    /// Whether one of its users has a right as the owner or through a group, and not only as anybody.
+    /// Whether one of its users has a `right` ([`SEARCH`] or [`WRITE`]) as the owner, through a group or through an access
+    /// control list. The mode's bits for "others" do not count.
     pub fn is_granted(&self, path: &Path, metadata: &Metadata, right: u32) -> bool {
         // With an access control list, the bits of the group limit all named entries (`acl(5)`).
         let is_for_groups = (metadata.mode() >> 3) & right != 0;
@@ -397,7 +443,7 @@ impl Identity {
                 && (self.gids.contains(&metadata.gid()) || self.is_listed(path, right)))
     }
 
-    /// Whether one of its users has a right in any way, even if only as anybody.
+    /// Like [`Self::is_granted`], but the mode's bits for "others" count too.
     pub fn can(&self, path: &Path, metadata: &Metadata, right: u32) -> bool {
         metadata.mode() & right != 0 || self.is_granted(path, metadata, right)
     }

@@ -3,6 +3,10 @@
 //! Many units declare no `StateDirectory`. So `litefs-py app add` collects [`Evidence`], and proposes the directories
 //! to replicate: those with files that the processes are writing, and those that belong to the application's user. It
 //! never proposes a directory that other programs share, such as a whole home or `/var/lib`.
+//!
+//! [`Evidence::propose`] is the entry point. It takes the paths from [`Evidence::written`] and [`Evidence::owned`], and
+//! widens each to the application's whole directory with [`Evidence::directory_of`]. For example, an open
+//! `/var/lib/wiki/db/pages.db` leads to `/var/lib/wiki`.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -16,7 +20,8 @@ use crate::survey::{Identity, WRITE};
 use crate::usual_paths::{ASIDE_SUFFIX, PRIVATE_STATE};
 use litefs_py_base::accounts::{Accounts, FIRST_PERSON, PACKAGE_ACCOUNT_NUMBERS};
 
-/// Each directory in one of these belongs to one application (`file-hierarchy(7)`).
+/// Each directory in one of these belongs to one application (`file-hierarchy(7)`). The first match is used, so a root
+/// comes before the one that contains it.
 const DATA_ROOTS: [&str; 6] =
     [PRIVATE_STATE, "/var/lib", "/var/spool", "/var/cache/private", "/var/cache", "/etc"];
 
@@ -27,7 +32,7 @@ const IN_HOME: [&str; 4] = [".", ".local/share/", ".local/state/", ".config/"];
 pub struct Evidence<'a> {
     /// The processes of all units.
     pub processes: &'a [Process],
-    /// The names of the units, without instances and suffixes.
+    /// The names of the units, without instances and suffixes: `postgresql` for `postgresql@15-main.service`.
     pub names: BTreeSet<String>,
     /// The users of the processes, and those that the units name.
     pub uids: BTreeSet<u32>,
@@ -37,8 +42,8 @@ pub struct Evidence<'a> {
 /// `/var/lib/wiki/db/a`.
 fn below_root(path: &Path) -> Option<PathBuf> {
     let root = DATA_ROOTS.iter().find(|root| path.starts_with(root))?;
-    let own = Path::new(root).join(path.strip_prefix(root).ok()?.iter().next()?);
-    own.is_dir().then_some(own)
+    let directory = Path::new(root).join(path.strip_prefix(root).ok()?.iter().next()?);
+    directory.is_dir().then_some(directory)
 }
 
 fn is_home(path: &Path) -> bool {
@@ -48,10 +53,12 @@ fn is_home(path: &Path) -> bool {
 /// The directory of one program in a home that contains this path, such as `~/.config/wiki`. All of it matters, because
 /// the program's keys and settings are beside what it is writing.
 fn within_home(path: &Path) -> Option<PathBuf> {
-    let home = path.ancestors().find(|it| is_home(it))?;
-    let within = path.strip_prefix(home).ok()?.to_str()?;
-    let prefix = IN_HOME.iter().rfind(|prefix| within.starts_with(**prefix))?;
-    let (name, _) = within[prefix.len()..].split_once('/')?;
+    let home = path.ancestors().find(|ancestor| is_home(ancestor))?;
+    let relative = path.strip_prefix(home).ok()?.to_str()?;
+    // The prefix "." matches whenever a longer one does, so the search goes backwards.
+    let prefix = IN_HOME.iter().rfind(|prefix| relative.starts_with(**prefix))?;
+    let (name, _) = relative[prefix.len()..].split_once('/')?;
+    // `~/.cache` and the like are not the directory of one program.
     let is_shared = *prefix == "." && ["local", "config", "cache", "var"].contains(&name);
     (!is_shared).then(|| home.join(format!("{prefix}{name}")))
 }
@@ -59,7 +66,8 @@ fn within_home(path: &Path) -> Option<PathBuf> {
 impl Evidence<'_> {
     /// Whether the path is a directory of one of the application's users.
     fn owns(&self, path: &Path) -> bool {
-        path.metadata().is_ok_and(|found| found.is_dir() && self.uids.contains(&found.uid()))
+        path.metadata()
+            .is_ok_and(|metadata| metadata.is_dir() && self.uids.contains(&metadata.uid()))
     }
 
     /// Whether the directory, or one right in it, belongs to one of the application's users.
@@ -68,31 +76,42 @@ impl Evidence<'_> {
         self.owns(directory) || entries.any(|entry| self.owns(&entry.path()))
     }
 
-    /// The directory to replicate for a path with data. That is the one below a data root or in a home, or else the
-    /// outermost one above the path that belongs to the application's system user. Returns `None` if other programs
-    /// share it.
+    /// The directory to replicate for a path with data. Returns `None` if other programs share that directory.
     fn directory_of(&self, path: &Path) -> Option<PathBuf> {
-        // A directory that has the program would replicate that too, and its upgrades would skip the standbys.
-        let has_program =
-            |directory: &Path| self.processes.iter().any(|it| it.program.starts_with(directory));
-        let in_home = || within_home(path).filter(|it| !has_program(it));
-        let own = below_root(path).or_else(in_home).or_else(|| {
-            let first = if path.is_dir() { path } else { path.parent()? };
-            let is_private = |it: &&Path| {
-                self.owns(it)
-                    && it.metadata().is_ok_and(|found| (1..FIRST_PERSON).contains(&found.uid()))
-                    && !has_program(it)
+        // The path is widened to no directory that has the executable. The executable would be replicated too, and an
+        // upgrade of it would then not reach the machines that are not running the application.
+        let has_program = |directory: &Path| {
+            self.processes.iter().any(|process| process.program.starts_with(directory))
+        };
+        let directory = if let Some(directory) = below_root(path) {
+            directory
+        } else if let Some(directory) = within_home(path)
+            && !has_program(&directory)
+        {
+            directory
+        } else {
+            // Go up from the path for as long as the directories belong to a system user of the application.
+            let innermost = if path.is_dir() { path } else { path.parent()? };
+            let is_private = |ancestor: &&Path| {
+                self.owns(ancestor)
+                    && ancestor
+                        .metadata()
+                        .is_ok_and(|metadata| (1..FIRST_PERSON).contains(&metadata.uid()))
+                    && !has_program(ancestor)
             };
-            Some(first.ancestors().take_while(is_private).last().unwrap_or(first).to_owned())
-        })?;
-        let is_shared = is_home(&own)
-            || is_system_directory(&own)
-            || own.iter().count() < 3
-            || own.starts_with("/usr");
-        (!is_shared).then_some(own)
+            innermost.ancestors().take_while(is_private).last().unwrap_or(innermost).to_owned()
+        };
+        // The root is a component too, so `/srv` has two.
+        let is_top_level = directory.iter().count() < 3;
+        let is_shared = is_home(&directory)
+            || is_system_directory(&directory)
+            || is_top_level
+            || directory.starts_with("/usr");
+        (!is_shared).then_some(directory)
     }
 
-    /// The files with data that the processes are writing.
+    /// The files with data that the processes have open for writing. Logs, PID files, temporary files and caches do not
+    /// count, except for an SQLite database in `/var/cache`.
     pub fn written(&self) -> BTreeSet<&PathBuf> {
         let is_data = |path: &&PathBuf| {
             let is_cached_database = path.starts_with("/var/cache") && is_database(path);
@@ -107,53 +126,67 @@ impl Evidence<'_> {
     fn owned(&self) -> Vec<PathBuf> {
         let users = Accounts::users();
         let accounts: Vec<_> = self.uids.iter().filter_map(|uid| users.numbered(*uid)).collect();
-        let mut found = Vec::new();
+        // First, the directories that are named after a unit, in `/var/lib` and in the homes of the application's users.
+        let mut directories = Vec::new();
         for name in &self.names {
-            found.push(Path::new("/var/lib").join(name));
+            directories.push(Path::new("/var/lib").join(name));
             let homes = accounts.iter().map(|account| &account.home);
-            found.extend(
+            directories.extend(
                 homes.flat_map(|home| IN_HOME.map(|prefix| home.join(format!("{prefix}{name}")))),
             );
         }
-        found.retain(|path| !path.is_symlink() && self.owns_something_in(path));
-        // What a system user of a single package owns belongs to this application, whatever its name.
-        for account in accounts.iter().filter(|it| PACKAGE_ACCOUNT_NUMBERS.contains(&it.number)) {
-            let is_its_own = |path: &PathBuf| {
+        directories.retain(|path| !path.is_symlink() && self.owns_something_in(path));
+        // A user that a package has created, unlike `www-data`, serves one application. So each directory of that user
+        // counts, whatever its name, if it is in `/var/lib` or a process names it.
+        for account in
+            accounts.iter().filter(|account| PACKAGE_ACCOUNT_NUMBERS.contains(&account.number))
+        {
+            // The suffix marks the old copy that litefs-py keeps of a directory which is replicated already.
+            let belongs_to_account = |path: &PathBuf| {
                 path.symlink_metadata()
-                    .is_ok_and(|found| found.is_dir() && found.uid() == account.number)
+                    .is_ok_and(|metadata| metadata.is_dir() && metadata.uid() == account.number)
                     && !path.to_string_lossy().contains(ASIDE_SUFFIX)
             };
-            let state =
+            let in_var_lib =
                 fs::read_dir("/var/lib").into_iter().flatten().flatten().map(|entry| entry.path());
-            found.extend(state.filter(is_its_own));
-            let named = self
+            directories.extend(in_var_lib.filter(belongs_to_account));
+            let named_by_processes = self
                 .processes
                 .iter()
-                .flat_map(|it| it.named_paths.iter().chain([&it.working_directory]));
-            found.extend(
-                named
+                .flat_map(|process| process.named_paths.iter().chain([&process.working_directory]));
+            directories.extend(
+                named_by_processes
                     .filter(|path| !path.starts_with("/etc"))
-                    .filter(|path| is_its_own(path))
+                    .filter(|path| belongs_to_account(path))
                     .cloned(),
             );
         }
-        found.retain(|path| !belongs_to_the_machine(path));
-        found.extend(self.working_directories());
-        found
+        // Logs, caches and temporary files are not replicated. A working directory is, so those are added afterwards.
+        directories.retain(|path| !belongs_to_the_machine(path));
+        directories.extend(self.working_directories());
+        directories
     }
 
-    /// The working directories that their processes can write, and that are right below a data root. They have data,
-    /// even below `/var/cache`.
+    /// The working directories that their processes can write, and that are right below one of the [`DATA_ROOTS`] other
+    /// than `/etc`. Such a directory is taken to have data, even in `/var/cache`.
     fn working_directories(&self) -> impl Iterator<Item = PathBuf> {
         let can_write = |process: &&Process| {
-            let (directory, identity) =
-                (&process.working_directory, Identity::new(std::slice::from_ref(process), &[]));
-            directory.metadata().is_ok_and(|found| identity.is_granted(directory, &found, WRITE))
+            let directory = &process.working_directory;
+            // The user and the groups of this process alone.
+            let identity = Identity::new(std::slice::from_ref(process), &[]);
+            directory
+                .metadata()
+                .is_ok_and(|metadata| identity.is_granted(directory, &metadata, WRITE))
         };
-        let directories =
-            self.processes.iter().filter(can_write).map(|it| it.working_directory.clone());
-        directories
-            .filter(|it| !it.starts_with("/etc") && below_root(it).is_some_and(|own| own == *it))
+        let directories = self
+            .processes
+            .iter()
+            .filter(can_write)
+            .map(|process| process.working_directory.clone());
+        directories.filter(|directory| {
+            !directory.starts_with("/etc")
+                && below_root(directory).is_some_and(|outermost| outermost == *directory)
+        })
     }
 
     /// The directories below the data roots that have the names of the units, whether they exist or not.
@@ -162,7 +195,7 @@ impl Evidence<'_> {
         roots.flat_map(|root| self.names.iter().map(|name| root.join(name))).collect()
     }
 
-    /// The directories to replicate, beyond those that the user has decided about.
+    /// The directories to replicate, beyond those for which the user has given `--replicate` or `--local` (`choices`).
     pub fn propose(&self, choices: &Choices, mount: &Path) -> BTreeSet<PathBuf> {
         let is_undecided = |path: &Path| {
             !choices.is_local(path) && !choices.is_replicated(path) && !path.starts_with(mount)
@@ -170,18 +203,24 @@ impl Evidence<'_> {
         let written = self.written().into_iter().filter(|path| is_undecided(path));
         let mut proposed: BTreeSet<_> =
             written.filter_map(|path| self.directory_of(path)).collect();
-        // The user may have chosen one of several instances in such a directory.
-        let is_undivided = |path: &PathBuf| {
-            !choices.replicate.iter().chain(&choices.local).any(|it| it.starts_with(path))
+        // A directory such as `/var/lib/postgresql` may hold several instances of a server. If the user has decided about
+        // a part of it, the whole is not proposed merely because of its owner.
+        let has_no_decided_part = |directory: &PathBuf| {
+            !choices
+                .replicate
+                .iter()
+                .chain(&choices.local)
+                .any(|chosen| chosen.starts_with(directory))
         };
         let owned = self.owned().into_iter().filter_map(|path| self.directory_of(&path));
-        proposed.extend(owned.filter(|path| is_undecided(path) && is_undivided(path)));
+        proposed.extend(owned.filter(|path| is_undecided(path) && has_no_decided_part(path)));
         proposed
     }
 
     /// The files and directories in `/etc` that seem to be the application's configuration. `data` has its replicated
     /// directories, whose names often recur there.
     pub fn settings_roots(&self, data: &[PathBuf]) -> BTreeSet<PathBuf> {
+        // `/etc/NAME` and `/etc/default/NAME`, for the name of each unit and each replicated directory.
         let names = self
             .names
             .iter()
@@ -189,12 +228,14 @@ impl Evidence<'_> {
             .chain(data.iter().filter_map(|path| path.file_name()));
         let by_name =
             names.flat_map(|name| ["/etc", "/etc/default"].map(|root| Path::new(root).join(name)));
-        let named = self.processes.iter().flat_map(|process| &process.named_paths);
-        let named = named.filter(|path| {
+        // The files in `/etc` that the processes name in their arguments or environment, each widened to its directory
+        // right below `/etc` if it has one.
+        let named_paths = self.processes.iter().flat_map(|process| &process.named_paths);
+        let named_files = named_paths.filter(|path| {
             path.starts_with("/etc") && !path.starts_with("/etc/ssl") && path.is_file()
         });
-        let named = named.map(|path| below_root(path).unwrap_or_else(|| path.clone()));
-        by_name.chain(named).filter(|path| path.exists()).collect()
+        let by_process = named_files.map(|path| below_root(path).unwrap_or_else(|| path.clone()));
+        by_name.chain(by_process).filter(|path| path.exists()).collect()
     }
 }
 

@@ -4,7 +4,8 @@
 //! the whole file system read-only for it, except for the [`Writable`] paths: its replicated data, what the user has
 //! chosen to leave local, and common directories such as `/tmp`. This is the service's *confinement*.
 //!
-//! The drop-in only adds to lists, so it replaces no setting of the unit, and the unit's own ones can still be read.
+//! The drop-in only adds to the lists `ReadOnlyPaths` and `ReadWritePaths`, so it replaces no setting of the unit.
+//! [`Unit::show_unconfined`] subtracts the additions again, to find the unit's own settings.
 
 use std::fs;
 use std::io;
@@ -15,34 +16,38 @@ use super::unit::{Properties, WRITES_DROP_IN, word, words};
 use super::{DropIn, Unit, Units};
 use crate::confinement::Writable;
 
-/// `ProtectSystem=strict` leaves these writable (`protect_system_strict_table` in systemd's `namespace.c`).
+/// The homes have their own setting, `ProtectHome`. Even `ProtectSystem=strict` leaves them writable
+/// (`protect_system_strict_table` in systemd's `namespace.c`).
 const HOMES: [&str; 2] = ["/home", "/root"];
 
-/// `ProtectSystem=full` closes these, and `ProtectSystem=yes` all but the last one.
+/// `ProtectSystem=full` makes these read-only, and `ProtectSystem=yes` all but the last one.
 const SYSTEM_DIRECTORIES: [&str; 4] = ["/usr", "/boot", "/efi", "/etc"];
 
 /// The drop-in for a service whose own settings are `properties`. In its syntax, a path with a minus may be missing,
 /// and one with a plus is below the unit's `RootDirectory`, if it has one.
 fn drop_in_text(properties: &Properties, writable: &Writable) -> String {
     let line = |setting: &str, prefix: &str, path: &Path| {
+        // `word` quotes the path for a unit file.
         format!("{setting}={}\n", word(format!("{prefix}{}", path.display()).as_ref()))
     };
-    let has_open_homes = properties.get("ProtectHome") == "no";
-    let open_homes: &[&str] = if has_open_homes { &HOMES } else { &[] };
-    let homes = open_homes.iter().map(PathBuf::from);
-    let is_refused = |path: &PathBuf| {
+    let has_writable_homes = properties.get("ProtectHome") == "no";
+    let writable_homes: &[&str] = if has_writable_homes { &HOMES } else { &[] };
+    let homes = writable_homes.iter().map(PathBuf::from);
+    let must_be_read_only = |path: &PathBuf| {
         !writable.includes(path) && !path.canonicalize().is_ok_and(|real| writable.includes(&real))
     };
-    // The unit's own settings would keep these paths writable, so each has to be closed by name.
-    let closed = own_writable(properties).into_iter().chain(homes).filter(is_refused);
-    // A unit whose own sandbox closes the common directories does not get them.
+    // The homes, and the paths that the unit itself declares writable, such as its `StateDirectory`, would stay writable
+    // below a read-only `/`. So each that `writable` does not allow is made read-only by name.
+    let read_only = own_writable(properties).into_iter().chain(homes).filter(must_be_read_only);
+    // The drop-in must not loosen the unit's own sandbox. So it leaves out the common directories that the sandbox makes
+    // read-only: all of them if it is strict, and those in a home if it protects the homes.
     let is_strict =
         properties.get("ProtectSystem") == "strict" || properties.get("DynamicUser") == "yes";
-    let is_hidden =
-        |path: &Path| !has_open_homes && HOMES.iter().any(|home| path.starts_with(home));
-    let common = writable.common.iter().filter(|path| !is_strict && !is_hidden(path));
+    let is_in_protected_home =
+        |path: &Path| !has_writable_homes && HOMES.iter().any(|home| path.starts_with(home));
+    let common = writable.common.iter().filter(|path| !is_strict && !is_in_protected_home(path));
     let mut text = "[Service]\nReadOnlyPaths=+/\n".to_owned();
-    text.extend(closed.map(|path| line("ReadOnlyPaths", "-", &path)));
+    text.extend(read_only.map(|path| line("ReadOnlyPaths", "-", &path)));
     text.extend(common.map(|path| line("ReadWritePaths", "-+", path)));
     text.extend(
         writable
@@ -61,6 +66,7 @@ fn is_closed(properties: &Properties, path: &Path) -> bool {
         return false;
     }
     match properties.get("ProtectSystem") {
+        // This arm comes first, because `ProtectSystem` does not apply to the homes.
         _ if is_below(&HOMES) => properties.get("ProtectHome") != "no",
         "strict" => true,
         "full" => is_below(&SYSTEM_DIRECTORIES),
@@ -69,12 +75,14 @@ fn is_closed(properties: &Properties, path: &Path) -> bool {
     }
 }
 
-/// A value of `ReadWritePaths` without the paths that a drop-in with this text has added.
+/// A value of `ReadWritePaths`, as `systemctl show` prints it, without the paths that the text `drop_in` has added.
 fn without_added(paths: &str, drop_in: &str) -> String {
     let mut paths = words(paths);
     for added in
         drop_in.lines().filter_map(|line| line.strip_prefix("ReadWritePaths=")).flat_map(words)
     {
+        // The unit may list the same path itself, so only the last occurrence is removed. A unit file has `%%` where
+        // `systemctl show` prints `%`.
         if let Some(position) = paths.iter().rposition(|path| *path == added.replace("%%", "%")) {
             paths.remove(position);
         }
@@ -84,10 +92,11 @@ fn without_added(paths: &str, drop_in: &str) -> String {
 }
 
 impl Unit {
-    /// Like [`Self::show`], but `ReadWritePaths` lacks the paths that the guard's drop-in has added.
+    /// Asks systemd for the properties `names`, like [`Self::show`], but leaves out of `ReadWritePaths` what the guard's
+    /// drop-in has added.
     pub(super) fn show_unconfined(&self, names: &str) -> io::Result<Properties> {
         let mut properties = self.show(names)?;
-        // Of two drop-ins with one name, systemd reads that in /etc.
+        // The drop-in is either in /etc (`Lasting`) or in /run (`UntilReboot`). If both exist, systemd reads that in /etc.
         let read = |kind| fs::read_to_string(self.drop_in(kind, WRITES_DROP_IN)).ok();
         let text = read(DropIn::Lasting).or_else(|| read(DropIn::UntilReboot)).unwrap_or_default();
         let own = without_added(properties.get("ReadWritePaths"), &text);
@@ -108,6 +117,7 @@ impl Unit {
 
     /// Whether a control group, whose path is relative to the root group, is this unit's or within it.
     pub fn has_control_group(&self, group: &Path) -> bool {
+        // A unit's group is the first one below the slices, as in `system.slice/wiki.service/worker`.
         let mut names = group.iter().filter_map(|name| name.to_str());
         let first = names.find(|name| name.rsplit('.').next() != Some("slice"));
         // systemd puts an underscore before a name that could be a file of the kernel (`cg_escape` in its source).
@@ -116,8 +126,8 @@ impl Unit {
 }
 
 impl Units {
-    /// Writes the drop-in of each service, which takes effect when systemd has loaded that again. Without `writable`,
-    /// the drop-in is empty.
+    /// Writes the drop-in of each service, which takes effect at systemd's next reload. If `writable` is `None`, the
+    /// services are not confined, and the drop-in has no settings.
     pub(super) fn confine(&self, writable: Option<&Writable>, drop_in: DropIn) -> io::Result<()> {
         for unit in self.all().filter(|unit| unit.is_service()) {
             let properties = unit.sandbox()?;

@@ -19,14 +19,15 @@ use crate::tool;
 use crate::tree::{join, walk};
 use litefs_py_base::{durable, hex};
 
-/// This file in the application's directory has the [`Software`] that ran last. A restore takes it back together with
-/// the data.
+/// This file in the application's directory has the [`Software`] that ran last. A restore from the backup brings its old
+/// content back together with the data, so that the packages of that time may start again.
 pub const RECORD_FILE: &str = "software.json";
 
 /// A larger file is data, and not settings.
 const SETTINGS_BYTES_MAX: u64 = 1 << 20;
 
-/// A report has room for this much of the names of missing files, beside its advice.
+/// The most bytes of file names in the message about missing files. The whole message has to fit into a report to the
+/// cluster's leader, together with its advice.
 const NAMES_BYTES_MAX: usize = 110;
 
 /// What editors and dpkg leave beside a file.
@@ -45,13 +46,14 @@ pub struct Software {
 
 /// The Debian packages that have these files. There are none on other distributions.
 pub fn packages_of(files: &[PathBuf]) -> BTreeSet<String> {
-    // Older packages list their files below /lib and /sbin, which are links.
+    // On a merged /usr, dpkg may know /usr/sbin/nginx only as /sbin/nginx. So both spellings are looked up.
     let without_usr =
         files.iter().filter_map(|file| Some(Path::new("/").join(file.strip_prefix("/usr").ok()?)));
     let mut search = tool::command("dpkg-query");
     // The query fails if one of the files belongs to no package, but still prints the others.
     let printed = search.args(["--search", "--"]).args(files).args(without_usr).output();
     let printed = printed.map_or_default(|output| output.stdout);
+    // A line is `package[:architecture]: /path`. A name with a space is that of a diversion, or a list of several packages.
     let package = |line: &str| Some(line.split_once(": /")?.0.split(':').next()?.to_owned());
     String::from_utf8_lossy(&printed)
         .lines()
@@ -70,6 +72,7 @@ fn versions(packages: &BTreeSet<String>) -> BTreeMap<String, String> {
     let printed = query.output().map_or_default(|output| output.stdout);
     let upstream = |line: &str| {
         let (package, version) = line.split_once(' ').filter(|(_, version)| !version.is_empty())?;
+        // Debian's revision follows the last hyphen, as in `1.22.1-9`.
         Some((package.to_owned(), version.rsplit_once('-').map_or(version, |it| it.0).to_owned()))
     };
     String::from_utf8_lossy(&printed).lines().filter_map(upstream).collect()
@@ -84,25 +87,27 @@ fn is_older(version: &str, than: &str) -> bool {
 /// The configuration files at and below these paths, except those below `ignored`, large files and the leftovers of
 /// editors.
 pub fn settings_files(roots: &BTreeSet<PathBuf>, ignored: &[PathBuf]) -> BTreeSet<PathBuf> {
-    let below = |root: &PathBuf| {
+    let paths_below = |root: &PathBuf| {
         let entries = walk(root).unwrap_or_default().into_iter();
-        entries.map(|(within, _)| join(root, &within)).collect::<Vec<_>>()
+        entries.map(|(relative, _)| join(root, &relative)).collect::<Vec<_>>()
     };
     let is_setting = |path: &PathBuf| {
         path.metadata()
             .is_ok_and(|metadata| metadata.is_file() && metadata.len() <= SETTINGS_BYTES_MAX)
             && !LEFTOVER_ENDINGS.iter().any(|ending| path.to_string_lossy().ends_with(ending))
-            && !ignored.iter().any(|it| path.starts_with(it))
+            && !ignored.iter().any(|top| path.starts_with(top))
+            // The record is JSON, which cannot store a path that is not UTF-8.
             && path.to_str().is_some()
     };
-    roots.iter().flat_map(below).filter(is_setting).collect()
+    roots.iter().flat_map(paths_below).filter(is_setting).collect()
 }
 
-/// A message that names the missing configuration files, and the directory whose replication would bring the first.
-/// Returns `None` if there are none.
+/// A message that names the missing configuration `files`. If the first file is inside one of the directories `roots`, it
+/// suggests replicating that directory. Returns `None` if no file is missing.
 fn describe_lacking(files: &[&PathBuf], roots: &BTreeSet<PathBuf>) -> Option<String> {
     let first = files.first()?;
     let names = |count: usize| list(files[..count].iter().map(|file| file.display()));
+    // Name as many files as fit, but at least one.
     let count = (2..=files.len())
         .take_while(|count| names(*count).len() <= NAMES_BYTES_MAX)
         .last()
@@ -149,8 +154,8 @@ impl Software {
         durable::write(&data.join(RECORD_FILE), &serde_json::to_vec_pretty(self)?)
     }
 
-    /// Fails if a package is older than in `last`, because an older version may damage data that a newer one has
-    /// migrated.
+    /// Fails if a package is older than in `last`, the software that ran last, because an older version may damage data
+    /// that a newer one has migrated. The application's directory `data` is only named in the message.
     pub fn check_versions(&self, last: &Self, data: &Path) -> Result<(), GuardError> {
         for (package, own) in &self.packages {
             if let Some(newer) = last.packages.get(package).filter(|newer| is_older(own, newer)) {
@@ -163,8 +168,8 @@ impl Software {
         Ok(())
     }
 
-    /// Fails if this machine lacks a configuration file that was observed, and that `last` still has. Otherwise it
-    /// returns a note for the user if its files differ from those that ran last.
+    /// Fails if this machine lacks a configuration file that `app add` has observed, and that the machine which ran the
+    /// service last still had (`last`). Otherwise it returns a note for the user if any of the files differ from those.
     pub fn check_settings(
         &self,
         last: &Self,

@@ -24,6 +24,7 @@ use litefs_py_base::procfs::own_program;
 
 /// The directory of the permits. Like [`DROP_INS`], it is emptied at a reboot.
 pub const PERMITS: &str = "/run/litefs-py-permits";
+/// The directories for [`DropIn::UntilReboot`] and [`DropIn::Lasting`].
 const DROP_INS: &str = "/run/systemd/system";
 const LASTING_DROP_INS: &str = "/etc/systemd/system";
 /// The name of the drop-in that checks the permit.
@@ -51,7 +52,7 @@ const BOOT_TARGETS: [&str; 11] = [
 pub enum DropIn {
     /// It is in `/run`, for a guard that was started by hand.
     UntilReboot,
-    /// It is in `/etc`, for an added application.
+    /// It is in `/etc`, for an application of `litefs-py app add`.
     Lasting,
 }
 
@@ -158,8 +159,8 @@ impl Unit {
         GuardError::Unit { unit: self.0.clone(), why }
     }
 
-    /// Fails if the unit does not exist, or cannot be guarded with this kind of drop-in. One that is gone after a
-    /// reboot is enough only for a unit that does not start at boot, before any guard.
+    /// Fails if the unit does not exist, or cannot be guarded with this kind of drop-in. A reboot removes a drop-in of the
+    /// kind `UntilReboot`, so a unit that starts at boot would then run without a permit, and is refused.
     pub fn check(&self, drop_in: DropIn) -> Result<(), GuardError> {
         let unreachable = |error| self.failure(format!("{error}; --unit needs a running systemd"));
         if self.show("LoadState").map_err(unreachable)?.get("LoadState") != "loaded" {
@@ -171,7 +172,7 @@ impl Unit {
             return Err(self.failure(why));
         }
         match self.starter(&mut Vec::new()).map_err(unreachable)? {
-            // The module for NixOS installs a lasting drop-in by itself.
+            // On NixOS, the litefs-py module installs a lasting drop-in itself, which guards the unit at boot too.
             Some(starter) if drop_in == DropIn::UntilReboot && !self.has_drop_in() => {
                 Err(self.failure(format!("it starts at boot; run systemctl disable {}", starter.0)))
             }
@@ -183,13 +184,15 @@ impl Unit {
     /// Returns `None` if it does not start at boot. `seen` has the targets that the search has visited, and is empty at
     /// first.
     pub fn starter(&self, seen: &mut Vec<String>) -> io::Result<Option<Self>> {
-        for target in self.wanting()?.into_iter().filter(Self::is_target) {
-            // A target also starts at boot if a service pulls it in, as with network-online.target.
+        for target in self.wanted_by()?.into_iter().filter(Self::is_target) {
+            // A target is taken to start at boot if it is a known one, or if a unit other than a target pulls it in, as
+            // services do with network-online.target.
             if BOOT_TARGETS.contains(&target.0.as_str())
-                || !target.wanting()?.iter().all(Self::is_target)
+                || !target.wanted_by()?.iter().all(Self::is_target)
             {
                 return Ok(Some(self.clone()));
             }
+            // Only other targets want this target, if anything does. So ask whether it starts at boot in turn.
             if !seen.contains(&target.0) {
                 seen.push(target.0.clone());
                 if let Some(starter) = target.starter(seen)? {
@@ -205,13 +208,13 @@ impl Unit {
     }
 
     /// The units that want or require this one.
-    fn wanting(&self) -> io::Result<Vec<Self>> {
+    fn wanted_by(&self) -> io::Result<Vec<Self>> {
         let properties = self.show("WantedBy,RequiredBy")?;
         Ok(properties
             .0
             .values()
-            .flat_map(|all| all.split_whitespace())
-            .map(|it| Self(it.to_owned()))
+            .flat_map(|names| names.split_whitespace())
+            .map(|name| Self(name.to_owned()))
             .collect())
     }
 
@@ -220,11 +223,13 @@ impl Unit {
         let program = own_program()?;
         let permit = self.permit_path();
         // A service needs `ExecCondition`, because systemd checks no condition of [Unit] before an automatic restart.
-        // The plus sign lifts the service's sandbox, except for its root directory.
+        // `litefs-py run-permit` is the check. The plus sign lifts the service's sandbox for it, except for the root
+        // directory. Timers, sockets and other units can only test that the permit exists.
         let mut text = if self.is_service() {
             let program = quoted(&program);
             let permit = quoted(&permit);
-            // Whoever installs a lasting drop-in also removes it.
+            // A lasting drop-in is removed together with the application. The other kind may stay until the next reboot,
+            // so `--until-forgotten` lets the unit start without a permit once the application has left the cluster.
             let option = match drop_in {
                 DropIn::Lasting => format!(" --application={application}"),
                 DropIn::UntilReboot => format!(" --until-forgotten={application}"),
@@ -243,20 +248,24 @@ impl Unit {
         self.write_drop_in(drop_in, DROP_IN, &text)
     }
 
+    /// Writes one of this unit's drop-ins, and creates its directory if necessary.
     pub(super) fn write_drop_in(&self, kind: DropIn, name: &str, text: &str) -> io::Result<()> {
         let path = self.drop_in(kind, name);
-        path.parent().iter().try_for_each(fs::create_dir_all)?;
+        if let Some(directory) = path.parent() {
+            fs::create_dir_all(directory)?;
+        }
         write_unit_file(&path, text)
     }
 
-    /// Reloads systemd unless it has the present version of a file of this unit. A reload takes seconds on a slow
-    /// machine, and each application would ask for one at boot. `NeedDaemonReload` misses a new drop-in.
+    /// Makes systemd load `file_name`, which is this unit's file or one of its drop-ins. A reload takes seconds on a slow
+    /// machine, and each application would ask for one at boot, so it is skipped if systemd has the file already.
+    /// `NeedDaemonReload` shows a changed file, but not a new drop-in. So the list of loaded files is checked too.
     pub fn load(&self, file_name: &str) -> io::Result<()> {
         let properties = self.show("NeedDaemonReload,FragmentPath,DropInPaths")?;
         let mut files =
             properties.get("DropInPaths").split(' ').chain([properties.get("FragmentPath")]);
         if properties.get("NeedDaemonReload") == "no"
-            && files.any(|it| Path::new(it).ends_with(file_name))
+            && files.any(|loaded| Path::new(loaded).ends_with(file_name))
         {
             return Ok(());
         }
@@ -272,17 +281,21 @@ impl Unit {
     pub fn remove_drop_in(&self) {
         let of_kind = |kind| [DROP_IN, WRITES_DROP_IN].map(|name| self.drop_in(kind, name));
         for path in [DropIn::UntilReboot, DropIn::Lasting].into_iter().flat_map(of_kind) {
-            // Some are missing, and the directory may have the user's own drop-ins.
+            // Both calls may fail: not all of the files exist, and the directory may have the user's own drop-ins.
             let _ = fs::remove_file(&path);
-            let _ = path.parent().map(fs::remove_dir);
+            if let Some(directory) = path.parent() {
+                let _ = fs::remove_dir(directory);
+            }
         }
     }
 
     /// Writes the permit, which lets the unit start until this time of [`since_boot`].
+    // RENAME permit -> write_permit
     pub fn permit(&self, until: Duration) -> io::Result<()> {
-        let new = Path::new(PERMITS).join(format!("{}.new", self.0));
-        fs::write(&new, until.as_millis().to_string())?;
-        fs::rename(new, self.permit_path())
+        // The rename keeps a start from reading a half-written permit.
+        let temporary = Path::new(PERMITS).join(format!("{}.new", self.0));
+        fs::write(&temporary, until.as_millis().to_string())?;
+        fs::rename(temporary, self.permit_path())
     }
 
     pub fn remove_permit(&self) {
@@ -314,22 +327,24 @@ impl Properties {
     }
 }
 
-/// Splits a list as `systemctl show` prints it, which quotes a word that has spaces.
+/// Splits a list as `systemctl show` prints it, which quotes a word that has spaces. A backslash escapes the next
+/// character.
 pub fn words(list: &str) -> Vec<String> {
-    let mut all = vec![String::new()];
+    let mut words = Vec::new();
+    let mut word = String::new();
     let mut is_quoted = false;
-    let mut rest = list.chars();
-    while let Some(next) = rest.next() {
-        match next {
+    let mut characters = list.chars();
+    while let Some(character) = characters.next() {
+        match character {
             '"' => is_quoted = !is_quoted,
-            ' ' if !is_quoted => all.push(String::new()),
-            other => all.last_mut().into_iter().for_each(|word| {
-                word.extend(if other == '\\' { rest.next() } else { Some(other) });
-            }),
+            ' ' if !is_quoted => words.push(std::mem::take(&mut word)),
+            '\\' => word.extend(characters.next()),
+            other => word.push(other),
         }
     }
-    all.retain(|word| !word.is_empty());
-    all
+    words.push(word);
+    words.retain(|word| !word.is_empty());
+    words
 }
 
 /// The first path of an entry such as `-/srv/a:/a:rbind`.

@@ -3,8 +3,9 @@
 //! A *guard* supervises the application, and lets it run on only one machine at a time. It [installs](Units::install)
 //! drop-ins that let a unit start only with a *permit*, a file that is valid while this machine may run the
 //! application. It then starts the units, checks their [`Condition`], and kills them when that permission ends.
-//! `litefs-py app add` uses the remaining methods to find out which units, users and timeouts the application has. What
-//! it sees then is stored as [`Observed`]. All functions here block the calling thread.
+//! `litefs-py app add`, which takes a running application over, uses the remaining methods to find out which units,
+//! users and timeouts the application has. What it sees then is stored as [`Observed`], and later health checks expect
+//! the same services and ports. All functions here block the calling thread.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -51,12 +52,14 @@ pub struct Units {
     pub others: Vec<Unit>,
 }
 
-/// Parses a time as `systemctl show` prints it, such as `1min 30s` or `infinity` (`systemd.time(7)`).
+/// Parses a time as `systemctl show` prints it, such as `1min 30s` or `infinity` (`systemd.time(7)`). Parts in other
+/// units than those below, such as `ms`, are ignored.
 fn timespan(text: &str) -> Duration {
     let part = |word: &str| {
-        let (number, unit) = word.split_at(word.find(|it: char| it.is_ascii_alphabetic())?);
-        let seconds =
-            [("d", 86_400), ("h", 3600), ("min", 60), ("s", 1)].iter().find(|it| it.0 == unit)?.1;
+        let (number, unit) = word.split_at(word.find(|letter: char| letter.is_ascii_alphabetic())?);
+        let (_, seconds) = [("d", 86_400), ("h", 3600), ("min", 60), ("s", 1)]
+            .into_iter()
+            .find(|(name, _)| *name == unit)?;
         Some(Duration::from_secs(number.parse::<u64>().ok()? * seconds))
     };
     if text == "infinity" { Duration::MAX } else { text.split(' ').filter_map(part).sum() }
@@ -80,7 +83,7 @@ impl Units {
     }
 
     /// Writes the drop-ins that check the permit and that limit writes to the `writable` paths, and makes systemd load
-    /// them.
+    /// them. With `None`, writes are not limited. `drop_in` says whether the drop-ins survive a reboot.
     pub fn install(
         &self,
         application: &str,
@@ -95,10 +98,13 @@ impl Units {
 
     /// The user of the main service. Returns `None` if systemd makes one up for each start.
     pub fn user(&self) -> Option<User> {
-        let properties =
-            self.main.show("User,DynamicUser").ok().filter(|it| it.get("DynamicUser") != "yes")?;
-        User::named(Some(properties.get("User")).filter(|name| !name.is_empty()).unwrap_or("0"))
-            .ok()
+        let properties = self.main.show("User,DynamicUser").ok()?;
+        if properties.get("DynamicUser") == "yes" {
+            return None;
+        }
+        let name = properties.get("User");
+        // A service without `User=` runs as root, whose id is 0.
+        User::named(if name.is_empty() { "0" } else { name }).ok()
     }
 
     /// The users that the services name.
@@ -112,16 +118,18 @@ impl Units {
     /// The directories that the services declare as caches, which anybody may empty (`systemd.exec(5)`).
     pub fn caches(&self) -> Vec<PathBuf> {
         let properties = self.all().filter_map(|unit| unit.show("CacheDirectory").ok());
-        let names = properties.flat_map(|it| words(it.get("CacheDirectory")));
-        let both = |name: String| {
+        let names = properties.flat_map(|properties| words(properties.get("CacheDirectory")));
+        // With `DynamicUser=`, the directory is below `private`.
+        let possible_paths = |name: String| {
             ["/var/cache", "/var/cache/private"].map(|top| Path::new(top).join(path_in(&name)))
         };
-        names.flat_map(both).collect()
+        names.flat_map(possible_paths).collect()
     }
 
-    /// Makes dpkg lift the *covers* while it works (`--pre-invoke` in dpkg(1), dpkg.cfg(5)). A cover is a mount that
-    /// makes an application's data directory inaccessible while it runs on another machine. The scripts of packages
-    /// change the owners of those directories, and would fail. It does nothing on a system without dpkg.
+    /// Makes dpkg remove the *covers* before it works, and mount them again afterwards (`--pre-invoke` in dpkg(1),
+    /// dpkg.cfg(5)). A cover is a mount that makes an application's data directory inaccessible while the application
+    /// runs on another machine. The scripts of packages change the owners of those directories, and would fail on a
+    /// cover. It does nothing on a system without dpkg.
     pub fn install_dpkg_hook() -> io::Result<()> {
         let hook = Path::new(DPKG_HOOK);
         if !hook.parent().is_some_and(Path::is_dir) {
@@ -129,6 +137,7 @@ impl Units {
         }
         let program = tool::shell_word(&own_program()?);
         let line = |option: &str, flag: &str| {
+            // `|| true` keeps dpkg working even if litefs-py fails or has been removed.
             format!("{option}=true && {program} app cover{flag} 2>/dev/null || true\n")
         };
         write_unit_file(hook, &(line("pre-invoke", " --lift") + &line("post-invoke", "")))
@@ -139,6 +148,8 @@ impl Units {
         // Without a drop-in, no guard has run here, and the unit is still the machine's own.
         let units: Vec<_> = units.iter().filter(|unit| unit.has_drop_in()).collect();
         for unit in &units {
+            // A *starter* is the unit that has to be disabled so that this one does not start at boot: itself, or a target
+            // that wants it. There may be several. One that is found again after its disabling would loop for ever.
             while let Some(starter) = unit.starter(&mut Vec::new())? {
                 systemctl(&["disable", "--", &starter.0])?;
                 if unit.starter(&mut Vec::new())?.as_ref() == Some(&starter) {
@@ -153,13 +164,13 @@ impl Units {
         if units.is_empty() { Ok(()) } else { systemctl(&["daemon-reload"]).map(drop) }
     }
 
-    /// Lets all units start until this time since boot.
+    /// Writes the permits, which let all units start until this time since boot.
     pub fn permit(&self, until: Duration) -> io::Result<()> {
         self.all().try_for_each(|unit| unit.permit(until))
     }
 
     /// The names of the units that have to be started: all except those that a timer or a socket among them triggers.
-    fn started(&self) -> io::Result<Vec<&str>> {
+    fn names_to_start(&self) -> io::Result<Vec<&str>> {
         let mut names = vec![self.main.0.as_str()];
         for unit in &self.others {
             let properties = unit.show("TriggeredBy")?;
@@ -174,18 +185,22 @@ impl Units {
     /// Starts the units, and returns when they have started, or one has failed to.
     pub fn start(&self) -> io::Result<()> {
         // systemd refuses to start a socket whose service is running.
-        let (sockets, others): (Vec<_>, Vec<_>) =
-            self.started()?.into_iter().partition(|name| name.rsplit('.').next() == Some("socket"));
+        let (sockets, others): (Vec<_>, Vec<_>) = self
+            .names_to_start()?
+            .into_iter()
+            .partition(|name| name.rsplit('.').next() == Some("socket"));
         for names in [sockets, others].iter().filter(|names| !names.is_empty()) {
             systemctl(&[&["start", "--"], &names[..]].concat())?;
         }
         Ok(())
     }
 
-    /// A command for the user that undoes the disabling of [`Self::uninstall`], and starts the units.
+    /// A shell command for the user that undoes the disabling of [`Self::uninstall`], and starts the units.
     pub fn enabling_command(&self) -> io::Result<String> {
-        let mut names: BTreeSet<_> = self.started()?.into_iter().map(str::to_owned).collect();
+        let mut names: BTreeSet<_> =
+            self.names_to_start()?.into_iter().map(str::to_owned).collect();
         names.extend(self.starters()?);
+        // Backslashes in names are doubled for the shell. The sockets come first, for the same reason as in `start`.
         let mut words: Vec<_> = names.iter().map(|name| name.replace('\\', "\\\\")).collect();
         words.sort_by_key(|name| name.rsplit('.').next() != Some("socket"));
         Ok(format!("systemctl enable --now {}", words.join(" ")))
@@ -200,6 +215,7 @@ impl Units {
         Ok(MainState {
             condition: match state {
                 "active" | "reloading" | "refreshing" => Condition::Up,
+                // A start or a stop is under way. While systemd restarts the service after a crash, it is down instead.
                 "activating" | "deactivating" if !is_restarting => Condition::Restarting(text),
                 _ => Condition::Down(text),
             },
@@ -210,8 +226,8 @@ impl Units {
         })
     }
 
-    /// The health of the units. That is the state of the main service, and an `observed` application also has to have
-    /// the running services and the ports that it had then.
+    /// The health of the units. Without `observed`, that is the state of the main service. With it, the services that
+    /// `app add` saw running have to have processes too, and have to listen on the ports that they had then.
     pub fn condition(
         &self,
         observed: Option<&Observed>,
@@ -219,6 +235,7 @@ impl Units {
     ) -> io::Result<Condition> {
         let main = self.main_state()?;
         let Some(observed) = observed else { return Ok(main.condition) };
+        // Before its first start, the service is inactive without anybody having stopped it.
         if main.is_inactive && query.stage != Stage::Starting {
             return Ok(Condition::Stopped(format!("somebody has stopped {}", self.main.0)));
         }
@@ -228,12 +245,14 @@ impl Units {
         let mut processes = Vec::new();
         let mut condition = Condition::Up;
         for unit in self.all().filter(|unit| unit.is_service()) {
-            let its = unit.processes();
-            if its.is_empty() && observed.lasting.contains(&unit.0) {
+            let unit_processes = unit.processes();
+            let was_running = observed.lasting.contains(&unit.0);
+            if unit_processes.is_empty() && was_running {
                 condition = Condition::Degraded(format!("{} is not running", unit.0));
             }
-            processes.extend(its);
+            processes.extend(unit_processes);
         }
+        // The observation stores the ports of all units together, under the empty name.
         let expected = observed.ports_of("").copied().collect();
         Ok(condition.or_worse(Condition::from_ports(
             &self.main.0,
@@ -243,17 +262,19 @@ impl Units {
         )))
     }
 
-    /// These units with those that are a part of them or start them. If the first one only stands for others, as Debian's
-    /// `postgresql.service` does, the main unit is the real server.
+    /// These units, together with their members: the units that are `PartOf=` them, and the timers and sockets that
+    /// trigger them. A member has to be active, or be wanted or required by its unit. The first service that is not a
+    /// `oneshot` becomes the main unit, because Debian's `postgresql.service`, for example, only stands for the real server.
     pub fn with_members(&self) -> io::Result<Self> {
         let mut all: Vec<_> = self.all().cloned().collect();
+        // The list grows while it is read, so members of members are found too.
         let mut next = 0;
         while let Some(unit) = all.get(next) {
             next += 1;
             let properties = unit.show("ConsistsOf,TriggeredBy,Wants,Requires")?;
             let names = |property| properties.get(property).split_whitespace();
             let is_wanted =
-                |name: &str| names("Wants").chain(names("Requires")).any(|it| it == name);
+                |name: &str| names("Wants").chain(names("Requires")).any(|wanted| wanted == name);
             for member in names("ConsistsOf")
                 .chain(names("TriggeredBy"))
                 .filter_map(|name| Unit::named(name).ok())
@@ -264,7 +285,8 @@ impl Units {
             }
         }
         let is_server = |unit: &Unit| {
-            unit.is_service() && unit.show("Type").is_ok_and(|it| it.get("Type") != "oneshot")
+            unit.is_service()
+                && unit.show("Type").is_ok_and(|properties| properties.get("Type") != "oneshot")
         };
         let main = all.remove(all.iter().position(is_server).unwrap_or(0));
         Ok(Self { main, others: all })
@@ -275,14 +297,14 @@ impl Units {
     pub fn own_timeout(&self, property: &str) -> Option<Duration> {
         let default =
             systemctl(&["show", "--value", "--property", &format!("Default{property}")]).ok()?;
-        let servers = self
+        let services = self
             .all()
             .filter(|unit| unit.is_service())
             .filter_map(|unit| unit.show(&format!("Type,{property}")).ok());
-        let own = servers.filter(|properties| {
+        let with_own_timeout = services.filter(|properties| {
             properties.get("Type") != "oneshot" && properties.get(property) != default
         });
-        own.map(|properties| timespan(properties.get(property))).max()
+        with_own_timeout.map(|properties| timespan(properties.get(property))).max()
     }
 
     /// The units that make these start at boot.
@@ -295,6 +317,8 @@ impl Units {
     /// Removes the permits, kills all processes of the units, and waits until they have stopped.
     pub fn kill(&self) {
         self.all().for_each(Unit::remove_permit);
+        // The stop is queued first, so that systemd does not take the kill for a crash and restart the units. The second
+        // stop waits until they are gone.
         for verb in
             [&["stop", "--no-block"][..], &["kill", "--signal=KILL"], &["stop"], &["reset-failed"]]
         {
@@ -317,22 +341,28 @@ impl Units {
         if properties.iter().flat_map(Properties::state_directories).any(|state| state == path) {
             return Ok(None);
         }
-        let works_there = |one: &&Properties| one.working_directory().starts_with(path);
-        let owner = properties.iter().find(works_there).or(properties.first());
-        let owner =
-            owner.filter(|one| !one.get("User").is_empty() && one.get("DynamicUser") != "yes");
-        owner.map(|one| User::named(one.get("User"))).transpose()
+        // The deciding service is the one whose working directory is at or below `path`, or else the main one.
+        let works_there = |service: &&Properties| service.working_directory().starts_with(path);
+        let Some(service) = properties.iter().find(works_there).or(properties.first()) else {
+            return Ok(None);
+        };
+        if service.get("User").is_empty() || service.get("DynamicUser") == "yes" {
+            return Ok(None);
+        }
+        User::named(service.get("User")).map(Some)
     }
 
-    /// Gives `directory`, which the units see at `path`, to their user. Distributions number their system users in the
-    /// order of installation, so the number can differ between machines. This is for an application whose users were not
-    /// observed.
+    /// Changes the owner of `directory` on the replicated mount, which the units see at `path`, to their user.
+    /// Distributions number their system users in the order of installation, so the user's id can differ from that on the
+    /// previous machine. This is for an application without [`Observed`], which would list the owners of its files.
+    // RENAME give -> chown_to_service_user
     pub fn give(&self, directory: &Path, path: &Path) -> io::Result<()> {
         let Some(User { uid, gid, .. }) = self.owner_of(path)? else { return Ok(()) };
         let metadata = directory.metadata()?;
-        // A directory of root is given away only while it is new, because root's files in it may be meant to be root's.
+        // A directory of root gets a new owner only while it is empty, because the files in it may be meant to be root's.
         if metadata.uid() == 0 {
-            // The directory of --data-at may already contain the other replicated directories.
+            // The application's top directory still counts as empty if it has only `HOST_DIRECTORY`, in which the other
+            // replicated directories are stored.
             let mut entries = directory.read_dir()?.flatten();
             let is_new = entries.all(|entry| entry.file_name() == HOST_DIRECTORY);
             return if is_new { chown(directory, Some(uid), Some(gid)) } else { Ok(()) };

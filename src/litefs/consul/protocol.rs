@@ -74,8 +74,10 @@ const BODY_MAX: usize = 16 << 10;
 /// The suffix of the key that stores the cluster's id. Any other key is taken for that of the lease.
 const CLUSTER_ID_KEY: &str = "/clusterid";
 
+/// What a route returns: the parsed request, or the reply to an invalid one.
 type Parsed = Result<Extension<Request>, Reply>;
 
+/// The query of a write to the lease's key. Each value is the id of a session.
 #[derive(Deserialize)]
 struct LeaseQuery {
     acquire: Option<String>,

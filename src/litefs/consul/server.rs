@@ -5,9 +5,9 @@
 //! routes: `/candidate` asks whether the node may become primary, and `/promote` makes it the primary.
 //!
 //! LiteFS's requests have no timeout of their own, and one that hangs would leave a primary writable for ever. So every
-//! request is answered within [`timing::answer`], whatever the Raft group does (bounded-answer). In doubt, the answer is
-//! the one that cannot lead to two primaries (one-primary): a lease is granted only when the log has granted it, and a
-//! session that no quorum has confirmed for too long has ended.
+//! request is answered within [`timing::answer`], whatever the Raft group does. In doubt, the answer is the one that
+//! cannot lead to two primaries: a lease is granted only when the log has granted it, and a session that no quorum has
+//! confirmed for too long has ended.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -67,8 +67,10 @@ async fn respond(State(litefs): State<Arc<Litefs>>, request: HttpRequest, parse:
     let within = timing::answer(litefs.settings.ttl);
     let answered = async {
         let mut parsed = parse.run(request).await;
+        // A response without a parsed request is the route's refusal of an invalid one.
         let Some(request) = parsed.extensions_mut().remove::<Request>() else { return parsed };
-        // Leave some time to send the answer.
+        // The limits are staggered: the wait for the leader ends first, so that `decide` can still reply. If `decide`
+        // overruns all the same, there is time left to send the safe `late_reply`.
         let decided =
             timeout(within * 9 / 10, litefs.decide(request.clone(), within * 8 / 10)).await;
         let reply = decided.unwrap_or_else(|_| litefs.late_reply(&request));
@@ -88,6 +90,7 @@ impl Litefs {
                 Reply::Value(self.raft.state().lease().cluster_id().map(str::to_owned))
             }
             Request::SetClusterId(cluster_id) => {
+                // The outer result says whether the leader has answered, and the inner one whether the log has accepted it.
                 match self.propose(LeaseChange::Identify { cluster_id }, within).await {
                     Ok(Ok(())) => Reply::Done,
                     Ok(Err(refused)) => Reply::Unavailable(refused.to_string()),
@@ -109,8 +112,8 @@ impl Litefs {
 
     /// Tells a replica which node is the primary, and opens a tunnel to that node's LiteFS.
     ///
-    /// LiteFS overwrites databases that differ from the primary's. So the answer is "none" until `crate::attachment` has
-    /// saved those, and has allowed the present *tenure*, the serial number of this primary.
+    /// LiteFS overwrites databases that differ from the primary's. So the answer is "no primary" until `crate::attachment`
+    /// has saved copies of those, and has stored the primary's serial number, its *tenure*, in `attachment.allowed`.
     async fn primary_reply(&self) -> Reply {
         let state = self.raft.state();
         let allowed = *self.attachment.allowed.lock();
@@ -128,22 +131,24 @@ impl Litefs {
     async fn acquire(&self, session: String, within: Duration) -> Reply {
         let state = self.raft.state();
         let lease = state.lease();
-        let holds = |holder: &Holder| holder.node == self.node_id && holder.session == session;
-        // LiteFS was told that this session has ended, but the log does not show that yet.
-        let ended =
-            self.lease.confirmation.lock().has_ended(&session) && lease.holder().is_some_and(holds);
+        let is_this_session =
+            |holder: &Holder| holder.node == self.node_id && holder.session == session;
+        // LiteFS was told that this session has ended, but the log still names it as the holder. It must not be revived.
+        let is_ending = self.lease.confirmation.lock().has_ended(&session)
+            && lease.holder().is_some_and(is_this_session);
         // The cluster's data must belong to LiteFS, and this node must be a voting candidate that is not shutting down.
         let may_write = self.is_cluster_engine() && self.is_eligible() && !self.is_retiring();
-        if ended || !may_write || !lease.is_free_for(self.node_id, &session) {
+        if is_ending || !may_write || !lease.is_free_for(self.node_id, &session) {
             return Reply::Refused;
         }
-        if lease.holder().is_some_and(holds) {
+        if lease.holder().is_some_and(is_this_session) {
             // LiteFS asks again for a lease that it has. Nothing changes in the log.
             return Reply::Done;
         }
         let requested = session.clone();
         let requested_at = Instant::now();
-        // Stays in the set if the outcome is unknown, so that `release` also ends a lease that was granted too late.
+        // If the proposal times out, LiteFS is refused, but the log may still grant the lease later. The session then stays
+        // in this set, so that `release` knows that it has to end that lease.
         self.lease.requested.lock().insert(requested.clone());
         let ttl_ms = u64::try_from(self.settings.ttl.as_millis()).unwrap_or(u64::MAX);
         let node = self.node_id;
@@ -151,6 +156,7 @@ impl Litefs {
         let change = LeaseChange::Acquire { node, session, ttl_ms, now_ms };
         match self.propose(change, within).await {
             Ok(Ok(())) => {
+                // The grant counts as the first confirmation by a quorum. Renewals are judged by its age.
                 self.lease.confirmation.lock().grant(&requested, requested_at);
                 Reply::Done
             }
@@ -170,23 +176,24 @@ impl Litefs {
     async fn release(&self, session: String, within: Duration) -> Reply {
         // LiteFS has stopped being primary. Update the cached status without waiting for the next poll.
         self.process.status.lock().primary = false;
-        let requested = self.lease.requested.lock().contains(&session);
+        let was_requested = self.lease.requested.lock().contains(&session);
         let state = self.raft.state();
         let holder = state.lease().holder().filter(|holder| holder.session == session);
         // A switchover passes the session on to another node, whose lease must not be ended from here.
         let held_by_other_node = holder.is_some_and(|holder| holder.node != self.node_id);
-        if held_by_other_node || (!requested && holder.is_none()) {
+        if held_by_other_node || (!was_requested && holder.is_none()) {
             return Reply::Refused;
         }
         let node = self.node_id;
         let now_ms = unix_ms();
         let change =
             LeaseChange::End { node, session: session.clone(), end: SessionEnd::Released, now_ms };
-        let done = self.propose(change, within).await;
-        if done.is_ok() {
+        let decision = self.propose(change, within).await;
+        // Once the log has decided, either way, the session can no longer hold the lease unnoticed.
+        if decision.is_ok() {
             self.lease.requested.lock().remove(&session);
         }
-        if matches!(done, Ok(Ok(()))) { Reply::Done } else { Reply::Refused }
+        if matches!(decision, Ok(Ok(()))) { Reply::Done } else { Reply::Refused }
     }
 
     /// Returns the safe answer to a request that could not be decided in time.

@@ -56,17 +56,17 @@ impl LitefsDatabase {
         let damaged = |why: String| SqliteFileError::Damaged { path: directory.clone(), why };
         let name = directory.file_name().unwrap_or_default().to_string_lossy();
         let name = DatabaseName::new(name).map_err(|error| damaged(error.to_string()))?;
-        let Some(ends) = last_ltx(&directory.join("ltx"))? else {
+        let Some(last) = last_ltx(&directory.join("ltx"))? else {
             let database = directory.join("database");
-            let empty = fs::metadata(&database).map_or(true, |found| found.len() == 0);
+            let empty = fs::metadata(&database).map_or(true, |metadata| metadata.len() == 0);
             let why = "it has no LTX file, so it is damaged or was not written by LiteFS";
             return if empty { Ok(None) } else { Err(damaged(why.to_owned())) };
         };
         // `commit` is the size in pages after the transaction, and LiteFS records a deletion as size 0.
-        if ends.commit == 0 {
+        if last.commit == 0 {
             return Ok(None);
         }
-        Ok(Some(Self { name, position: ends.position, wal: ends.wal, directory }))
+        Ok(Some(Self { name, position: last.position, wal: last.wal, directory }))
     }
 
     /// The paths of the database file, its WAL and its journal. Not all of them need exist.
@@ -75,7 +75,7 @@ impl LitefsDatabase {
     }
 
     /// Opens the database and compares its checksum with the last LTX file. Transactions in the WAL
-    /// that have no LTX file are left out ([`SqliteFile::is_cut`]).
+    /// that have no LTX file are left out ([`SqliteFile::has_wal_limit`]).
     ///
     /// # Errors
     /// The checksums differ, or the database cannot be read.
@@ -121,6 +121,7 @@ pub fn make_for_litefs(
     let ltx = directory.join("ltx");
     fs::create_dir_all(&ltx).map_err(SqliteFileError::io("create", &ltx))?;
     let checksum = database.copy_to(&directory.join("database"), position.checksum, check)?;
+    // An LTX file that begins at transaction 1 is a snapshot. It has all pages, and no checksum from before it.
     let path = ltx.join(ltx_name(Txid(1), position.txid));
     let failed = |source| SqliteFileError::Ltx { path: path.clone(), source };
     let header = Header {
@@ -156,7 +157,7 @@ mod tests {
     use litefs_py_logic::ltx::Header;
 
     /// If LiteFS is stopped under a running application, the WAL can hold a transaction that has no LTX file. LiteFS
-    /// discards it, so it is left out here too, and `is_cut` reports that.
+    /// discards it, so it is left out here too, and `has_wal_limit` reports that.
     #[test]
     fn wal_frames_after_the_last_ltx_file_are_ignored() {
         let place = tempfile::tempdir().unwrap();

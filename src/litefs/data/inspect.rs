@@ -5,7 +5,7 @@
 //!
 //! For each transaction, LiteFS writes an *LTX file* with the changed pages, `dbs/<name>/ltx/<min>-<max>.ltx`. The name
 //! has the first and the last transaction id in the file, as 16 hexadecimal digits each. The header and the trailer
-//! (together, its [`Ends`]) have the database's checksum before and after, so the pages are never read here. A
+//! (parsed into a [`FileSummary`]) have the database's checksum before and after, so the pages are never read here. A
 //! *position* is a transaction id with the checksum after it.
 
 use std::collections::BTreeMap;
@@ -62,6 +62,7 @@ pub fn litefs_shape(directory: &Path, database: &str) -> Option<LitefsShape> {
     let header = DatabaseHeader::parse(&first).ok()?;
     Some(LitefsShape {
         page_size: header.page_size,
+        // `commit` is LTX's name for the size in pages after the transaction.
         pages: ends.commit,
         is_wal: header.is_wal(),
         wal_bytes: fs::metadata(directory.join("wal")).map_or(0, |found| found.len()),

@@ -53,27 +53,29 @@ fn finish(directory: &Path) -> Result<Option<(DatabaseName, Position)>, SqliteFi
     let Some(database) = LitefsDatabase::in_directory(directory.to_owned())? else {
         return Ok(None);
     };
-    let known = database.wal;
-    let end = known.offset.saturating_add(known.size);
+    // The part of the WAL that the last LTX file was made from. Its size is 0 if that file did not come from a WAL.
+    let recorded = database.wal;
+    let end = recorded.offset.saturating_add(recorded.size);
     let [main, wal, journal] = database.parts();
     // Usually the WAL ends where the last LTX file does, or continues with frames from before it was last restarted.
-    if known.size == 0 || !wal_continues(&wal, end, known)? {
+    if recorded.size == 0 || !wal_continues(&wal, end, recorded)? {
         return Ok(None);
     }
     // Two views of the database: as of the last LTX file, and with every commit in the WAL.
-    let before = SqliteFile::open_until(&main, &wal, &journal, Some(known))?;
+    let before = SqliteFile::open_until(&main, &wal, &journal, Some(recorded))?;
     let after = SqliteFile::open_parts(&main, &wal, &journal)?;
+    // Nothing is to be done unless a commit ends exactly at `end`, and a complete one follows it.
     if before.wal_end() != end || after.wal_end() <= end {
-        return Ok(None); // the transaction was not committed
+        return Ok(None);
     }
     // The checksum is the XOR of those of all pages, apart from SQLite's lock-byte page. So toggle the old version of
     // each changed or truncated page out of it, and the new version in.
     let base = database.position;
     let mut checksum = base.checksum;
     let pages = after.pages_since(end);
-    let gone = after.pages() + 1..=before.pages();
+    let truncated = after.pages() + 1..=before.pages();
     let lock = lock_page(after.page_size());
-    for pgno in pages.iter().copied().chain(gone).filter(|pgno| *pgno != lock) {
+    for pgno in pages.iter().copied().chain(truncated).filter(|pgno| *pgno != lock) {
         if pgno <= before.pages() {
             checksum = checksum.toggle(page_checksum(pgno, &before.page(pgno)?));
         }
@@ -86,6 +88,7 @@ fn finish(directory: &Path) -> Result<Option<(DatabaseName, Position)>, SqliteFi
         let why = "the database differs from its last LTX file and its WAL".to_owned();
         return Err(SqliteFileError::Damaged { path: directory.to_owned(), why });
     }
+    // All further commits in the WAL become one LTX transaction.
     let position = Position { txid: Txid(base.txid.0 + 1), checksum };
     let header = Header {
         page_size: after.page_size(),
@@ -95,15 +98,16 @@ fn finish(directory: &Path) -> Result<Option<(DatabaseName, Position)>, SqliteFi
         timestamp_ms: signed_unix_ms(),
         pre_apply: base.checksum,
         node_id: 0,
-        wal: WalSpan { offset: end, size: after.wal_end() - end, ..known },
+        wal: WalSpan { offset: end, size: after.wal_end() - end, ..recorded },
     };
     let path = directory.join("ltx").join(ltx_name(position.txid, position.txid));
     write(&path, header, &after, &pages, position)?;
     Ok(Some((database.name, position)))
 }
 
-/// Whether the WAL has a frame at this offset that was written since it was last restarted.
-fn wal_continues(wal: &Path, offset: u64, known: WalSpan) -> Result<bool, SqliteFileError> {
+/// Whether the WAL has a frame at this offset with the salts of `recorded`. SQLite changes the salts whenever it restarts
+/// the WAL, so a frame with other salts does not continue that span.
+fn wal_continues(wal: &Path, offset: u64, recorded: WalSpan) -> Result<bool, SqliteFileError> {
     let file = match fs::File::open(wal) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
         file => file.map_err(SqliteFileError::io("open", wal))?,
@@ -113,7 +117,7 @@ fn wal_continues(wal: &Path, offset: u64, known: WalSpan) -> Result<bool, Sqlite
         Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Ok(false),
         read => read.map_err(SqliteFileError::io("read", wal))?,
     }
-    Ok(FrameHeader::parse(&head).salts.0 == known.salts())
+    Ok(FrameHeader::parse(&head).salts.0 == recorded.salts())
 }
 
 /// Writes the LTX file atomically, with the content that `pages` have in `after`.
@@ -228,7 +232,7 @@ mod tests {
         }
     }
 
-    /// nothing-discarded: this holds whether the commit grows or shrinks the database.
+    /// This holds whether the commit grows or shrinks the database.
     #[test]
     fn an_acknowledged_commit_gets_its_ltx_file() {
         let place = Fixture::new();

@@ -42,24 +42,24 @@ impl Litefs {
         change: LeaseChange,
         within: Duration,
     ) -> Result<Result<(), Refused>, LeaseError> {
-        let here = |left| {
+        let on_this_node = |time_left| {
             let change = change.clone();
             async move {
-                let proposed = timeout(left, self.propose_here(change)).await;
+                let proposed = timeout(time_left, self.propose_here(change)).await;
                 proposed.unwrap_or(Err(LeaseError::Timeout(within)))
             }
             .boxed()
         };
-        self.ask_leader::<ChangeCall>(&change, within, here).await
+        self.ask_leader::<ChangeCall>(&change, within, on_this_node).await
     }
 
-    /// Sends the request to the leader, or calls `here` with the remaining time if this node is the leader. Retries until
-    /// `within` has passed.
+    /// Sends the request to the leader, or calls `on_this_node` with the remaining time if this node is the leader. Retries
+    /// until `within` has passed.
     async fn ask_leader<'a, C: Call>(
         &self,
         request: &C::Request,
         within: Duration,
-        here: impl Fn(Duration) -> BoxFuture<'a, Result<C::Answer, LeaseError>>,
+        on_this_node: impl Fn(Duration) -> BoxFuture<'a, Result<C::Answer, LeaseError>>,
     ) -> Result<C::Answer, LeaseError> {
         let deadline = Instant::now() + within;
         loop {
@@ -67,7 +67,7 @@ impl Litefs {
             let leader = self.raft.leadership().borrow().leader;
             let outcome = match leader {
                 None => Err(LeaseError::NoLeader),
-                Some(leader) if leader == self.node_id => here(left).await,
+                Some(leader) if leader == self.node_id => on_this_node(left).await,
                 Some(leader) => {
                     C::call(&self.mesh, leader, request, left).await.map_err(LeaseError::Call)
                 }
@@ -80,7 +80,8 @@ impl Litefs {
         }
     }
 
-    /// Changes the lease. This node must be the leader.
+    /// Proposes a change of the lease to the Raft log. This node must be the leader. The results are as for
+    /// [`Self::propose`].
     pub(crate) async fn propose_here(
         &self,
         change: LeaseChange,
@@ -120,7 +121,9 @@ impl Litefs {
         let term = self.leading_term().ok_or(LeaseError::NotLeader)?;
         let read = self.raft.read_index(within).await?;
         let mut applied = self.raft.applied();
-        let caught_up = applied.wait_for(|at| at.is_some_and(|at| at.index >= read.index));
+        // Apply the log up to the read index, so that the lease which is read below is the current one.
+        let caught_up =
+            applied.wait_for(|entry| entry.is_some_and(|entry| entry.index >= read.index));
         match timeout(within, caught_up).await {
             Ok(Ok(_)) => {}
             _ => return Err(LeaseError::LogNotApplied),
@@ -130,7 +133,11 @@ impl Litefs {
         if self.leading_term() != Some(term) {
             return Err(LeaseError::NotLeader);
         }
-        Ok(holds && self.lease.renewals.lock().renew(term, session, Instant::now()))
+        if !holds {
+            return Ok(false);
+        }
+        // This restarts the session's timeout. It returns false if the leader has already begun to end the session.
+        Ok(self.lease.renewals.lock().renew(term, session, Instant::now()))
     }
 
     /// Ends this node's lease, if it has one, because LiteFS has exited or released it. `end` is the reason. Returns

@@ -9,8 +9,8 @@
 //!
 //! LiteFS may keep writing as long as the last renewal that a quorum confirmed was requested less than
 //! [`timing::confirmed`] ago. After that it is told that its session has ended, and stops writing within milliseconds, so
-//! there are never two primaries (one-primary). By its own timeouts alone it would write for seconds longer, and all of
-//! that would be lost. An election of a new Raft leader takes less time than that, so LiteFS does not notice it.
+//! there are never two primaries. By its own timeouts alone it would write for seconds longer, and all of that would be
+//! lost. Electing a new Raft leader takes less time than [`timing::confirmed`], so that does not interrupt the primary.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -39,10 +39,12 @@ impl Litefs {
         if !self.is_cluster_engine() {
             return self.mark_session_ended(session);
         }
-        let fresh = timing::confirmed(self.settings.ttl);
+        let max_age = timing::confirmed(self.settings.ttl);
         let state = self.raft.state();
         if state.lease().holder().is_none_or(|holder| holder.node != self.node_id) {
-            // After a switchover, the new primary's LiteFS renews the inherited session before it acquires the lease.
+            // The log does not name this node as the holder, so only the leader can answer. That is normal in a
+            // switchover: the old primary passes its session on, and the new primary's LiteFS renews that session before
+            // it acquires the lease.
             return match self.renew(session, within).await {
                 Ok(true) => Reply::Renewed,
                 Ok(false) => Reply::SessionEnded,
@@ -54,15 +56,16 @@ impl Litefs {
         if self.lease.confirmation.lock().has_ended(session) {
             return Reply::SessionEnded;
         }
-        if self.lease.confirmation.lock().is_fresh(session, fresh, Instant::now()) {
+        if self.lease.confirmation.lock().is_fresh(session, max_age, Instant::now()) {
             return Reply::Renewed;
         }
+        // `keep_lease` has had no confirmation for too long. Try once more, and otherwise end the session.
         match self.renew_and_record(session, within).await {
             Ok(true) => return Reply::Renewed,
             Ok(false) => tracing::warn!("the lease has ended: LiteFS must stop being primary"),
             Err(error) => tracing::warn!(
                 why = error.to_string(),
-                "no quorum has confirmed the lease for {fresh:?}: LiteFS must stop being primary"
+                "no quorum has confirmed the lease for {max_age:?}: LiteFS must stop being primary"
             ),
         }
         self.mark_session_ended(session)
@@ -104,12 +107,13 @@ pub async fn keep_lease(litefs: Arc<Litefs>) {
 }
 
 impl Litefs {
-    /// Renews the lease if LiteFS uses it. Returns the time until the next renewal.
+    /// Does one round of [`keep_lease`] for the lease that this node holds: renews it if LiteFS uses it, or releases it
+    /// if its session has ended. Returns the pause until the next round.
     async fn renew_once(self: &Arc<Self>, holder: &Holder) -> Duration {
         let session = &holder.session;
         if self.lease.confirmation.lock().has_ended(session) {
-            // Release the lease once LiteFS confirms that it has stopped writing. If its process has exited, the
-            // supervisor does that.
+            // Release the lease once LiteFS confirms that it has stopped writing. If its process has exited, it cannot
+            // confirm that, and the task that restarts LiteFS releases the lease instead.
             let stopped =
                 self.client.status(STATUS_TIMEOUT).await.is_ok_and(|status| !status.primary);
             if stopped {
@@ -117,8 +121,8 @@ impl Litefs {
             }
             return RETRY_DELAY;
         }
-        // LiteFS becomes primary a moment after it was granted the lease. After it has handed the lease over, it is not
-        // primary, so the renewals stop, and the lease expires if nobody takes it.
+        // The lease is renewed only while LiteFS is primary, or was granted the lease a moment ago and is about to be.
+        // After LiteFS has handed the lease over, the renewals therefore stop, and the lease expires if nobody takes it.
         let granted_at = self.lease.confirmation.lock().granted_at;
         let may_become_primary = Instant::now().duration_since(granted_at) < ACQUIRE_TIMEOUT;
         let status = self.cached_status();
@@ -161,6 +165,7 @@ impl Confirmation {
         if self.session != session {
             *self = Self { session: session.to_owned(), ..Self::default() };
         }
+        // Answers can arrive out of order, so the time never goes back.
         self.confirmed_at = self.confirmed_at.max(Some(requested_at));
     }
 
@@ -200,8 +205,8 @@ mod tests {
     const VALIDITY: Duration = Duration::from_millis(1500);
     const TICK: Duration = Duration::from_millis(1);
 
-    /// one-primary: the time counts from the request, not from the answer. An ended session stays
-    /// ended.
+    /// The time counts from the request, not from the answer, so that a late answer cannot lead to two primaries. An ended
+    /// session stays ended.
     #[test]
     fn time_counts_from_the_request() {
         let mut confirmation = Confirmation::default();

@@ -29,7 +29,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The shorter interval during the first seconds without a primary.
 const VACANCY_POLL_INTERVAL: Duration = Duration::from_millis(20);
 const VACANCY_POLL_DURATION: Duration = Duration::from_secs(5);
-/// If a check comes this long after the previous one, the process was paused.
+/// If a check comes this long after the previous one, this process was paused, for example with its virtual machine.
 const PAUSE_MIN: Duration = Duration::from_secs(1);
 /// How long a node may take to report its positions.
 const STATUS_TIMEOUT: Duration = Duration::from_millis(500);
@@ -46,7 +46,7 @@ struct Vacancy {
     term: u64,
     /// When the lease was first found vacant. `None` while it has a holder.
     since: Option<Instant>,
-    /// When a node was last chosen.
+    /// When an election last had a winner. That node gets [`ACQUIRE_TIMEOUT`] to acquire the lease.
     chosen_at: Option<Instant>,
     /// The last warning, which is not repeated.
     warned: Option<String>,
@@ -69,38 +69,44 @@ pub async fn watch_lease(litefs: Arc<Litefs>) {
             litefs.check_lease(&mut vacancy).await;
         }
         checked = Instant::now();
-        let soon = vacancy.since.is_some_and(|since| since.elapsed() < VACANCY_POLL_DURATION);
+        let is_newly_vacant =
+            vacancy.since.is_some_and(|since| since.elapsed() < VACANCY_POLL_DURATION);
+        let pause = if is_newly_vacant { VACANCY_POLL_INTERVAL } else { POLL_INTERVAL };
         tokio::select! {
             changed = applied.changed() => if changed.is_err() { return },
-            () = sleep(if soon { VACANCY_POLL_INTERVAL } else { POLL_INTERVAL }) => {}
+            () = sleep(pause) => {}
         }
     }
 }
 
 impl Litefs {
-    /// Ends the lease if it is overdue, or holds an election if it is vacant and no recent choice is pending.
+    /// Ends the lease if it is overdue: not renewed for [`timing::lost`]. If it is vacant, holds an election, unless a
+    /// chosen node still has time to acquire it.
     async fn check_lease(&self, vacancy: &mut Vacancy) {
         let state = self.raft.state();
         let Some(holder) = state.lease().holder() else {
             vacancy.since.get_or_insert_with(Instant::now);
-            let chosen = state.lease().chosen().is_some();
-            if !chosen || vacancy.chosen_at.is_none_or(|at| at.elapsed() > ACQUIRE_TIMEOUT) {
+            let awaits_chosen_node = state.lease().chosen().is_some()
+                && vacancy
+                    .chosen_at
+                    .is_some_and(|chosen_at| chosen_at.elapsed() <= ACQUIRE_TIMEOUT);
+            if !awaits_chosen_node {
                 self.hold_election(vacancy).await;
             }
             return;
         };
         vacancy.since = None;
         vacancy.chosen_at = None;
-        let lost = timing::lost(Duration::from_millis(holder.ttl_ms));
+        let silence_max = timing::lost(Duration::from_millis(holder.ttl_ms));
         let overdue = self.lease.renewals.lock().end_if_overdue(
             vacancy.term,
             &holder.session,
-            lost,
+            silence_max,
             Instant::now(),
         );
         if overdue {
             let name = self.name_of(holder.node);
-            tracing::warn!("{name} has not renewed its lease for {lost:?}; the lease ends");
+            tracing::warn!("{name} has not renewed its lease for {silence_max:?}; the lease ends");
             let node = holder.node;
             let session = holder.session.clone();
             let change =
@@ -111,16 +117,18 @@ impl Litefs {
         }
     }
 
-    /// Holds one election, and commits its result. Logs why there is none.
+    /// Holds one election for the next primary, and commits the choice to the log. If it fails, logs the reason.
     async fn hold_election(&self, vacancy: &mut Vacancy) {
         let answers = self.all_statuses().await;
         let membership = self.raft.membership().borrow().clone();
         let state = self.raft.state();
         let lease = state.lease();
+        // Once missing nodes have had this long to come back, a node may be chosen that lacks some transactions.
         let waited = vacancy.since.is_some_and(|since| since.elapsed() > RETURN_TIMEOUT);
         // Before the first primary of a cluster, wait for all voters: the one that has the data may start last.
-        let all = membership.voters.iter().all(|voter| answers.contains_key(voter));
-        if lease.primary_count() == 0 && !all && !waited {
+        let all_voters_answered = membership.voters.iter().all(|voter| answers.contains_key(voter));
+        let is_first_primary = lease.primary_count() == 0;
+        if is_first_primary && !all_voters_answered && !waited {
             return;
         }
         let election = Election {
@@ -129,14 +137,18 @@ impl Litefs {
             cluster_id: lease.cluster_id(),
             waited,
         };
-        // Prefer the last holder, because applications may still be connected to it.
-        let last = lease.history().back().map(|tenure| tenure.node);
-        let why = match choose(&election, lease.chosen().map(|chosen| chosen.node).or(last)) {
+        // Among equally good nodes, prefer the one that is chosen already. Otherwise prefer the last holder, because
+        // applications may still be connected to it.
+        let last_holder = lease.history().back().map(|period| period.node);
+        let preferred = lease.chosen().map(|chosen| chosen.node).or(last_holder);
+        // Each arm either returns, or gives the reason why there is no primary.
+        let why = match choose(&election, preferred) {
             Choice::Node(node) => {
                 vacancy.chosen_at = Some(Instant::now());
                 if lease.chosen().is_some_and(|chosen| chosen.node == node) {
                     return;
                 }
+                // `asked` would name whoever has requested a switchover.
                 let change = LeaseChange::Choose { node, asked: None };
                 match self.propose(change, COMMIT_TIMEOUT).await {
                     Ok(Ok(())) => {
@@ -153,6 +165,7 @@ impl Litefs {
                 let running = answers.values().filter(|status| status.running).count();
                 format!("none of {} nodes can be primary; LiteFS runs on {running}", answers.len())
             }
+            // It is too early to give up on the missing nodes, which is not worth a warning.
             Choice::Nobody => return,
         };
         if vacancy.warned.as_ref() != Some(&why) {
@@ -262,7 +275,7 @@ mod tests {
     const LONG: Duration = Duration::from_secs(3);
     const BIT: Duration = Duration::from_millis(1);
 
-    /// one-primary: a renewed session is not ended, and one that is being ended is not renewed.
+    /// A renewed session is not ended, and one that is being ended is not renewed. Otherwise there could be two primaries.
     #[test]
     fn a_session_is_renewed_or_ended_but_never_both() {
         let mut renewals = Renewals::default();
@@ -278,7 +291,7 @@ mod tests {
         assert!(renewals.renew(1, "t", renewed + LONG + BIT), "another session can be renewed");
     }
 
-    /// one-primary: a new leader counts from when it began, and so does one that was paused.
+    /// A new leader counts from when it began, and so does one that was paused.
     #[test]
     fn a_new_term_restarts_the_timeout() {
         let mut renewals = Renewals::default();

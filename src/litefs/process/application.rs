@@ -39,6 +39,7 @@ const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A command line: the program and its arguments.
 type Words = Vec<String>;
+/// Builds the process for a command line. The first argument is the process's name in messages.
 type MakeProgram = fn(&str, &Words) -> Result<Program, StartError>;
 
 /// The supervisor of the node's application, and of the commands that run before it.
@@ -67,10 +68,14 @@ impl Application {
         }
         wait_until_current(litefs).await;
         let is_candidate = litefs.is_candidate();
+        // A candidate is a node that may become the primary. Some commands are meant only for those.
         let steps = before_exec.iter().filter(|step| is_candidate || !step.if_candidate);
-        let migration = Migration { check: None, commands: steps.map(|it| &it.command).collect() };
+        // There is no command that checks whether a migration is needed, so the commands always run.
+        let migration =
+            Migration { check: None, commands: steps.map(|step| &step.command).collect() };
         let mut turn = Promotion { litefs, is_wanted: *promote && is_candidate };
         let command = (!exec.is_empty()).then_some(exec);
+        // Steps 2 to 4: this calls `turn.take`, runs the migration, calls `turn.end`, and runs the application.
         match self.processes.run(Some(migration), &mut turn, command).await? {
             Outcome::MigrationFailed(_) if !exit_on_error => std::future::pending().await,
             Outcome::MigrationFailed(code) | Outcome::Exited(code) => Ok(code),
@@ -97,11 +102,13 @@ impl Turn for Promotion<'_> {
         }
     }
 
-    /// Always false, so that a failed command is not repeated. LiteFS never repeats one, so commands do not expect that.
+    /// Whether the node has lost its turn during a migration, in which case a failed migration would be repeated. It is
+    /// always false, because LiteFS never repeats a command, so commands written for it do not expect that.
     async fn is_lost(&mut self) -> bool {
         false
     }
 
+    /// Records the exit code of the migration. From now on, the node may hand the primary's role over again.
     async fn end(&mut self, code: i32) {
         *self.litefs.process.before_exec.lock() = if code == 0 {
             BeforeExec::NeedsNothing

@@ -125,6 +125,7 @@ pub async fn supervise(litefs: &Arc<Litefs>, executable: &OwnExecutable) {
             }
         };
         *litefs.process.failure.lock() = Some(why);
+        // Restart at once after a long run, and with a growing delay after each short one.
         let was_stable = started.elapsed() > STABLE_RUN;
         if was_stable {
             backoff.reset();
@@ -161,11 +162,13 @@ impl Litefs {
         let status = timeout(KILL_TIMEOUT, process.watchdog.wait()).await;
         let outputs = futures::future::join_all(process.outputs.iter_mut());
         let outputs_closed = timeout(KILL_TIMEOUT, outputs).await;
+        // Of the cached status, only the positions (each database's last transaction) stay true without a process.
         {
             let mut status = self.process.status.lock();
             let positions = std::mem::take(&mut status.positions);
             *status = LitefsStatus { positions, ..LitefsStatus::default() };
         }
+        // Close the daemon's own open files on the dead mount.
         self.update_wal_indexes().await;
         // The outputs are closed only when both the watchdog and LiteFS are gone.
         let code = match (status, outputs_closed) {
@@ -180,8 +183,9 @@ impl Litefs {
         Ok(code)
     }
 
-    /// Writes the configuration file, and removes everything that could keep LiteFS from starting.
-    /// Returns the program's path, and the mount point.
+    /// Writes the configuration file, and removes everything that could keep LiteFS from starting: a LiteFS of an earlier
+    /// daemon, its socket and its mount. Returns the path of the LiteFS program, and the prepared mount point. That has to be
+    /// kept until LiteFS has mounted, because dropping it may make the directory read-only, which fusermount3 refuses.
     async fn prepare(
         self: &Arc<Self>,
         is_first: bool,
@@ -226,7 +230,8 @@ impl Litefs {
         let directory = self.settings.directory.clone();
         let finish = tokio::task::spawn_blocking(move || finish_litefs_commits(&directory));
         for (database, position) in finish.await.unwrap_or_default() {
-            // The primary lacks this commit. Compare the databases again before LiteFS may replicate and overwrite it.
+            // Another node may be the primary, and lacks this commit. Withdraw the permission to replicate from it, so
+            // that the databases are compared again, and a copy is saved before LiteFS overwrites this one.
             *self.attachment.allowed.lock() = None;
             tracing::warn!(%database, %position, "finished the commit that LiteFS had answered when it ended");
         }
@@ -256,6 +261,7 @@ impl Litefs {
         }
         let directory = self.settings.directory.clone();
         let aside = self.settings.aside.clone();
+        // Save a copy of the database, and then delete it from LiteFS's directory.
         let set_aside = tokio::task::spawn_blocking(move || {
             let database = DatabaseName::new(name.clone())?;
             let failed = |source| SetAsideError::Io { name: name.clone(), source };
@@ -266,12 +272,14 @@ impl Litefs {
                 set_litefs_aside(&directory, &database, position, &aside, why, unix_seconds());
             let kept = kept.map_err(failed)?;
             std::fs::remove_dir_all(directory.join("dbs").join(&name)).map_err(failed)?;
+            // It is `None` if a copy at this position exists already.
             if let Some(place) = &kept {
                 tracing::error!(database = name, kept = %place.display(), why, "a database was set aside");
             }
             Ok::<_, SetAsideError>(kept.is_some())
         });
-        if set_aside.await?? {
+        let has_made_copy = set_aside.await??;
+        if has_made_copy {
             self.attachment.set_aside.fetch_add(1, Ordering::Relaxed);
         }
         Ok(())
@@ -284,6 +292,8 @@ impl Litefs {
         program: &Path,
     ) -> io::Result<WatchedProcess> {
         let private_dir = &self.settings.private_dir;
+        // The watchdog is this executable's hidden subcommand `litefs-guard`. It kills LiteFS after this long without a
+        // heartbeat.
         let silence = timing::silent_daemon(self.settings.ttl).as_millis().to_string();
         let arguments: [OsString; 6] = [
             "litefs-guard".into(),
@@ -324,7 +334,8 @@ impl Litefs {
         Ok(WatchedProcess { watchdog, stdin, outputs })
     }
 
-    /// Waits until LiteFS ends, hangs, or has to stop. Returns why its session ends.
+    /// Sends heartbeats to the watchdog until LiteFS ends or hangs. When the node stops, it first asks LiteFS to exit.
+    /// Returns why LiteFS's session ends.
     async fn watch_process(
         self: &Arc<Self>,
         process: &mut WatchedProcess,
@@ -335,9 +346,11 @@ impl Litefs {
         tokio::pin!(health);
         let may_stop = async {
             self.tasks.stopping.cancelled().await;
+            // This closes the `-shm` files that the daemon keeps open, which would keep LiteFS from unmounting.
             self.update_wal_indexes().await;
         };
         tokio::pin!(may_stop);
+        // When `TERMINATE` was sent. The health check ends then, because a LiteFS that is stopping may not answer.
         let mut stop_sent: Option<Instant> = None;
         loop {
             tokio::select! {
@@ -386,6 +399,7 @@ async fn watch_health(litefs: Arc<Litefs>, mount_point: PreparedMountPoint) -> S
                 let mount = litefs.settings.mount.clone();
                 let mounted = tokio::task::spawn_blocking(move || is_mounted(&mount));
                 let mounted = mounted.await.unwrap_or(true);
+                // Once the mount exists, the prepared mount point is dropped. That may change its mode, so it can block.
                 if let Some(mount_point) = mount_point.take_if(|_| mounted) {
                     let _ = tokio::task::spawn_blocking(move || drop(mount_point)).await;
                 }
@@ -393,7 +407,9 @@ async fn watch_health(litefs: Arc<Litefs>, mount_point: PreparedMountPoint) -> S
                 if !mounted && first_answer.elapsed() > MOUNT_TIMEOUT {
                     return "something has removed its mount".to_owned();
                 }
-                // True means that the id was just written to LiteFS's directory, where it is read only at the start.
+                // A crash in a cluster's first election can leave no node with LiteFS's id for the cluster, and then none
+                // can become primary. True means that this call has written the id from the Raft log to LiteFS's directory.
+                // LiteFS reads it only at its start, so it has to be restarted.
                 match litefs.restore_cluster_id().await {
                     Ok(false) => {}
                     Ok(true) => {
@@ -401,7 +417,9 @@ async fn watch_health(litefs: Arc<Litefs>, mount_point: PreparedMountPoint) -> S
                     }
                     Err(error) => return format!("cannot store the cluster id for it: {error}"),
                 }
+                // Keep the `-shm` files open or closed, as the node's role now requires.
                 litefs.update_wal_indexes().await;
+                // The lag needs a request of its own, so it is read less often than the status.
                 if lag_read.is_none_or(|at| at.elapsed() > STATUS_TIMEOUT) {
                     lag_read = Some(Instant::now());
                     if let Ok(lag) = litefs.client.lag(STATUS_TIMEOUT).await {
@@ -410,6 +428,7 @@ async fn watch_health(litefs: Arc<Litefs>, mount_point: PreparedMountPoint) -> S
                 }
             }
             Err(error) => {
+                // A LiteFS that has never answered is still starting, and is not killed however long that takes.
                 let is_primary = litefs.process.status.lock().primary;
                 let silence_max = timing::silent_litefs(litefs.settings.ttl, is_primary);
                 if let Some(at) = last_answer

@@ -2,7 +2,7 @@
 //!
 //! LiteFS is the primary while it renews its lease with the daemon, and those requests have no timeout. While the daemon
 //! is paused they hang, and LiteFS stays writable, although the other nodes choose a new primary in the meantime. The
-//! watchdog prevents these two primaries (one-primary).
+//! watchdog prevents that, so that there are never two primaries.
 //!
 //! The daemon starts it as `litefs-py litefs-guard`, which calls [`run_guard`]. (Messages call it LiteFS's guard. It is
 //! unrelated to the guards of applications.) The daemon then writes to its standard input: [`ALIVE`] every
@@ -32,11 +32,12 @@ pub const TERMINATE: u8 = b'T';
 /// The byte that asks the watchdog to send SIGKILL to LiteFS.
 pub const KILL: u8 = b'K';
 
-/// The watchdog's exit code when it has killed LiteFS because the daemon was silent.
+/// The watchdog's exit code when it has killed LiteFS because the daemon was silent or gone. `timeout(1)` uses the same.
 pub const SILENT: i32 = 124;
 
 /// Runs `command`, and kills it if standard input ends or has no byte for the time `silence`. Returns the command's exit
-/// code, 128 plus the number of the signal that ended it, or 124 after a silence. `pid_file` names it while it runs.
+/// code, 128 plus the number of the signal that ended it, or [`SILENT`]. While the command runs, `pid_file` has its
+/// [`identity`].
 ///
 /// Call this on the main thread: the kernel kills the command when the thread that started it ends.
 ///
@@ -51,7 +52,8 @@ pub fn run_guard(command: &[OsString], pid_file: &Path, silence: Duration) -> io
     }
     let status = child.wait()?;
     let _ = std::fs::remove_file(pid_file);
-    if watched? {
+    let has_lost_daemon = watched?;
+    if has_lost_daemon {
         return Ok(SILENT);
     }
     Ok(exit_code(status))
@@ -62,6 +64,7 @@ fn watch(child: &mut Child, pid_file: &Path, silence: Duration) -> io::Result<bo
     let pid = i32::try_from(child.id()).ok().and_then(Pid::from_raw);
     let pid = pid.ok_or_else(|| io::Error::other("the process has no id"))?;
     std::fs::write(pid_file, format!("{}\n", identity(child.id()).unwrap_or_default()))?;
+    // This descriptor becomes readable when the child exits.
     let process = pidfd_open(pid, PidfdFlags::empty())?;
     // Read the file descriptor directly. A byte in the standard library's buffer would not wake `poll`.
     let input = io::stdin();
@@ -89,9 +92,10 @@ fn watch(child: &mut Child, pid_file: &Path, silence: Duration) -> io::Result<bo
             let read = rustix::io::read(input, &mut commands)?;
             last_input = Instant::now();
             let commands = commands.get(..read).unwrap_or_default();
-            if commands.is_empty() || commands.contains(&KILL) {
+            let is_daemon_gone = commands.is_empty();
+            if is_daemon_gone || commands.contains(&KILL) {
                 child.kill()?;
-                return Ok(commands.is_empty());
+                return Ok(is_daemon_gone);
             }
             if commands.contains(&TERMINATE) {
                 kill_process(pid, Signal::TERM)?;

@@ -57,12 +57,13 @@ pub fn import_config(
 ) -> Result<ImportedConfig, ConfigError> {
     // LiteFS sets `HOSTNAME` itself if it is unset or empty (`runMount`, cmd/litefs/main.go).
     let variable = |name: &str| match env(name) {
-        set if name == "HOSTNAME" => {
-            set.filter(|it| !it.is_empty()).or(Some(options.hostname.clone()))
+        value if name == "HOSTNAME" => {
+            value.filter(|value| !value.is_empty()).or(Some(options.hostname.clone()))
         }
-        set => set,
+        value => value,
     };
     let mut conversion = Conversion { notes: Vec::new(), problems: Vec::new() };
+    // Expand the environment variables. An unset one would silently become empty, so it is refused.
     let mut text = text.to_owned();
     if options.expand_env {
         for name in text::unset(&text, &variable) {
@@ -71,6 +72,7 @@ pub fn import_config(
         }
         text = text::expand(&text, &variable, &mut Vec::new());
     }
+    // The file is empty apart from comments and YAML's document markers.
     if litefs_py_base::text::lines(&text).all(|line| line == "---") {
         conversion
             .refuse("fuse.dir", "the file has no settings; name the litefs.yml that LiteFS reads");
@@ -78,6 +80,7 @@ pub fn import_config(
     if !conversion.problems.is_empty() {
         return Err(ConfigError(conversion.problems));
     }
+    // Convert section by section.
     let file: File = parse_yaml(&text)?;
     let mut config = conversion.node(&file, options);
     conversion.data(&file, &mut config);
@@ -209,7 +212,9 @@ impl Conversion {
                  remove mount.mode, and set mount.owner or mount.group",
             );
         } else {
-            // Without `allow_other`, the kernel also compares the groups, and the service's differs from root's.
+            // LiteFS admitted only its own user, and the mode keeps it so. For root, `allow_other` is on all the same.
+            // Without it, the kernel also requires the mounting process's group, and that of the litefs-py service is not
+            // root's, so root's own programs would be locked out.
             config.mount.allow_other = options.is_root;
             config.mount.mode.0 = 0o600;
         }
@@ -306,6 +311,7 @@ impl Conversion {
             }
             Some(Exec::Many(commands)) => commands.iter().map(|it| self.command(it)).collect(),
         };
+        // LiteFS skips a command with `if-candidate` on a node that cannot become primary, even if it is the application.
         let last = litefs.before_exec.pop().filter(|last| litefs.candidate || !last.if_candidate);
         litefs.exec = last.map_or_default(|last| last.command);
     }
@@ -385,6 +391,7 @@ fn node_name(hostname: &str) -> String {
     let name: String = first
         .chars()
         .map(|c| if c.is_ascii_lowercase() || c.is_ascii_digit() { c } else { '-' })
+        // The longest label of a DNS name.
         .take(63)
         .collect();
     let name = name.trim_matches('-');

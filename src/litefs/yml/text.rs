@@ -9,7 +9,7 @@ use std::time::Duration;
 /// is parsed as YAML (LiteFS: `ExpandEnv`; Go: `os.Expand`). A variable that is not set counts as
 /// empty, and is added to `unset`.
 pub fn expand(text: &str, env: &dyn Fn(&str) -> Option<String>, unset: &mut Vec<String>) -> String {
-    let mut get = |name: &str| {
+    let mut look_up = |name: &str| {
         env(name).unwrap_or_else(|| {
             if !unset.iter().any(|known| known == name) {
                 unset.push(name.to_owned());
@@ -27,9 +27,10 @@ pub fn expand(text: &str, env: &dyn Fn(&str) -> Option<String>, unset: &mut Vec<
                 expanded.push('$');
                 rest = after;
             }
-            (name, taken) => {
-                expanded.push_str(&name.map_or_default(|name| value(name, &mut get)));
-                rest = after.get(taken..).unwrap_or_default();
+            // A reference without a valid name, such as `${}`, is replaced by nothing.
+            (name, len) => {
+                expanded.push_str(&name.map_or_default(|name| evaluate(name, &mut look_up)));
+                rest = after.get(len..).unwrap_or_default();
             }
         }
     }
@@ -40,6 +41,7 @@ pub fn expand(text: &str, env: &dyn Fn(&str) -> Option<String>, unset: &mut Vec<
 pub fn unset(text: &str, env: &dyn Fn(&str) -> Option<String>) -> Vec<String> {
     let mut unset = Vec::new();
     for line in text.lines().filter(|line| !line.trim_start().starts_with('#')) {
+        // The expansion is only done for what it adds to `unset`.
         expand(line.split(" #").next().unwrap_or(line), env, &mut unset);
     }
     unset
@@ -57,6 +59,7 @@ fn shell_name(text: &str) -> (Option<&str>, usize) {
             Some(end) => (inner.get(..end), end + 2),
         };
     }
+    // The shell's special parameters, such as `$?` and `$1`, have names of one character.
     if b"*#$@!?-".contains(&first) || first.is_ascii_digit() {
         return (text.get(..1), 1);
     }
@@ -69,25 +72,27 @@ fn is_word(byte: u8) -> bool {
 }
 
 /// Evaluates the text of one reference: a variable's value, or `true` or `false` for a comparison with `==` or `!=`.
-fn value(name: &str, get: &mut dyn FnMut(&str) -> String) -> String {
-    let name = name.trim();
+fn evaluate(reference: &str, look_up: &mut dyn FnMut(&str) -> String) -> String {
+    let reference = reference.trim();
     let is_name = |text: &str| !text.is_empty() && text.bytes().all(is_word);
-    let sides = ["==", "!="].into_iter().filter_map(|operator| {
-        let (left, right) = name.split_once(operator)?;
-        let left = left.trim_end();
-        let right = right.trim_start();
-        is_name(left).then_some((left, operator, right))
-    });
-    for (left, operator, right) in sides {
+    // A comparison has a variable on the left, and a quoted text or another variable on the right.
+    for operator in ["==", "!="] {
+        let Some((left, right)) = reference.split_once(operator) else { continue };
+        let (left, right) = (left.trim_end(), right.trim_start());
+        if !is_name(left) {
+            continue;
+        }
         let quoted = |quote: char| right.strip_prefix(quote)?.strip_suffix(quote);
-        let right = match quoted('\'').or_else(|| quoted('"')) {
+        let right_value = match quoted('\'').or_else(|| quoted('"')) {
             Some(text) => text.to_owned(),
-            None if is_name(right) => get(right),
+            None if is_name(right) => look_up(right),
             None => continue,
         };
-        return ((get(left) == right) == (operator == "==")).to_string();
+        let is_equal = look_up(left) == right_value;
+        let result = if operator == "==" { is_equal } else { !is_equal };
+        return result.to_string();
     }
-    get(name)
+    look_up(reference)
 }
 
 /// Parses a Go duration, such as `1h30m`, `1.5s` or `100us`. A plain number is in nanoseconds.
@@ -96,6 +101,7 @@ pub fn duration(text: &str) -> Option<Duration> {
     const UNITS: [(&str, f64); 8] = [
         ("ns", 1e-9),
         ("us", 1e-6),
+        // Go accepts both the micro sign and the Greek letter mu.
         ("\u{b5}s", 1e-6),
         ("\u{3bc}s", 1e-6),
         ("ms", 1e-3),
@@ -124,6 +130,7 @@ pub fn duration(text: &str) -> Option<Duration> {
 /// the command needs a shell.
 pub fn words(command: &str) -> Option<Vec<String>> {
     let mut words = Vec::new();
+    // The word that is being read. It is `None` between words, and may be `Some("")` after an empty pair of quotes.
     let mut word: Option<String> = None;
     let mut quote = None;
     let mut characters = command.chars();

@@ -81,14 +81,15 @@ impl JournalCommit {
     /// Returns the pages that may differ from the committed ones, in ascending order. `pages` is the new size according
     /// to the header, limited to the size of the file. The result has the written pages, those that were truncated and
     /// added again, and the new ones. SQLite need not write a new page that it put on the free list, and such a page
-    /// reads as zeros. The lock page is never included.
+    /// reads as zeros. The *lock page*, which has the bytes that SQLite locks and never holds data, is never included.
     pub fn changed(&self, pages: u32) -> impl Iterator<Item = u32> {
-        let grown = self.pages_before.saturating_add(1);
-        let from = self.truncated_from.map_or(grown, |page| page.min(grown));
+        // From this page on, all pages count as changed, whether they were written or not.
+        let first_new = self.pages_before.saturating_add(1);
+        let all_from = self.truncated_from.map_or(first_new, |page| page.min(first_new));
         let written = self.dirty.iter().copied();
-        let written = written.take_while(move |page| *page < from && *page <= pages);
+        let written = written.take_while(move |page| *page < all_from && *page <= pages);
         let lock_page = lock_page(self.page_size);
-        written.chain(from..=pages).filter(move |page| *page != lock_page)
+        written.chain(all_from..=pages).filter(move |page| *page != lock_page)
     }
 }
 
@@ -96,14 +97,15 @@ impl JournalCommit {
 #[derive(Debug)]
 pub struct JournalCapture {
     shape: DatabaseShape,
-    /// The start of the journal as it is in the file.
+    /// A copy of the journal's header, as it is in the file.
     head: [u8; HEADER_SIZE],
+    /// Watches the journal's writes for a transaction over several databases, which is refused.
     scan: SuperJournalScan,
     /// The bytes of the database that were written.
     dirty: Ranges,
     /// The smallest size in bytes to which the database was truncated.
     truncated_to: Option<u64>,
-    /// Bytes 16 and 17 of the database as written in this hold: its page size.
+    /// Bytes 16 and 17 of the database, which hold its page size. Each is `None` until this hold has written it.
     size_bytes: [Option<u8>; 2],
     /// The page size in the journal's header.
     journal_page_size: Option<u32>,
@@ -131,8 +133,9 @@ impl JournalCapture {
         }
     }
 
-    /// Takes over the writes of a failed transaction, which are still in the overlay. Its journal does not undo all of
-    /// them, because SQLite keeps no copy of a page that it took from the free list.
+    /// Takes over the written ranges of a failed transaction, whose journal SQLite is about to play back. Its writes are
+    /// still in the overlay, and the playback does not undo all of them, because SQLite keeps no copy of a page that it took
+    /// from the free list.
     pub fn take_writes_of(&mut self, failed: &mut Self) {
         self.dirty = std::mem::take(&mut failed.dirty);
         self.truncated_to = failed.truncated_to;
@@ -159,10 +162,11 @@ impl JournalCapture {
         if !self.is_live() {
             return JournalEvent::Refuse(Refusal::NoJournal);
         }
+        // If the write covers the page size in the database's header, check the new value before accepting the write.
         let mut size_bytes = self.size_bytes;
-        for (at, byte) in (16..).zip(&mut size_bytes) {
-            if (offset..end).contains(&at) {
-                *byte = data.get((at - offset) as usize).copied();
+        for (byte_offset, byte) in (16..).zip(&mut size_bytes) {
+            if (offset..end).contains(&byte_offset) {
+                *byte = data.get((byte_offset - offset) as usize).copied();
             }
         }
         if let Some(size) = written_page_size(size_bytes).filter(|size| !is_page_size(*size)) {
@@ -190,6 +194,7 @@ impl JournalCapture {
             return JournalEvent::Refuse(Refusal::SuperJournal { name });
         }
         let was_live = self.is_live();
+        // Apply the part of the write that falls into the header to the copy of it.
         if let Some(to) = usize::try_from(offset).ok().and_then(|at| self.head.get_mut(at..)) {
             for (to, from) in to.iter_mut().zip(data) {
                 *to = *from;
@@ -204,6 +209,7 @@ impl JournalCapture {
     /// Handles a truncation of the journal.
     pub fn journal_truncate(&mut self, len: u64) -> JournalEvent {
         let was_live = self.is_live();
+        // What the truncation cuts off the header counts as zeros in the copy.
         if let Some(gone) = usize::try_from(len).ok().and_then(|at| self.head.get_mut(at..)) {
             gone.fill(0);
         }
@@ -220,6 +226,7 @@ impl JournalCapture {
         self.journal_truncate(0)
     }
 
+    /// Handles the operation that ends the journal, and remembers if it was the commit point.
     fn journal_ends(&mut self) -> JournalEvent {
         let event = self.event_at_end();
         self.committed |= matches!(event, JournalEvent::CommitPoint(_));
@@ -231,9 +238,10 @@ impl JournalCapture {
         if self.committed {
             return JournalEvent::Empty;
         }
-        let before = self.shape.page_size;
-        let page_size = written_page_size(self.size_bytes).or(before);
-        // A rollback in an empty database may have written no page 1.
+        // The page size is the one that this transaction has written, or else the one that the database had before.
+        let old_page_size = self.shape.page_size;
+        let page_size = written_page_size(self.size_bytes).or(old_page_size);
+        // After a rollback in an empty database, neither may exist, but the journal's header has the size too.
         let page_size = page_size.or(self.journal_page_size);
         if self.dirty.is_empty() && self.truncated_to.is_none() {
             return JournalEvent::Empty;
@@ -241,18 +249,19 @@ impl JournalCapture {
         let Some(page_size) = page_size.filter(|size| is_page_size(*size)) else {
             return JournalEvent::Refuse(Refusal::UnknownPageSize(page_size.unwrap_or(0)));
         };
+        // Turn the written byte ranges into page numbers, which begin at 1.
         let page_of = |byte: u64| u32::try_from(byte / u64::from(page_size) + 1);
         let mut dirty = Vec::new();
         for range in self.dirty.iter() {
             let (Ok(first), Ok(last)) = (page_of(range.start), page_of(range.end - 1)) else {
                 return JournalEvent::Refuse(Refusal::TooFar);
             };
-            // Two ranges may lie in one page.
-            let first = dirty.last().map_or(first, |before: &u32| first.max(before + 1));
+            // A range may begin in the page in which the previous one ended. That page is not listed twice.
+            let first = dirty.last().map_or(first, |previous: &u32| first.max(previous + 1));
             dirty.extend(first..=last);
         }
         // A new page size renumbers the pages, so all of them count as new.
-        let is_resized = before.is_some_and(|before| before != page_size);
+        let is_resized = old_page_size.is_some_and(|old_size| old_size != page_size);
         let truncated_from =
             if is_resized { Some(1) } else { self.truncated_to.and_then(|len| page_of(len).ok()) };
         JournalEvent::CommitPoint(JournalCommit {
@@ -268,6 +277,7 @@ impl JournalCapture {
 fn written_page_size(bytes: [Option<u8>; 2]) -> Option<u32> {
     let [Some(high), Some(low)] = bytes else { return None };
     match u16::from_be_bytes([high, low]) {
+        // The file format writes 1 for the largest size, which does not fit into two bytes.
         1 => Some(65_536),
         size => Some(u32::from(size)),
     }
@@ -305,8 +315,8 @@ impl Ranges {
     }
 }
 
-/// The size of the longest super-journal record: page number, name, length, checksum and magic.
-const LONGEST: usize = 4 + 4096 + SUPER_TAIL_SIZE;
+/// The size of the longest super-journal record: page number, name, and a tail with length, checksum and magic.
+const RECORD_SIZE_MAX: usize = 4 + 4096 + SUPER_TAIL_SIZE;
 
 /// Finds a super-journal record (file format 3.2), which marks a transaction over several databases, at the write that
 /// completes it.
@@ -322,23 +332,26 @@ impl SuperJournalScan {
     /// Handles a write, and returns the record if one ends exactly where the write ends. A record is the last thing in
     /// a journal, so no other offset needs to be checked.
     ///
-    /// The name must be preceded by the number of a possible lock page. That keeps a page which holds a copy of such a
-    /// record from being mistaken for one.
+    /// SQLite begins the record with the number of the lock page, and that is checked too. Otherwise a journalled page whose
+    /// content happens to end like such a record would be mistaken for one.
     pub fn write(&mut self, offset: u64, data: &[u8]) -> Option<SuperJournal> {
+        // Update the window of recent bytes. A write within it or right after it replaces its end. Any other starts anew.
         let start = self.end.saturating_sub(self.bytes.len() as u64);
         if (start..=self.end).contains(&offset) {
             self.bytes.truncate((offset - start) as usize);
         } else {
             self.bytes.clear();
         }
-        let recent = data.len().saturating_sub(LONGEST);
-        self.bytes.extend_from_slice(data.get(recent..).unwrap_or_default());
-        self.bytes.drain(..self.bytes.len().saturating_sub(LONGEST));
+        // Only as many bytes are kept as the longest record has.
+        let skipped = data.len().saturating_sub(RECORD_SIZE_MAX);
+        self.bytes.extend_from_slice(data.get(skipped..).unwrap_or_default());
+        self.bytes.drain(..self.bytes.len().saturating_sub(RECORD_SIZE_MAX));
         self.end = offset.saturating_add(data.len() as u64);
 
+        // Look for a record at the end of the window. Its page number is the 4 bytes before the name.
         let record = SuperJournal::parse(&self.bytes)?;
         let number_at = self.bytes.len().checked_sub(SUPER_TAIL_SIZE + record.name.len() + 4)?;
-        let number = self.bytes.get(number_at..).and_then(|b| b.first_chunk())?;
+        let number = self.bytes.get(number_at..).and_then(|bytes| bytes.first_chunk())?;
         is_lock_page(u32::from_be_bytes(*number)).then_some(record)
     }
 }
