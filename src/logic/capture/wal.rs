@@ -5,14 +5,26 @@
 //! passes every write to [`WalCapture::write`] before carrying it out. The capture recognises the *commit point*, the
 //! write that the daemon withholds until the cluster has committed the transaction.
 //!
-//! Each frame's checksum continues that of the frame before, so the valid frames form a *chain*, whose end is a
-//! [`WalTip`]. The commit point is the write after which the chain reaches from the last committed frame to a frame
-//! with a commit size. SQLite's recovery would consider that committed (file format 4.1 and 4.4). It is the write of
-//! the last frame's page, or of its header since SQLite 3.55, which writes the page first (`walWriteOneFrame`, wal.c).
-//! After a cache *spill*, SQLite writes frames whose salts and checksum are zero, which [`super::spilled`] handles.
+//! Each frame's checksum continues that of the frame before, so the valid frames form a *chain*. A [`WalTip`] is a
+//! place in it: a frame's number, with the salts and the checksum that the next frame has to continue. The writes of an
+//! ordinary transaction are:
 //!
-//! Each frame of the chain is checked once, and remembered in 12 bytes without its page. A write into the chain cuts it
-//! off at the first byte that changes. A [`View`] shows the WAL as it would be after the write in question.
+//! 1. The WAL's header, if SQLite restarts the WAL (`write_header`).
+//! 2. The frames, each of which extends the chain (`write_frames`). A write into the chain, as after a rollback to a
+//!    savepoint, cuts it off at the first byte that changes.
+//! 3. The commit frame, whose header has the database's new size. The write that completes it is the commit point,
+//!    because SQLite's recovery would then consider the transaction committed (file format 4.1 and 4.4). That is the
+//!    write of the frame's page, or of its header since SQLite 3.55, which writes the page first (`walWriteOneFrame`,
+//!    wal.c).
+//! 4. Perhaps *padding*: copies of the commit frame up to the end of a sector (`write_padding`).
+//!
+//! There are two cases without usable checksums, whose commit point [`super::spilled`] finds. A transaction that has
+//! outgrown SQLite's cache *spills* pages into the WAL, and may then write frames whose salts and checksum are zero,
+//! and fill them in after the commit frame. And a writer with `locking_mode=EXCLUSIVE` has the checksum only in its own
+//! memory.
+//!
+//! Each frame of the chain is checked once, and remembered in 12 bytes without its page. A [`View`] reads the WAL as it
+//! would be after the write in question, whose bytes are `view.start()..view.end()`.
 
 use std::io;
 
@@ -68,9 +80,11 @@ pub struct WalCapture {
     pub(super) chain: Vec<Link>,
     /// The commit frame of this hold's transaction, once the commit point has passed.
     pub(super) committed: Option<CommitFrame>,
-    /// How many frames after `base` were begun in this hold, without a gap.
+    /// How many frames after `base` the writer has begun to write in this hold, without a gap. [`super::spilled`] needs
+    /// it to tell this transaction's frames from older ones, which no checksum does there.
     pub(super) begun: u32,
-    /// The frame whose header was written last, or 0. It is `None` if that write came before a restart of the daemon.
+    /// The number of the frame whose header was written last, for [`Self::completes`]. It is `Some(0)` if there is none
+    /// yet, and `None` if it is unknown because the daemon has restarted during the transaction.
     pub(super) last_header: Option<u32>,
     /// Whether the writer uses `locking_mode=EXCLUSIVE` ([`Self::set_exclusive_writer`]).
     pub(super) is_alone: bool,
@@ -78,8 +92,8 @@ pub struct WalCapture {
     written_to: u64,
     /// The page size that the WAL had when the capture began.
     page_size: Option<u32>,
-    /// A buffer for one page.
-    body: Vec<u8>,
+    /// The page of the frame that [`Self::read_next_frame`] has read last.
+    page_buffer: Vec<u8>,
 }
 
 impl WalCapture {
@@ -96,7 +110,7 @@ impl WalCapture {
             last_header: Some(0),
             is_alone: false,
             written_to: 0,
-            body: Vec::new(),
+            page_buffer: Vec::new(),
         }
     }
 
@@ -123,17 +137,19 @@ impl WalCapture {
     /// committed. Then a transaction was missed, and its writer believes that it is committed.
     pub fn has_missed_commit(&self, live: Option<WalTip>) -> bool {
         let Some(live) = live else { return false };
+        // Other salts mean that the WAL was restarted, so none of its frames are known.
         let known = self.base.filter(|base| base.salts == live.salts);
         live.frame > known.map_or(0, |base| base.frame)
     }
 
-    /// Whether the writer has written a frame that claims to end a transaction, although no write was a commit point.
-    /// Call this only between the writer's frames. The frames of a ROLLBACK have no commit size, and frames from before
-    /// this hold are not looked at.
+    /// Whether the writer has written a commit frame, although no write was recognised as a commit point. Call this
+    /// only while no frame is half written. The frames of a ROLLBACK have no commit size, and frames from before this
+    /// hold are not looked at.
     pub fn has_unrecognised_commit(&self, wal: &dyn ReadAt) -> Result<bool, CaptureError> {
         if self.committed.is_some() {
             return Ok(false);
         }
+        // A view with an empty write reads the WAL as it is.
         let (Some(base), Some(view)) = (self.base, View::new(wal, 0, &[])) else {
             return Ok(false);
         };
@@ -175,6 +191,8 @@ impl WalCapture {
             let repeats = self.committed.is_some();
             return Ok(if repeats { WalEvent::Repeat } else { WalEvent::Pass });
         }
+
+        // The write reaches into the frames. Check that their positions can be computed.
         let base = self.base.ok_or(CaptureError::NoHeader)?;
         if !is_page_size(base.page_size) {
             return Err(CaptureError::UnknownPageSize(base.page_size));
@@ -182,8 +200,10 @@ impl WalCapture {
         if view.start() >= frame_offset(base.page_size, u32::MAX) {
             return Err(CaptureError::TooFar { offset });
         }
+
+        // After the commit point, only the checksums of a spilled transaction and padding may be written.
         if let Some(committed) = self.committed {
-            if committed.is_rewritten(view, &base)? {
+            if committed.is_checksum_rewrite(view, &base)? {
                 return Ok(WalEvent::Repeat);
             }
             if let Some(offset) = first_frame_change(view, end_of(&base))? {
@@ -191,10 +211,13 @@ impl WalCapture {
             }
             return self.write_padding(view, base, committed);
         }
-        let transaction = match self.write_frames(view, base)? {
-            None => self.spilled_commit(view, base)?,
-            found => found,
-        };
+
+        // Before it, look for a commit frame: first by the chain of checksums, and then for one without a checksum.
+        // Either call sets `self.committed` if it finds one.
+        let mut transaction = self.write_frames(view, base)?;
+        if transaction.is_none() {
+            transaction = self.spilled_commit(view, base)?;
+        }
         let Some(transaction) = transaction else { return Ok(WalEvent::Pass) };
         // The same write may go on with padding. If it goes on with a second transaction, the whole write is refused.
         if let Some(committed) = self.committed {
@@ -205,17 +228,19 @@ impl WalCapture {
 
     /// Handles a write to the WAL's header. That restarts the WAL, unless it repeats the existing header.
     fn write_header(&mut self, view: &View) -> Result<(), CaptureError> {
-        let change = view.first_change(0, HEADER_SIZE as u64)?;
+        let changed_at = view.first_change(0, HEADER_SIZE as u64)?;
         let mut bytes = [0; HEADER_SIZE];
-        let whole = view.fill(0, &mut bytes)?;
-        let header = WalHeader::parse(if whole { &bytes } else { &[] });
-        let known = self.base.map(|base| base.salts);
-        if change.is_none() && header.is_ok_and(|header| Some(header.salts) == known) {
+        let is_complete = view.fill(0, &mut bytes)?;
+        // An incomplete header is parsed as an empty one, which is an error.
+        let header = WalHeader::parse(if is_complete { &bytes } else { &[] });
+        let known_salts = self.base.map(|base| base.salts);
+        if changed_at.is_none() && header.is_ok_and(|header| Some(header.salts) == known_salts) {
             return Ok(());
         }
         if self.committed.is_some() {
-            return Err(CaptureError::SecondTransaction { offset: change.unwrap_or_default() });
+            return Err(CaptureError::SecondTransaction { offset: changed_at.unwrap_or_default() });
         }
+        // The WAL is restarted, so all that is known about its frames is void.
         self.base = None;
         self.begun = 0;
         self.written_to = 0;
@@ -262,9 +287,9 @@ impl WalCapture {
             return Err(CaptureError::Committed { offset });
         }
         let mut tip = self.end_of_chain(base);
-        if let Some(changed) = first_frame_change(view, end_of(&tip))? {
-            let keep = (changed - end_of(&base)) / frame_size(base.page_size);
-            self.chain.truncate(keep as usize);
+        if let Some(changed_at) = first_frame_change(view, end_of(&tip))? {
+            let intact_frames = (changed_at - end_of(&base)) / frame_size(base.page_size);
+            self.chain.truncate(intact_frames as usize);
             tip = self.end_of_chain(base);
         }
         if !touches_next(view, &tip) {
@@ -272,6 +297,7 @@ impl WalCapture {
         }
         while let Some((header, next)) = self.follow(view, &tip)? {
             tip = next;
+            // `commit` is the size of the database in a commit frame, and 0 in any other.
             if header.commit != 0 {
                 let chain = std::mem::take(&mut self.chain);
                 let pages = chain.iter().map(|link| link.page).chain([header.page]);
@@ -283,47 +309,49 @@ impl WalCapture {
     }
 
     /// Returns the header of the frame after `tip` and the new tip, if that frame is whole and continues the chain. Its
-    /// page is left in `body`.
+    /// page is left in `page_buffer`.
     pub(super) fn follow(
         &mut self,
         view: &View,
         tip: &WalTip,
     ) -> Result<Option<(FrameHeader, WalTip)>, CaptureError> {
-        let Some((header, _)) = self.whole_frame(view, tip)? else { return Ok(None) };
-        let mut next = tip.follow(&header, &self.body);
-        // After a spilled commit, the writer may go on from a checksum that only the last frame in the file has
-        // (`walRewriteChecksums`, wal.c).
+        let Some((header, _)) = self.read_next_frame(view, tip)? else { return Ok(None) };
+        let mut next = tip.follow(&header, &self.page_buffer);
+        // If the previous transaction spilled, SQLite has rewritten its checksums after the commit point
+        // (`walRewriteChecksums`, wal.c), and `tip` may have an outdated one. So for the first frame of a transaction,
+        // also try the checksum that the file has in the frame before it.
         if next.is_none()
             && self.chain.is_empty()
             && tip.frame != 0
-            && let Some(last) = header_of(view, tip.page_size, tip.frame)?
-            && last.checksum != tip.checksum
+            && let Some(previous) = header_of(view, tip.page_size, tip.frame)?
+            && previous.checksum != tip.checksum
         {
-            next = WalTip { checksum: last.checksum, ..*tip }.follow(&header, &self.body);
+            next =
+                WalTip { checksum: previous.checksum, ..*tip }.follow(&header, &self.page_buffer);
         }
         Ok(next.map(|next| (header, next)))
     }
 
-    /// Whether the write ends the page of a frame whose header the writer has just written. Only then is a frame known
-    /// to be complete without its checksum. If the page is written first, the file still has the header of an older
-    /// frame.
+    /// Whether the write completes this frame, judged without its checksum: the write reaches the end of the frame's
+    /// page, and the frame's header is part of this write or was the last one written. Without the second condition, a
+    /// page that is written before its header would be paired with the header of an older frame.
     pub(super) fn completes(&self, view: &View, page_size: u32, frame: u32) -> bool {
-        let at = frame_offset(page_size, frame);
-        let has_header = view.start() < at + FRAME_HEADER_SIZE as u64
+        let frame_start = frame_offset(page_size, frame);
+        let has_header = view.start() < frame_start + FRAME_HEADER_SIZE as u64
             || self.last_header.is_none_or(|last| last == frame);
-        has_header && view.end() >= at + frame_size(page_size)
+        has_header && view.end() >= frame_start + frame_size(page_size)
     }
 
     /// Like [`Self::follow`], but accepts any checksum. The frame only has to be whole and have the WAL's salts.
-    fn whole_frame(
+    fn read_next_frame(
         &mut self,
         view: &View,
         tip: &WalTip,
     ) -> Result<Option<(FrameHeader, WalTip)>, CaptureError> {
         let Some(number) = tip.frame.checked_add(1) else { return Ok(None) };
-        let at = frame_offset(tip.page_size, number);
+        let frame_start = frame_offset(tip.page_size, number);
         let mut bytes = [0; FRAME_HEADER_SIZE];
-        if !view.fill(at, &mut bytes)? {
+        if !view.fill(frame_start, &mut bytes)? {
             return Ok(None);
         }
         let header = FrameHeader::parse(&bytes);
@@ -331,8 +359,8 @@ impl WalCapture {
         if header.salts != tip.salts || header.page == 0 {
             return Ok(None);
         }
-        self.body.resize(tip.page_size as usize, 0);
-        if !view.fill(at + FRAME_HEADER_SIZE as u64, &mut self.body)? {
+        self.page_buffer.resize(tip.page_size as usize, 0);
+        if !view.fill(frame_start + FRAME_HEADER_SIZE as u64, &mut self.page_buffer)? {
             return Ok(None);
         }
         Ok(Some((header, WalTip { frame: number, checksum: header.checksum, ..*tip })))
@@ -377,26 +405,32 @@ impl WalCapture {
     ) -> Result<WalEvent, CaptureError> {
         while touches_next(view, &tip) {
             let offset = end_of(&tip);
-            let is_unchecked = self.is_alone || committed.spilled_from.is_some();
+            // Checksums cannot be verified for an exclusive writer, or after a spill.
+            let ignores_checksum = self.is_alone || committed.spilled_from.is_some();
             let frame = tip.frame.saturating_add(1);
-            let followed = if is_unchecked && self.completes(view, tip.page_size, frame) {
-                self.whole_frame(view, &tip)?
+            let next_frame = if ignores_checksum && self.completes(view, tip.page_size, frame) {
+                self.read_next_frame(view, &tip)?
             } else {
                 self.follow(view, &tip)?
             };
-            let Some((header, next)) = followed else { return Ok(WalEvent::Pass) };
-            let mut last = vec![0; self.body.len()];
-            let last_body = frame_offset(tip.page_size, tip.frame) + FRAME_HEADER_SIZE as u64;
-            view.fill(last_body, &mut last)?;
-            let same =
+            // The frame is not complete or not valid yet, so nothing becomes visible.
+            let Some((header, next)) = next_frame else { return Ok(WalEvent::Pass) };
+
+            // Padding has the page number and the commit size of the commit frame, and the page of the frame before it.
+            let mut previous_page = vec![0; self.page_buffer.len()];
+            let previous_page_start =
+                frame_offset(tip.page_size, tip.frame) + FRAME_HEADER_SIZE as u64;
+            view.fill(previous_page_start, &mut previous_page)?;
+            let has_same_header =
                 (header.page, header.commit) == (committed.header.page, committed.header.commit);
-            if !same || last != self.body {
+            if !has_same_header || previous_page != self.page_buffer {
                 cov_mark::hit!(second_transaction_is_refused);
                 return Err(CaptureError::SecondTransaction { offset });
             }
             tip = next;
             self.base = Some(tip);
         }
+        // Padding leaves no gap. For an exclusive writer, a frame beyond a gap could later count as a commit.
         if self.is_alone && view.start() > end_of(&tip) {
             return Err(CaptureError::SecondTransaction { offset: view.start() });
         }
@@ -412,8 +446,9 @@ fn touches_next(view: &View, tip: &WalTip) -> bool {
 
 /// Returns the last frame that the write touches, if it touches that frame's header.
 fn last_header_in(view: &View, page_size: u32) -> Option<u32> {
-    let before = (view.end() - 1).checked_sub(HEADER_SIZE as u64)? / frame_size(page_size);
-    let frame = u32::try_from(before + 1).ok()?;
+    let last_byte = view.end() - 1;
+    let frames_before = last_byte.checked_sub(HEADER_SIZE as u64)? / frame_size(page_size);
+    let frame = u32::try_from(frames_before + 1).ok()?;
     (view.start() < frame_offset(page_size, frame) + FRAME_HEADER_SIZE as u64).then_some(frame)
 }
 
@@ -448,17 +483,20 @@ impl CommitFrame {
 
     /// Whether the write only fills in the salts and the checksum of a frame of the spilled transaction, and leaves its
     /// page number and commit size as they are.
-    pub fn is_rewritten(&self, view: &View, tip: &WalTip) -> Result<bool, CaptureError> {
+    pub fn is_checksum_rewrite(&self, view: &View, tip: &WalTip) -> Result<bool, CaptureError> {
+        /// A frame's header begins with the page number and the commit size, of four bytes each.
+        const PAGE_AND_COMMIT_SIZE: u64 = 8;
         let Some(first) = self.spilled_from else { return Ok(false) };
         if view.start() < frame_offset(tip.page_size, first) || view.end() > end_of(tip) {
             return Ok(false);
         }
+        // The write must stay within the header of the frame in which it begins.
         let size = frame_size(tip.page_size);
-        let header = HEADER_SIZE as u64 + (view.start() - HEADER_SIZE as u64) / size * size;
-        if view.end() > header + FRAME_HEADER_SIZE as u64 {
+        let frame_start = HEADER_SIZE as u64 + (view.start() - HEADER_SIZE as u64) / size * size;
+        if view.end() > frame_start + FRAME_HEADER_SIZE as u64 {
             return Ok(false);
         }
-        Ok(view.first_change(header, header + 8)?.is_none())
+        Ok(view.first_change(frame_start, frame_start + PAGE_AND_COMMIT_SIZE)?.is_none())
     }
 }
 

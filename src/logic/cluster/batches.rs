@@ -1,12 +1,18 @@
 //! The changes of ordinary files that the Raft log has accepted, until the tree has them too.
 //!
 //! The *tree* is the internal database that stores directories and files. A transaction of it is costly, so the one
-//! node that may write an application's directory describes each change there as a numbered *record*, and proposes the
-//! records in a [`Batch`]. Every node shows the accepted records on top of its tree. The next transaction of the tree
-//! *folds* them into it, and notes in its [`Marks`] the last number that it has.
+//! node that may write an application's directory takes a shortcut:
 //!
-//! A batch has all records that its node does not know to be committed, and a reader skips the numbers that it has
-//! passed. So batches may be lost, repeated or overtaken, and the records still take effect once and in order.
+//! 1. The node describes each change, such as a write or a rename, as a numbered *record*. It proposes the records to
+//!    the log in a [`Batch`].
+//! 2. The cluster's state keeps each accepted batch in [`Batches`]. Every node answers reads from its tree with these
+//!    records laid on top.
+//! 3. A later transaction of the tree *folds* the records into it: it makes their changes in the tree's tables, and
+//!    stores the number of the last record there ([`Marks`]). The batches can then be dropped.
+//!
+//! A batch repeats all records that its node does not yet know to be committed, and whoever applies it skips the
+//! numbers that it has seen. So batches may be lost, repeated or overtaken, and the records still take effect once and
+//! in order.
 
 mod received;
 
@@ -76,8 +82,8 @@ impl Batches {
     }
 }
 
-/// How far a tree has the records: for each node and directory, the number up to which they have taken effect, or never
-/// will.
+/// Which records a tree already has. For each node and directory, the *mark* is the number up to which the records have
+/// taken effect, or never will.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
 pub struct Marks(BTreeMap<NodeId, BTreeMap<String, i64>>);
 
@@ -94,8 +100,8 @@ impl Marks {
         })
     }
 
-    /// Raises the mark to this record, and returns whether the record takes effect now. One that a batch repeats must
-    /// not do so twice.
+    /// Raises the mark to the number of a record, and returns whether that record is new. The caller applies only a new
+    /// record, so that none takes effect twice when a batch repeats it.
     pub fn raise(&mut self, node: NodeId, directory: &str, number: i64) -> bool {
         let is_higher = number > self.get(node, directory);
         if is_higher {
@@ -106,7 +112,9 @@ impl Marks {
 
     /// Raises each mark to at least that of `other`.
     pub fn raise_to(&mut self, other: &Self) {
-        other.all().for_each(|(node, directory, number)| _ = self.raise(node, directory, number));
+        for (node, directory, number) in other.all() {
+            self.raise(node, directory, number);
+        }
     }
 
     /// Whether the marks cover all records of this batch.

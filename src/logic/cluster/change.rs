@@ -30,6 +30,7 @@ pub enum Change {
         secret_sha256: [u8; 32],
         /// When the token expires, in seconds since 1970.
         expires: u64,
+        /// The role of the node that joins: voter or learner.
         part: IntendedRole,
         /// The proposer's time, in seconds since 1970.
         now: u64,
@@ -44,6 +45,7 @@ pub enum Change {
         /// The number that the proposer picked, which is higher than all that were ever assigned.
         node: NodeId,
         name: String,
+        /// The proposer's time, in seconds since 1970.
         address: String,
         now: u64,
     },
@@ -65,17 +67,18 @@ pub enum Change {
     /// Raises the cluster's version. It is proposed only while every member runs a release that knows that version.
     Raise {
         version: ClusterVersion,
-        /// What a cluster of version 4 has kept in files beside the log. It is ignored in any other cluster.
+        /// The settings, webhook cursors, backup claims and approvals, which a cluster of version 4 keeps in files
+        /// beside the log. They enter the state here. A cluster of any later version ignores this field.
         imported: Box<Imported>,
     },
     /// Changes settings on all nodes. It has their values as JSON, by their keys.
     Settings(BTreeMap<String, String>),
     /// Records the last event that each of these webhooks has acknowledged.
     Cursors(Cursors),
-    /// Adds to the marks by which the cluster recognises its own backup.
+    /// Adds the random numbers that leaders write into the backup, by which the cluster recognises it as its own.
     Claims(BackupClaims),
-    /// Replaces the approval of an application, which names the definition that the machines may run. It is refused
-    /// unless its revision follows the present one. Only a request by root leads to it.
+    /// Replaces the approval of an application, which names the *definition* (options, files and images) that the
+    /// machines may run. It is refused unless its revision is one above the present one. Only root can request it.
     Approve {
         name: String,
         approval: Approval,
@@ -87,9 +90,11 @@ pub enum Change {
 
 impl Change {
     /// Returns the version that the cluster must have before this change enters its log, so that every member can read
-    /// it. A cluster of version 4 has also not imported its files yet, which would overwrite what later changes set.
+    /// it. Settings and the like also have to wait for version 5 because the [`Self::Raise`] to it would overwrite them
+    /// with what it imports.
     #[must_use]
     pub fn needed_version(&self) -> ClusterVersion {
+        // The order matters: the first arm picks out the newer kinds of the application changes in the other two.
         match self {
             Self::Application(
                 ApplicationChange::Operation {
@@ -124,7 +129,8 @@ impl Change {
     }
 }
 
-/// Lets the page size of a database change with the transaction that is made on `base`.
+/// Lets the page size of a database change with the transaction that is made on `base`, the database's present
+/// transaction number and checksum. `incarnation` tells the database from an earlier one of the same name.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Resize {
     pub database: DatabaseName,

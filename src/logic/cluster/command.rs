@@ -52,20 +52,22 @@ pub enum Command {
     Commit(Commit),
     /// Ends an incarnation: the database is deleted on every node.
     Delete { id: TransactionId, database: DatabaseName, incarnation: Incarnation },
-    /// Settles a transaction whose proposer has timed out. Unless the transaction is in the log before this entry, it
-    /// is refused from here on, so it cannot be committed after its writer was told that it failed.
+    /// Forces a verdict on a transaction whose proposer has timed out. Unless the transaction is in the log before this
+    /// entry, it is refused from here on, so it cannot be committed after its writer was told that it failed.
     Abandon { id: TransactionId },
-    /// Like `Delete`, but refused unless the database is at `base`. It is used after the database has been copied.
+    /// Like `Delete`, but refused unless the database is at `base`. A rename copies the database and then deletes it in
+    /// this way, so that it cannot drop a transaction that the copy lacks.
     DeleteAt { id: TransactionId, database: DatabaseName, incarnation: Incarnation, base: Position },
-    /// Proposes changes of files. This command and the next two are proposed only when the tree has format 3.
+    /// Proposes changes of files. This command and the next two are used only once the tree's schema has version 3.
     Records { id: TransactionId, batch: Batch },
-    /// Proposes a transaction and the changes of files before it. They are accepted or refused together, so that no row
-    /// survives without its file.
+    /// Proposes a transaction and the changes of files that its application made before it. They are accepted or
+    /// refused together, so that no row survives that refers to a lost file.
     RecordsAndCommit { batch: Batch, commit: Commit },
-    /// Says that the tree has all records of the entries up to `index`, so the state can drop them.
+    /// Says that the records of all entries up to `index` have been written into the tree, so the state can drop them.
     Folded { id: TransactionId, index: u64 },
-    /// Proposes the write-behind commits of an application, as one transaction for each of their databases, and its
-    /// changes of files up to the same moment. They are accepted or refused together.
+    /// Proposes the commits that an application with write-behind has made without waiting for the log, as one
+    /// transaction for each of their databases, and its changes of files up to the same moment. They are accepted or
+    /// refused together.
     Bundle {
         id: TransactionId,
         /// The epoch in which the changes were made.
@@ -167,6 +169,7 @@ pub enum Refusal {
     Invalid,
     #[error("its directory belongs to an application that this node does not run now")]
     Grant,
+    /// The cluster replicates its databases with LiteFS, which does not use these commands.
     #[error("the cluster does not have the embedded engine")]
     Engine,
 }

@@ -22,8 +22,13 @@ use litefs_py_base::ClusterVersion;
 
 /// The first bytes of an encoded state, short for "litefs-py cluster state".
 const MAGIC: [u8; 8] = *b"LFSPYCST";
-/// The present format. It has everything of format 7, followed by the checksums of application data that updates have
-/// saved. If any application runs on every machine, the state of its instances comes last.
+/// The present format. Its body has up to three parts:
+///
+/// 1. The `State` as serde derives it, which is the whole of format 7.
+/// 2. The checksums of the data that updates of applications have saved.
+/// 3. The instances of the applications that run on every machine. This part is left out if there are none.
+///
+/// The last two are fields inside the state that serde skips, so that the first part keeps its shape.
 const FORMAT: u32 = 8;
 /// The format that is written while the cluster's version is below 6.
 const FORMAT_7: u32 = 7;
@@ -54,6 +59,7 @@ impl State {
     /// Encodes the state, in the newest format that every release of the cluster's version can read.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
+        // The checksum's four bytes are zero until the body has been appended.
         let header = |format: u32| [&MAGIC[..], &format.to_be_bytes(), &[0; 4]].concat();
         let saved = self.applications.saved_states();
         let instances = self.applications.all_instances();
@@ -68,8 +74,8 @@ impl State {
         // empty result.
         let mut bytes = encoded.unwrap_or_default();
         let crc = crc_fast::crc32_iscsi(bytes.get(HEADER..).unwrap_or_default());
-        if let Some(place) = bytes.get_mut(12..HEADER) {
-            place.copy_from_slice(&crc.to_be_bytes());
+        if let Some(crc_field) = bytes.get_mut(HEADER - size_of::<u32>()..HEADER) {
+            crc_field.copy_from_slice(&crc.to_be_bytes());
         }
         bytes
     }
@@ -77,26 +83,26 @@ impl State {
     /// Decodes the result of [`Self::encode`].
     ///
     /// # Errors
-    /// The bytes are not a state, have an unknown version, or are damaged.
+    /// The bytes are not a state, have an unknown format, or are damaged.
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         let short = || DecodeError::Short(bytes.len());
         let (magic, rest) = bytes.split_first_chunk::<8>().ok_or_else(short)?;
-        let (version, rest) = rest.split_first_chunk::<4>().ok_or_else(short)?;
+        let (format, rest) = rest.split_first_chunk::<4>().ok_or_else(short)?;
         let (crc, body) = rest.split_first_chunk::<4>().ok_or_else(short)?;
         if *magic != MAGIC {
             return Err(DecodeError::Magic);
         }
-        let version = u32::from_be_bytes(*version);
-        if !(1..=FORMAT).contains(&version) {
-            return Err(DecodeError::Version(version));
+        let format = u32::from_be_bytes(*format);
+        if !(1..=FORMAT).contains(&format) {
+            return Err(DecodeError::Version(format));
         }
         let expected = u32::from_be_bytes(*crc);
         let found = crc_fast::crc32_iscsi(body);
         if found != expected {
             return Err(DecodeError::Checksum { expected, found });
         }
-        let decoded = match version {
-            FORMAT => Self::take_present_format(body),
+        let decoded = match format {
+            FORMAT => Self::decode_present_format(body),
             FORMAT_7 => postcard::take_from_bytes::<Self>(body),
             old => decode_old_format(old, body),
         };
@@ -104,14 +110,16 @@ impl State {
         if !rest.is_empty() {
             return Err(DecodeError::Content(format!("{} bytes are left over", rest.len())));
         }
-        if !state.is_consistent() || (version == FORMAT) != (state.version >= ClusterVersion::V6) {
+        // `encode` writes the present format exactly from the cluster's version 6 on.
+        let format_suits_version = (format == FORMAT) == (state.version >= ClusterVersion::V6);
+        if !state.is_consistent() || !format_suits_version {
             return Err(DecodeError::Content("its parts contradict each other".into()));
         }
         Ok(state)
     }
 
     /// Decodes the body of a state in the present format, and also returns the bytes that are left.
-    fn take_present_format(
+    fn decode_present_format(
         body: &[u8],
     ) -> Result<(Self, &[u8]), litefs_py_base::binary::DecodeError> {
         let ((mut state, saved), rest) = postcard::take_from_bytes::<(Self, _)>(body)?;

@@ -38,21 +38,23 @@ pub struct Digests {
 impl Digests {
     /// Computes the digest of a state. No earlier digests are known then.
     pub fn from_state(state: &State) -> Self {
-        let digest = state.databases().fold(0, |all, (name, one)| all ^ digest_of(name, one));
+        let digest = state
+            .databases()
+            .fold(0, |digest, (name, database)| digest ^ digest_of(name, database));
         Self { entry: state.applied(), digest, recent: [digest].into() }
     }
 
-    /// Calls [`State::apply`], and updates the digest for the databases that the command names. As for any other entry,
-    /// call [`Self::note_applied`] afterwards.
+    /// Calls [`State::apply`], and updates the digest for the databases that the command names. The caller has to call
+    /// [`Self::note_applied`] afterwards, as it does after entries without a command.
     pub fn apply(&mut self, state: &mut State, entry: EntryId, command: &Command) -> Effect {
-        let affected = |state: &State| {
+        let digest_of_named = |state: &State| {
             let digest = |name| Some(digest_of(name, state.database(name)?));
-            command.databases().filter_map(digest).fold(0, |all, one| all ^ one)
+            command.databases().filter_map(digest).fold(0, |sum, digest| sum ^ digest)
         };
         // The first XOR takes the old digests out, and the second one puts the new ones in.
-        self.digest ^= affected(state);
+        self.digest ^= digest_of_named(state);
         let effect = state.apply(entry, command);
-        self.digest ^= affected(state);
+        self.digest ^= digest_of_named(state);
         effect
     }
 
@@ -71,13 +73,15 @@ impl Digests {
     /// Whether the other node's data is what this node had at that entry. Returns `None` if that cannot be told,
     /// because the other node is empty, ahead, or too far behind.
     pub fn agrees_with(&self, theirs: Fingerprint) -> Option<bool> {
-        let behind = self.entry.index.checked_sub(theirs.entry.index)?;
-        // In one log, the terms never decrease (Raft paper, section 5.3).
+        let entries_behind = self.entry.index.checked_sub(theirs.entry.index)?;
+        // In one log, the terms never decrease (Raft paper, section 5.3). So a later term at an index that this node
+        // has passed belongs to another log.
         if theirs.entry.term > self.entry.term {
             return Some(false);
         }
-        let ours = self.recent.get(usize::try_from(behind).ok()?)?;
-        (theirs.entry.index > 0).then_some(*ours == theirs.digest)
+        let ours = self.recent.get(usize::try_from(entries_behind).ok()?)?;
+        let is_empty = theirs.entry.index == 0;
+        if is_empty { None } else { Some(*ours == theirs.digest) }
     }
 }
 
@@ -118,16 +122,17 @@ impl Positions {
         if forked.is_empty() { lagging } else { forked }
     }
 
-    /// Whether the log entries between `self` and `later` could have caused the difference in this database: by
-    /// deleting it, by creating it (its incarnation is the index of that entry), or by at most one commit for each
-    /// entry.
+    /// Whether the log entries between `self` and `later` could have caused the difference in this database.
     fn could_lead_to(&self, later: &Self, name: &DatabaseName) -> bool {
         match (self.databases.get(name), later.databases.get(name)) {
+            // Any entry in between may have deleted the database.
             (_, None) => later.index > self.index,
-            (_, Some(after)) if after.incarnation.0 > self.index => true,
-            (Some(before), Some(after)) if before.incarnation == after.incarnation => {
-                let commits = after.position.txid.0.saturating_sub(before.position.txid.0);
-                (1..=after.index.saturating_sub(self.index)).contains(&commits)
+            // The incarnation is the index of the entry that created the database, and that entry lies in between.
+            (_, Some(new)) if new.incarnation.0 > self.index => true,
+            // Each entry up to the database's last change (`new.index`) may have been one commit.
+            (Some(old), Some(new)) if old.incarnation == new.incarnation => {
+                let commits = new.position.txid.0.saturating_sub(old.position.txid.0);
+                (1..=new.index.saturating_sub(self.index)).contains(&commits)
             }
             _ => false,
         }

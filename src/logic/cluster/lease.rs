@@ -5,10 +5,12 @@
 //! is Consul's handle for a lock holder. It is recorded only once it holds the lease, under the name that its node gave
 //! it. Before that, only its own node needs to know it.
 //!
-//! One session holds the lease at a time (one-primary). The lease goes only to the *chosen* node, or to the node to
-//! which the holder has handed its session. The Raft leader chooses after it has asked a quorum how far their databases
-//! are, so that a node that lacks a commit does not become the primary (caught-up). This module only records the
-//! choice.
+//! One session holds the lease at a time, so that there is one primary. The lease changes hands in two ways:
+//!
+//! - **It becomes free** (`End`). The Raft leader then asks a quorum how far their databases are, and *chooses* a node
+//!   that lacks no commit (`Choose`). Only that node may take the lease (`Acquire`).
+//! - **The holder hands it over**, in a planned switchover. LiteFS passes its session to another node, which then sends
+//!   `Acquire` with that same session.
 //!
 //! This module reads no clock. The proposer supplies times, which are only displayed. The leader tracks when a session
 //! expires, and proposes its end.
@@ -70,7 +72,7 @@ pub struct Holder {
     pub session: String,
     /// How long the session lasts without a renewal.
     pub ttl_ms: u64,
-    /// The number of this [`PrimaryPeriod`], which increases each time that a node takes the lease.
+    /// The number of the holder's [`PrimaryPeriod`]. It increases each time that a node takes the lease.
     pub tenure: u64,
 }
 
@@ -165,13 +167,14 @@ impl Lease {
     /// Whether this node may take or keep the lease with this session.
     #[must_use]
     pub fn is_free_for(&self, node: NodeId, session: &str) -> bool {
+        // A node knows the holder's session only if it is the holder, or the holder has handed it over.
         match &self.holder {
             Some(holder) => holder.session == session,
             None => self.chosen.as_ref().is_some_and(|chosen| chosen.node == node),
         }
     }
 
-    /// Applies a change. Like [`super::State::apply`], this is total and deterministic. A refused change has no effect.
+    /// Applies a change, with the same result on every node. A refused change has no effect.
     pub(super) fn change(&mut self, change: &LeaseChange) -> Result<(), Refused> {
         match change {
             LeaseChange::Identify { cluster_id } => {
@@ -194,9 +197,9 @@ impl Lease {
                 self.acquire(*node, session, *ttl_ms, *now_ms)
             }
             LeaseChange::End { node, session, end, now_ms } => {
-                let holds =
+                let is_this_session =
                     |holder: &mut Holder| holder.node == *node && holder.session == *session;
-                let holder = self.holder.take_if(holds).ok_or(Refused::SessionUnknown)?;
+                let holder = self.holder.take_if(is_this_session).ok_or(Refused::SessionUnknown)?;
                 self.chosen = None;
                 self.vacancy = Some(Vacancy { before: holder.node, end: *end, since_ms: *now_ms });
                 Ok(())
@@ -217,23 +220,26 @@ impl Lease {
             let held = self.holder.is_some();
             return Err(if held { Refused::LeaseHeld } else { Refused::NotChosen });
         }
-        let before = self.holder.as_ref().map(|holder| holder.node);
-        if before == Some(node) {
-            // LiteFS has written the same key again, which changes nothing.
+        let handed_over_by = self.holder.as_ref().map(|holder| holder.node);
+        if handed_over_by == Some(node) {
+            // The holder's LiteFS has asked for its own lease again, which changes nothing.
             return Ok(());
         }
+
+        // The previous primary has either handed the lease over, or left a vacancy.
         self.tenures = self.tenures.saturating_add(1);
         let vacancy = self.vacancy.take();
-        let asked = self.chosen.take().filter(|chosen| chosen.node == node);
-        let vacant = vacancy.as_ref().map_or(0, |free| now_ms.saturating_sub(free.since_ms));
+        let choice = self.chosen.take().filter(|chosen| chosen.node == node);
+        let vacant_ms =
+            vacancy.as_ref().map_or(0, |vacancy| now_ms.saturating_sub(vacancy.since_ms));
         self.history.push_back(PrimaryPeriod {
             number: self.tenures,
             node,
             since_ms: now_ms,
-            before: before.or(vacancy.as_ref().map(|free| free.before)),
-            end: vacancy.map(|free| free.end),
-            asked: asked.and_then(|chosen| chosen.asked),
-            vacant_ms: vacant,
+            before: handed_over_by.or(vacancy.as_ref().map(|vacancy| vacancy.before)),
+            end: vacancy.map(|vacancy| vacancy.end),
+            asked: choice.and_then(|chosen| chosen.asked),
+            vacant_ms,
         });
         while self.history.len() > HISTORY_MAX {
             self.history.pop_front();
@@ -246,7 +252,7 @@ impl Lease {
 
     /// Whether [`Self::change`] could have produced this value. Used to validate what was read from disk.
     pub(super) fn is_consistent(&self) -> bool {
-        let numbers = self.history.iter().map(|tenure| tenure.number);
+        let numbers = self.history.iter().map(|period| period.number);
         self.history.len() <= HISTORY_MAX
             && numbers.is_sorted()
             && self.history.back().map_or(0, |last| last.number) == self.tenures

@@ -42,6 +42,7 @@ pub struct Node {
     pub name: String,
     /// The `host:port` at which other nodes reach it. It is empty for a node that is leaving.
     pub address: String,
+    /// The role that the node should have.
     pub part: IntendedRole,
 }
 
@@ -58,7 +59,8 @@ impl Node {
     }
 }
 
-/// The stored form of a [`Node`], in the log and in the state. It has a leaving node as a voter without an address.
+/// The stored form of a [`Node`], in the log and in the state: its name, address and role. `Leaving` is never stored. A
+/// leaving node is stored as a voter with an empty address.
 #[derive(Serialize, Deserialize)]
 struct StoredNode(String, String, IntendedRole);
 
@@ -148,7 +150,8 @@ impl Registry {
         NodeId(highest.saturating_add(1))
     }
 
-    /// Applies a change. Like [`super::State::apply`], this is total and deterministic. A refused change has no effect.
+    /// Applies a change, with the same result on every node. A refused change has no effect, except that `CreateToken`
+    /// always drops the tokens that expired long ago.
     pub(super) fn change(&mut self, change: &Change) -> Result<(), Refused> {
         match change {
             Change::CreateToken { id, secret_sha256, expires, part, now } => {
@@ -186,6 +189,7 @@ impl Registry {
                 if self.is_name_taken(*node, &record.name) {
                     return Err(Refused::NameTaken);
                 }
+                // A removed node cannot come back under its old number.
                 if self.intended_role(*node) == Some(IntendedRole::Removed)
                     && record.part != IntendedRole::Removed
                 {
@@ -213,7 +217,7 @@ impl Registry {
         address: &str,
         now: u64,
     ) -> Result<(), Refused> {
-        let taken = self.is_name_taken(node, name);
+        let is_name_taken = self.is_name_taken(node, name);
         let token = self.tokens.get_mut(id).ok_or(Refused::TokenUnknown)?;
         match token.state {
             TokenState::Used { .. } => return Err(Refused::TokenUsed),
@@ -221,7 +225,7 @@ impl Registry {
             TokenState::Unused if token.expires <= now => return Err(Refused::TokenExpired),
             TokenState::Unused => {}
         }
-        if taken {
+        if is_name_taken {
             return Err(Refused::NameTaken);
         }
         if self.nodes.contains_key(&node) {

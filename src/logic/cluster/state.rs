@@ -5,23 +5,29 @@
 //! accepted or refused, and the caller writes the accepted pages to the files. The state also has everything else that
 //! the nodes must agree on, such as members, settings and applications.
 //!
-//! An application's directory may be written only by the node that has its *grant*, whose number is the *epoch*. The
-//! *tree* is the internal database of directories and ordinary files. Changes of those files arrive as *records* in
-//! *batches*, which the state keeps until they are *folded* into the tree.
+//! An entry is a [`Command`] about the content of databases and files ([`State::apply`]), or a [`Change`] of anything
+//! else ([`State::change`]). Commands involve two more ideas:
+//!
+//! - An application's directory may be written only by the node that has its *grant*, the right to run it. Each new
+//!   grant has a higher number, its *epoch*.
+//! - The *tree* is the internal database of directories and ordinary files. A change of those files can also arrive as
+//!   a *record*, in a [`Batch`]. The state keeps the batch until a transaction of the tree has made the same changes,
+//!   which [`Command::Folded`] announces.
 //!
 //! # Rules
 //!
-//! - **A transaction is known by its id.** The id is its node, boot and sequence number, and a database is identified
-//!   by its incarnation. Verdicts are stored. Without this, the same statement on the same base has the same bytes and
-//!   position on two nodes, both report success, and a counter is incremented only once. A restored machine can repeat
-//!   a boot number, so each sequence begins at random, and a node continues above any id of its own that it finds in
-//!   the log ([`State::last_transaction_of`]).
-//! - **A copied database is deleted only as it was copied.** The mount overwrites a database only if nobody has it
-//!   open, and renames it only if no other process has. The state then deletes it only at the position at which it was
-//!   copied ([`Command::DeleteAt`]). Without this, a COMMIT is answered, and the copy lacks it.
-//! - **Approvals follow each other.** An approval, which names the definition of an application that the machines may
-//!   run, is accepted only if its revision follows the present one. Without this, two updates at the same time both
-//!   report success, and one of them is lost.
+//! - **A transaction is known by its id.** The id is its node, that node's boot number, and a sequence number. A
+//!   database is identified by its incarnation, and verdicts are stored by id. Without this, two nodes that run the
+//!   same `UPDATE n = n + 1` on the same position produce the same bytes, both report success, and `n` grows only once.
+//!   A machine that was restored from a disk image can repeat a boot number, so each sequence begins at random, and a
+//!   node continues above any id of its own that it finds in the log ([`State::last_transaction_of`]).
+//! - **A copied database is deleted only as it was copied.** The mount renames a database by copying it and deleting
+//!   the old one, and only if no other process has it open. It overwrites one only if nobody has it open. The state
+//!   then deletes it only at the position at which it was copied ([`Command::DeleteAt`]). Without this, a COMMIT is
+//!   answered, and the copy lacks it.
+//! - **Approvals follow each other.** An *approval* names the options, files and images with which the machines may
+//!   run an application. It is accepted only if its revision is one above the present one. Without this, two updates
+//!   at the same time both report success, and one of them is lost.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -60,7 +66,7 @@ pub struct DatabaseState {
 pub enum Effect {
     /// The command took effect. A `Commit` is the database's newest transaction (its first, if `index` is the
     /// incarnation's number), and a `Delete` has ended this incarnation. For records, `incarnation` is that of the
-    /// tree, and for a bundle it is that of its last transaction.
+    /// tree, and for a [`Command::Bundle`] of several transactions it is that of the last one.
     Accepted { incarnation: Incarnation, index: u64 },
     /// No database changed, and this transaction will never change one.
     ///
@@ -125,9 +131,9 @@ pub struct State {
     pub(super) settings: Arc<Settings>,
     /// The last event that each webhook has acknowledged.
     pub(super) cursors: Arc<Cursors>,
-    /// The marks by which the cluster recognises its own backup.
+    /// The random numbers that leaders write into the backup, by which the cluster recognises it as its own.
     pub(super) claims: Arc<BackupClaims>,
-    /// The approved definition of each application.
+    /// The approval of each application.
     pub(super) approvals: Arc<Approvals>,
     /// Whether the built-in engine or LiteFS replicates the databases, once an entry has recorded that.
     pub(super) engine: Option<EngineKind>,
@@ -176,8 +182,8 @@ impl State {
     }
 
     /// Returns the verdict that an entry for this transaction would get now, or `None` if no entry has decided it yet.
-    /// The proposing node learns the outcome only from here, because a later leader may still commit what an earlier
-    /// one gave up.
+    /// The proposing node learns the outcome only from here. A leader's error proves nothing, because the next leader
+    /// may still commit the entry.
     #[must_use]
     pub fn verdict(&self, id: TransactionId) -> Option<Verdict> {
         self.verdicts.get(&id.node).and_then(|verdicts| verdicts.get(id))
@@ -252,6 +258,7 @@ impl State {
                 self.witness.clone_from(witness);
                 Ok(())
             }
+            // The cluster's version rises once all members understand the new one.
             Change::Raise { version, imported } => {
                 if self.version < ClusterVersion::V5 {
                     self.import((**imported).clone());
@@ -275,6 +282,7 @@ impl State {
                 Ok(())
             }
             Change::Approve { name, approval } => self.approve(name, approval),
+            // The remaining changes concern members, join tokens and certificates.
             change => self.registry.change(change),
         }
     }
@@ -288,8 +296,10 @@ impl State {
         let present = change.name().and_then(|name| self.approvals.get(name));
         let mut approval = present.cloned();
         Arc::make_mut(&mut self.applications).change(index, change, &mut approval)?;
-        if approval.as_ref() != present {
-            Arc::make_mut(&mut self.approvals).extend(change.name().cloned().zip(approval));
+        if approval.as_ref() != present
+            && let (Some(name), Some(approval)) = (change.name(), approval)
+        {
+            Arc::make_mut(&mut self.approvals).insert(name.clone(), approval);
         }
         Ok(())
     }
@@ -307,10 +317,11 @@ impl State {
 
     /// Sets the page size that a database's next transaction must have.
     fn resize(&mut self, resize: &Resize) -> Result<(), Refused> {
-        let present = self.databases.get_mut(&resize.database).filter(|present| {
-            present.incarnation == resize.incarnation && present.position == resize.base
-        });
-        present.ok_or(Refused::DatabaseChanged)?.page_size = resize.page_size;
+        let database = self.databases.get_mut(&resize.database).ok_or(Refused::DatabaseChanged)?;
+        if database.incarnation != resize.incarnation || database.position != resize.base {
+            return Err(Refused::DatabaseChanged);
+        }
+        database.page_size = resize.page_size;
         Ok(())
     }
 
@@ -336,27 +347,53 @@ impl State {
             }
             None => {}
         }
+        let effect = match self.execute(entry.index, command) {
+            Ok(incarnation) => {
+                if let Some(batch) = command.batch() {
+                    self.batches.add(entry.index, id.node, batch);
+                }
+                Effect::Accepted { incarnation, index: entry.index }
+            }
+            Err(refusal) => Effect::Refused(refusal),
+        };
+        self.verdicts.entry(id.node).or_default().keep(id, effect.verdict());
+        effect
+    }
+
+    /// Decides a command that has no verdict yet, and carries it out as the entry `index`, apart from storing its
+    /// batch. Returns the incarnation for [`Effect::Accepted`].
+    fn execute(&mut self, index: u64, command: &Command) -> Result<Incarnation, Refusal> {
+        // A cluster that replicates with LiteFS, and not with the built-in engine, accepts no commands.
+        if self.refuses(EngineKind::Embedded) {
+            return Err(Refusal::Engine);
+        }
+        let id = command.id();
         let lacks_grant =
             |name: &DatabaseName| !self.applications.admits(id, name.as_str().as_bytes());
         let is_from_ended_epoch =
             |batch: &Batch| !self.applications.has_grant(id.node, &batch.directory, batch.epoch);
-        let outcome = match command {
-            _ if self.refuses(EngineKind::Embedded) => Err(Refusal::Engine),
-            _ if command.databases().any(lacks_grant) => Err(Refusal::Grant),
-            _ if command.batch().is_some_and(is_from_ended_epoch) => Err(Refusal::Grant),
+        if command.databases().any(lacks_grant) || command.batch().is_some_and(is_from_ended_epoch)
+        {
+            return Err(Refusal::Grant);
+        }
+
+        match command {
             Command::Commit(commit) | Command::RecordsAndCommit { commit, .. } => {
-                self.commit(entry.index, commit)
+                self.commit(index, commit)
             }
             Command::Bundle { epoch, commits, .. } => {
-                self.commit_bundle(entry.index, id.node, *epoch, commits)
+                self.commit_bundle(index, id.node, *epoch, commits)
             }
+            // Records only need a tree to exist.
             Command::Records { .. } => self.incarnation_of_tree(),
-            Command::Folded { index, .. } => {
-                self.incarnation_of_tree().inspect(|_| self.batches.drop_up_to(*index))
+            Command::Folded { index: last_folded, .. } => {
+                let incarnation = self.incarnation_of_tree()?;
+                self.batches.drop_up_to(*last_folded);
+                Ok(incarnation)
             }
-            // The copy that would replace the database lacks a transaction.
+            // The database has changed since it was copied, so the copy lacks a transaction.
             Command::DeleteAt { database, base, .. }
-                if self.database(database).is_some_and(|now| now.position != *base) =>
+                if self.database(database).is_some_and(|present| present.position != *base) =>
             {
                 cov_mark::hit!(outdated_delete_is_refused);
                 Err(Refusal::Base)
@@ -365,19 +402,9 @@ impl State {
             | Command::DeleteAt { database, incarnation, .. } => {
                 self.delete(database, *incarnation)
             }
+            // The proposer has given up on this id. Storing a refusal keeps the transaction from being accepted later.
             Command::Abandon { .. } => Err(Refusal::Abandoned),
-        };
-        if outcome.is_ok()
-            && let Some(batch) = command.batch()
-        {
-            self.batches.add(entry.index, id.node, batch);
         }
-        let effect = match outcome {
-            Ok(incarnation) => Effect::Accepted { incarnation, index: entry.index },
-            Err(refusal) => Effect::Refused(refusal),
-        };
-        self.verdicts.entry(id.node).or_default().keep(id, effect.verdict());
-        effect
     }
 
     fn incarnation_of_tree(&self) -> Result<Incarnation, Refusal> {
@@ -385,9 +412,9 @@ impl State {
         tree.map(|tree| tree.incarnation).ok_or(Refusal::Incarnation)
     }
 
-    /// Accepts all transactions of a bundle or none. Its epoch must still last, and each must be the next one of its
-    /// database. Otherwise one database could survive without another, or an old instance write after its successor
-    /// began.
+    /// Accepts all transactions of a *bundle* or none. A bundle has what one application has committed to several
+    /// databases, which must not survive without each other. Its node must still have the grant of `epoch`, or an old
+    /// instance of the application could write after its successor began.
     fn commit_bundle(
         &mut self,
         index: u64,
@@ -395,6 +422,7 @@ impl State {
         epoch: u64,
         commits: &[Commit],
     ) -> Result<Incarnation, Refusal> {
+        // A bundle creates no database, has its pages in the entry itself, and names each database once.
         let is_well_formed = |commit: &Commit| {
             commit.incarnation.is_some() && matches!(commit.payload, Payload::Inline(_))
         };
@@ -403,6 +431,7 @@ impl State {
         {
             return Err(Refusal::Invalid);
         }
+        // Check all transactions before the first one changes the state.
         for commit in commits {
             if !self.applications.has_grant(node, commit.database.as_str(), epoch) {
                 return Err(Refusal::Grant);

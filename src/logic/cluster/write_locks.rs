@@ -18,19 +18,31 @@
 //! - The actions for one node are delivered in order. Requests and releases may be delayed, duplicated or reordered,
 //!   and their tickets identify the stale ones.
 //!
+//! # When a node's daemon restarts
+//!
+//! An application and its open transaction outlive the daemon, so the node's locks should too.
+//!
+//! 1. [`WriteLocks::handle_daemon_exit`] gives each lock that the node holds a deadline. Until then it is not recalled.
+//! 2. The next daemon reports the locks that it still needs ([`WriteLocks::handle_report_after_restart`]). Its other
+//!    locks are freed at once, and without a report all are freed at the deadline.
+//!
+//! If the daemon ends before it has reported to this leader, as the previous leader's daemon has after a crash, the
+//! table does not know its locks. Writers do not wait for such a node, and it gets back only the locks that are still
+//! free. The exception is a lock for which another node was already queuing under the previous leader: it was evidently
+//! in use, so [`WriteLocks::keep_for_previous_leader`] treats it as in step 1.
+//!
 //! # Rules
 //!
 //! - **A new leader first learns who holds the locks.** It grants nothing until it has applied the first entry of its
-//!   term, and every other node has reported its locks, is lost, or has missed the deadline. Holders whose daemon is
-//!   restarting get time to report too. Nor is a lock granted while a proposal for its database is in flight. Without
-//!   this, two nodes hold one lock.
+//!   term, and every other node has reported its locks, has gone, or has missed the deadline. Nor is a lock granted
+//!   while a proposal for its database is in flight. Without this, two nodes hold one lock.
 //! - **A lock that was waited for stays for a moment.** The node keeps it for [`RESERVATION`], unless it writes or
 //!   releases the lock earlier. Its application got EAGAIN, and SQLite's busy handler may retry only about 100 ms
 //!   later. If the lock were recalled immediately, two busy nodes would pass it back and forth and neither would write.
 //!
-//! A node that is considered lost but is still running may believe that it holds a lock. That does not endanger the
-//! data: the log accepts a transaction only if it was made on the database's latest state, and the node fails its local
-//! writer when another node's commit arrives.
+//! A node that is considered unreachable but is still running may believe that it holds a lock. That does not endanger
+//! the data: the log accepts a transaction only if it was made on the database's latest state, and the node fails its
+//! local writer when another node's commit arrives.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -77,8 +89,9 @@ pub enum Action {
 
 /// The answer to a node that has reported its locks.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
+// RENAME Reclaimed -> LockReportAnswer
 pub struct Reclaimed {
-    /// The reported locks that the node has lost. It fails the transactions under them, and requests the locks again.
+    /// The reported locks that the node may not keep. It fails the transactions under them, and requests them again.
     pub lost: Vec<DatabaseName>,
     pub actions: Vec<Action>,
 }
@@ -102,14 +115,14 @@ pub struct WriteLocksStatus {
     pub term: u64,
     /// Whether the leader has applied its own term's first entry.
     pub first_entry_applied: bool,
-    /// The nodes that have not reported their locks yet.
+    /// The nodes that have not reported their locks yet (`WriteLocks::unreported`).
     pub unheard: Vec<NodeId>,
     pub databases: Vec<LockStatus>,
 }
 
-/// One node's possession of a lock, which this leader has granted or the node has reported.
+/// The node that holds a lock, by this leader's grant or by its own report.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-struct Hold {
+struct Holder {
     node: NodeId,
     ticket: Ticket,
     /// The lock is not recalled before this time.
@@ -119,7 +132,7 @@ struct Hold {
     free_at: Option<Duration>,
 }
 
-impl Hold {
+impl Holder {
     fn new(node: NodeId, ticket: Ticket, reserved_until: Duration) -> Self {
         Self { node, ticket, reserved_until, recalled: false, free_at: None }
     }
@@ -137,58 +150,64 @@ struct Waiter {
 /// The lock of one database. A node is the holder, or in the queue once, or neither.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
 struct Lock {
-    holder: Option<Hold>,
+    holder: Option<Holder>,
     queue: VecDeque<Waiter>,
     /// The number of transactions of this database that were proposed and are not decided yet.
     proposals: usize,
 }
 
 impl Lock {
-    /// Removes this node as the holder and from the queue, wherever `which` accepts its ticket.
-    fn remove_node(&mut self, node: NodeId, which: impl Fn(Ticket) -> bool) {
-        self.holder.take_if(|hold| hold.node == node && which(hold.ticket));
-        self.queue.retain(|waiter| !(waiter.node == node && which(waiter.ticket)));
+    /// Removes this node as the holder and from the queue, wherever `matches` accepts its ticket.
+    fn remove_node(&mut self, node: NodeId, matches: impl Fn(Ticket) -> bool) {
+        self.holder.take_if(|holder| holder.node == node && matches(holder.ticket));
+        self.queue.retain(|waiter| !(waiter.node == node && matches(waiter.ticket)));
     }
 
-    /// Performs the grants and recalls that are due, if the table is `open` for them. Returns whether the lock is still
-    /// in use.
-    fn settle(
+    /// Frees the lock if its holder's daemon has not returned in time. If the table [is open](WriteLocks::is_open),
+    /// this then adds the grant and the recall that are due to `actions`.
+    fn advance(
         &mut self,
         now: Duration,
-        open: bool,
+        is_open: bool,
         database: &DatabaseName,
         actions: &mut Vec<Action>,
-    ) -> bool {
-        self.holder.take_if(|hold| hold.free_at.is_some_and(|free_at| free_at <= now));
-        if open {
-            self.grant(now, database, actions);
-            self.recall(now, database, actions);
+    ) {
+        self.holder.take_if(|holder| holder.free_at.is_some_and(|free_at| free_at <= now));
+        if is_open {
+            self.grant_if_free(now, database, actions);
+            self.recall_if_due(now, database, actions);
         }
+        // Whoever is still in the queue was not served at once.
         for waiter in &mut self.queue {
             waiter.waited = true;
         }
+    }
+
+    /// Whether the table still needs this entry.
+    fn is_in_use(&self) -> bool {
         self.holder.is_some() || !self.queue.is_empty() || self.proposals > 0
     }
 
-    fn grant(&mut self, now: Duration, database: &DatabaseName, actions: &mut Vec<Action>) {
-        // A grant names the database's last entry, which a proposal in flight may still change.
+    fn grant_if_free(&mut self, now: Duration, database: &DatabaseName, actions: &mut Vec<Action>) {
+        // When the caller delivers a grant, it adds the index of the database's last log entry, which the node applies
+        // before it writes. That index is not final while a proposal is in flight.
         if self.holder.is_some() || self.proposals > 0 {
             return;
         }
         if let Some(Waiter { node, ticket, waited }) = self.queue.pop_front() {
             // The lock must not move on while SQLite sleeps between two retries.
             let reserved_until = if waited { now.saturating_add(RESERVATION) } else { now };
-            self.holder = Some(Hold::new(node, ticket, reserved_until));
+            self.holder = Some(Holder::new(node, ticket, reserved_until));
             actions.push(Action::Grant { database: database.clone(), node, ticket });
         }
     }
 
-    fn recall(&mut self, now: Duration, database: &DatabaseName, actions: &mut Vec<Action>) {
+    fn recall_if_due(&mut self, now: Duration, database: &DatabaseName, actions: &mut Vec<Action>) {
         if self.recall_time().is_some_and(|due| due <= now)
-            && let Some(hold) = &mut self.holder
+            && let Some(holder) = &mut self.holder
         {
-            hold.recalled = true;
-            let Hold { node, ticket, .. } = *hold;
+            holder.recalled = true;
+            let Holder { node, ticket, .. } = *holder;
             actions.push(Action::Recall { database: database.clone(), node, ticket });
         }
     }
@@ -196,19 +215,27 @@ impl Lock {
     /// Returns when the lock should be recalled. That is `None` if nobody waits, the lock was already recalled, or its
     /// node is restarting.
     fn recall_time(&self) -> Option<Duration> {
-        let hold = self.holder.filter(|hold| !hold.recalled && !self.queue.is_empty())?;
-        hold.free_at.is_none().then_some(hold.reserved_until)
+        let holder = self.holder?;
+        let is_restarting = holder.free_at.is_some();
+        if self.queue.is_empty() || holder.recalled || is_restarting {
+            return None;
+        }
+        Some(holder.reserved_until)
     }
 
     /// Returns the next time at which a timer of this lock expires.
     fn next_tick(&self) -> Option<Duration> {
-        self.holder.and_then(|hold| hold.free_at).or_else(|| self.recall_time())
+        self.holder.and_then(|holder| holder.free_at).or_else(|| self.recall_time())
     }
-}
 
-/// Whether a report may win this lock, because nobody is known for certain to hold it.
-fn is_free_or_unknown(holder: Option<Hold>) -> bool {
-    holder.is_none_or(|hold| hold.ticket == Ticket::UNKNOWN)
+    /// Whether a report may win this lock, because nobody is known for certain to hold it.
+    fn is_free_or_unknown(&self) -> bool {
+        self.holder.is_none_or(|holder| holder.ticket == Ticket::UNKNOWN)
+    }
+
+    fn is_held_by(&self, node: NodeId, ticket: Ticket) -> bool {
+        self.holder.is_some_and(|holder| holder.node == node && holder.ticket == ticket)
+    }
 }
 
 /// The lock table of one leader in one term. It is dropped when the node stops being the leader.
@@ -219,7 +246,8 @@ pub struct WriteLocks {
     /// The nodes whose reports the leader is still waiting for.
     unreported: BTreeSet<NodeId>,
     report_deadline: Duration,
-    /// The nodes whose daemon ended before it reported its locks, with the deadline for the next daemon's report.
+    /// The nodes whose daemon ended before it reported its locks, with the time until which the next daemon is
+    /// expected. Unlike `unreported`, they do not keep the table from granting locks.
     returning: BTreeMap<NodeId, Duration>,
     locks: BTreeMap<DatabaseName, Lock>,
 }
@@ -253,26 +281,29 @@ impl WriteLocks {
     /// Returns the node that holds the lock, and so may propose transactions of this database.
     #[must_use]
     pub fn holder(&self, database: &DatabaseName) -> Option<NodeId> {
-        self.locks.get(database)?.holder.map(|hold| hold.node)
+        self.locks.get(database)?.holder.map(|holder| holder.node)
     }
 
-    /// Returns the holder of a lock, with its ticket.
+    /// Returns the node that holds the lock, with the ticket by which it does.
     #[must_use]
+    // RENAME hold -> holder_with_ticket
     pub fn hold(&self, database: &DatabaseName) -> Option<(NodeId, Ticket)> {
-        self.locks.get(database)?.holder.map(|hold| (hold.node, hold.ticket))
+        self.locks.get(database)?.holder.map(|holder| (holder.node, holder.ticket))
     }
 
     /// Records that this leader has applied the first entry of its term, and with it all that earlier leaders
     /// committed.
+    // RENAME first_entry_applied -> note_first_entry_applied
     pub fn first_entry_applied(&mut self, now: Duration) -> Vec<Action> {
         self.first_entry_applied = true;
-        self.settle_all(now)
+        self.advance_all(now)
     }
 
     /// Handles a node's report of the locks that it holds, each with its ticket. Every node reports to a new leader,
     /// and repeats the report if it is not sure that it was answered.
     ///
     /// The first node that reports a lock gets it. Once the reporting period is over, reports no longer win locks.
+    // RENAME reclaim -> handle_report
     pub fn reclaim(
         &mut self,
         now: Duration,
@@ -286,17 +317,18 @@ impl WriteLocks {
             // Drop a delayed request that is older than the reported ticket. A newer request means that the node has
             // given up the lock that it reports here.
             lock.queue.retain(|waiter| waiter.node != node || waiter.ticket > *ticket);
-            let asks_anew = lock.queue.iter().any(|waiter| waiter.node == node);
-            match lock.holder {
-                Some(hold) if hold.node == node && hold.ticket == *ticket => {}
-                hold if is_reporting_period && !asks_anew && is_free_or_unknown(hold) => {
-                    lock.holder = Some(Hold::new(node, *ticket, now));
-                }
-                _ => lost.push(database.clone()),
+            let has_newer_request = lock.queue.iter().any(|waiter| waiter.node == node);
+            if lock.is_held_by(node, *ticket) {
+                continue;
+            }
+            if is_reporting_period && !has_newer_request && lock.is_free_or_unknown() {
+                lock.holder = Some(Holder::new(node, *ticket, now));
+            } else {
+                lost.push(database.clone());
             }
         }
         self.unreported.remove(&node);
-        Reclaimed { lost, actions: self.settle_all(now) }
+        Reclaimed { lost, actions: self.advance_all(now) }
     }
 
     /// Handles a request for the lock, which is granted now or by a later call. Repeating a request with the same
@@ -308,24 +340,25 @@ impl WriteLocks {
         node: NodeId,
         ticket: Ticket,
     ) -> Vec<Action> {
-        let open = self.is_open();
+        let is_open = self.is_open();
         let lock = self.locks.entry(database.clone()).or_default();
-        if let Some(hold) = lock.holder.filter(|hold| hold.node == node) {
-            // A stale request must not end the hold of a newer one.
-            if ticket < hold.ticket {
+        if let Some(holder) = lock.holder.filter(|holder| holder.node == node) {
+            // A delayed request must not take away the lock that a newer one has won.
+            if ticket < holder.ticket {
                 return Vec::new();
             }
-            if ticket == hold.ticket {
+            if ticket == holder.ticket {
                 let grant = Action::Grant { database: database.clone(), node, ticket };
-                return if open { vec![grant] } else { Vec::new() };
+                return if is_open { vec![grant] } else { Vec::new() };
             }
+            // A newer ticket gives up the lock, and the node queues again.
             lock.holder = None;
         }
         match lock.queue.iter_mut().find(|waiter| waiter.node == node) {
             Some(waiter) => waiter.ticket = waiter.ticket.max(ticket),
             None => lock.queue.push_back(Waiter { node, ticket, waited: false }),
         }
-        self.settle(now, database)
+        self.advance(now, database)
     }
 
     /// Releases the lock or the place in the queue that belongs to this ticket.
@@ -339,46 +372,53 @@ impl WriteLocks {
         if let Some(lock) = self.locks.get_mut(database) {
             lock.remove_node(node, |held| held == ticket);
         }
-        self.settle(now, database)
+        self.advance(now, database)
     }
 
     /// Handles a node that has died or is unreachable. It loses its locks and its places in the queues, and the leader
     /// stops waiting for its report. If it is still running, it requests the locks again.
+    // RENAME node_lost -> handle_unreachable_node
     pub fn node_lost(&mut self, now: Duration, node: NodeId) -> Vec<Action> {
         self.unreported.remove(&node);
         self.returning.remove(&node);
         for lock in self.locks.values_mut() {
             lock.remove_node(node, |_| true);
         }
-        self.settle_all(now)
+        self.advance_all(now)
     }
 
-    /// Handles a node whose daemon has ended and may restart soon ([`Self::node_returned`]). The node keeps its locks
-    /// for `wait`, but has to repeat the requests that were waiting.
+    /// Handles a node whose daemon has ended and may restart soon. The node keeps its locks for `wait`, but has to
+    /// repeat the requests that were waiting.
+    // RENAME node_left -> handle_daemon_exit
     pub fn node_left(&mut self, now: Duration, node: NodeId, wait: Duration) -> Vec<Action> {
-        let until = now.saturating_add(wait);
+        let deadline = now.saturating_add(wait);
         if self.unreported.remove(&node) {
-            self.returning.insert(node, until);
+            self.returning.insert(node, deadline);
         }
         for lock in self.locks.values_mut() {
             lock.queue.retain(|waiter| waiter.node != node);
-            if let Some(hold) = lock.holder.as_mut().filter(|hold| hold.node == node) {
-                hold.free_at.get_or_insert(until);
+            if let Some(holder) = lock.holder.as_mut().filter(|holder| holder.node == node) {
+                holder.free_at.get_or_insert(deadline);
             }
         }
-        self.settle_all(now)
+        self.advance_all(now)
     }
 
-    /// Records that some node was waiting for this lock when the daemon of the previous `leader` ended. If no running
-    /// node holds the lock, an application on that leader's node may. So the lock stays with that node while it
-    /// restarts.
+    /// Makes the node of the previous `leader` the holder of a free lock, until its daemon has restarted or is overdue.
+    ///
+    /// Call this when a node says that it was queuing for the lock when that daemon ended. So somebody held the lock.
+    /// If no other node reports it, the previous leader had granted it to itself, and an application there may be in
+    /// the middle of a transaction.
+    // RENAME was_waited_for -> keep_for_previous_leader
     pub fn was_waited_for(&mut self, now: Duration, database: &DatabaseName, leader: NodeId) {
-        let until = self.returning.get(&leader).copied().filter(|until| *until > now);
-        if let Some(until) = until {
+        if let Some(&deadline) = self.returning.get(&leader)
+            && deadline > now
+        {
             let lock = self.locks.entry(database.clone()).or_default();
-            lock.holder.get_or_insert(Hold {
-                free_at: Some(until),
-                ..Hold::new(leader, Ticket::UNKNOWN, now)
+            // The unknown ticket lets the report of a real holder replace this guess.
+            lock.holder.get_or_insert(Holder {
+                free_at: Some(deadline),
+                ..Holder::new(leader, Ticket::UNKNOWN, now)
             });
         }
     }
@@ -388,54 +428,62 @@ impl WriteLocks {
     pub fn awaits_return_of(&self, node: NodeId) -> bool {
         let mut holders = self.locks.values().filter_map(|lock| lock.holder);
         self.returning.contains_key(&node)
-            || holders.any(|hold| hold.node == node && hold.free_at.is_some())
+            || holders.any(|holder| holder.node == node && holder.free_at.is_some())
     }
 
     /// Handles the report of a restarted daemon, which lists the locks that the applications on its node still hold.
     /// The node's other locks are freed.
+    // RENAME node_returned -> handle_report_after_restart
     pub fn node_returned(
         &mut self,
         now: Duration,
         node: NodeId,
         reported: &[(DatabaseName, Ticket)],
     ) -> Reclaimed {
+        // If this is the node's first report to this leader, it gets the reported locks that nobody else has taken.
         if self.returning.remove(&node).is_some() {
             for (database, ticket) in reported {
                 let lock = self.locks.entry(database.clone()).or_default();
-                if is_free_or_unknown(lock.holder) {
-                    lock.holder = Some(Hold::new(node, *ticket, now));
+                if lock.is_free_or_unknown() {
+                    lock.holder = Some(Holder::new(node, *ticket, now));
                 }
             }
         }
+
+        // Of the locks that were kept for the node, free those that it does not report, and let the others go on.
         for (database, lock) in &mut self.locks {
-            let is_reported =
-                |ticket| reported.iter().any(|lock| *lock == (database.clone(), ticket));
-            lock.holder.take_if(|hold| {
-                hold.node == node && hold.free_at.is_some() && !is_reported(hold.ticket)
-            });
-            if let Some(hold) = lock.holder.as_mut().filter(|hold| hold.node == node) {
+            let Some(holder) = lock.holder.as_mut().filter(|holder| holder.node == node) else {
+                continue;
+            };
+            let was_kept = holder.free_at.is_some();
+            if was_kept && !reported.contains(&(database.clone(), holder.ticket)) {
+                lock.holder = None;
+            } else {
+                holder.free_at = None;
                 // An earlier recall may have been lost in the restart.
-                hold.free_at = None;
-                hold.recalled = false;
+                holder.recalled = false;
             }
         }
-        let is_held = |(database, ticket): &&(DatabaseName, Ticket)| {
-            let holder = self.locks.get(database).and_then(|lock| lock.holder);
-            holder.is_some_and(|hold| hold.node == node && hold.ticket == *ticket)
-        };
-        let lost = reported.iter().filter(|lock| !is_held(lock)).map(|(name, _)| name.clone());
-        Reclaimed { lost: lost.collect(), actions: self.settle_all(now) }
+
+        // Tell the node which of the reported locks it does not hold now.
+        let mut lost = Vec::new();
+        for (database, ticket) in reported {
+            if !self.locks.get(database).is_some_and(|lock| lock.is_held_by(node, *ticket)) {
+                lost.push(database.clone());
+            }
+        }
+        Reclaimed { lost, actions: self.advance_all(now) }
     }
 
-    /// Stops waiting for a node's report of its locks. The node keeps its requests to this leader and the grants for
-    /// them.
+    /// Stops waiting for the report of a node that has not answered the question for it. The node keeps the requests
+    /// that it has made to this leader, and the grants for them.
     pub fn stop_awaiting_report(&mut self, now: Duration, node: NodeId) -> Vec<Action> {
         self.unreported.remove(&node);
-        self.settle_all(now)
+        self.advance_all(now)
     }
 
     /// Records that a transaction of this database is being proposed. Until it is decided, the lock is not passed on,
-    /// even if its holder is lost.
+    /// even if its holder becomes unreachable.
     pub fn proposal_started(&mut self, database: &DatabaseName) {
         let lock = self.locks.entry(database.clone()).or_default();
         lock.proposals = lock.proposals.saturating_add(1);
@@ -446,11 +494,11 @@ impl WriteLocks {
         if let Some(lock) = self.locks.get_mut(database) {
             lock.proposals = lock.proposals.saturating_sub(1);
             // The holder has written, which is what the lock was reserved for.
-            if let Some(hold) = &mut lock.holder {
-                hold.reserved_until = hold.reserved_until.min(now);
+            if let Some(holder) = &mut lock.holder {
+                holder.reserved_until = holder.reserved_until.min(now);
             }
         }
-        self.settle(now, database)
+        self.advance(now, database)
     }
 
     /// Handles expired timers. Call it at [`Self::next_tick`] or soon after.
@@ -458,7 +506,7 @@ impl WriteLocks {
         if now >= self.report_deadline {
             self.unreported.clear();
         }
-        self.settle_all(now)
+        self.advance_all(now)
     }
 
     /// Returns when [`Self::tick`] will have something to do, if nothing is called before.
@@ -477,8 +525,8 @@ impl WriteLocks {
     pub fn status(&self) -> WriteLocksStatus {
         let lock_status = |(database, lock): (&DatabaseName, &Lock)| LockStatus {
             database: database.clone(),
-            holder: lock.holder.map(|hold| hold.node),
-            recalled: lock.holder.is_some_and(|hold| hold.recalled),
+            holder: lock.holder.map(|holder| holder.node),
+            recalled: lock.holder.is_some_and(|holder| holder.recalled),
             waiting: lock.queue.iter().map(|waiter| waiter.node).collect(),
             proposals: lock.proposals,
         };
@@ -490,24 +538,28 @@ impl WriteLocks {
         }
     }
 
-    /// Performs the grants and recalls that are due for one database, and drops its lock from the table if it is
+    /// Returns the grant and the recall that are due for one database, and drops its lock from the table if it is
     /// unused.
-    fn settle(&mut self, now: Duration, database: &DatabaseName) -> Vec<Action> {
+    fn advance(&mut self, now: Duration, database: &DatabaseName) -> Vec<Action> {
         let mut actions = Vec::new();
-        let open = self.is_open();
-        if let Some(lock) = self.locks.get_mut(database)
-            && !lock.settle(now, open, database, &mut actions)
-        {
-            self.locks.remove(database);
+        let is_open = self.is_open();
+        if let Some(lock) = self.locks.get_mut(database) {
+            lock.advance(now, is_open, database, &mut actions);
+            if !lock.is_in_use() {
+                self.locks.remove(database);
+            }
         }
         actions
     }
 
-    /// Does what [`Self::settle`] does for all databases.
-    fn settle_all(&mut self, now: Duration) -> Vec<Action> {
+    /// Does what [`Self::advance`] does for all databases.
+    fn advance_all(&mut self, now: Duration) -> Vec<Action> {
         let mut actions = Vec::new();
-        let open = self.is_open();
-        self.locks.retain(|database, lock| lock.settle(now, open, database, &mut actions));
+        let is_open = self.is_open();
+        self.locks.retain(|database, lock| {
+            lock.advance(now, is_open, database, &mut actions);
+            lock.is_in_use()
+        });
         actions
     }
 }

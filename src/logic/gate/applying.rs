@@ -1,14 +1,23 @@
 //! Decides when the daemon itself may change the files of a database.
 //!
 //! The [`Gate`] is the state machine that lets either a local application or the daemon write to one database. This
-//! part serves the daemon, which applies the transactions that other nodes have committed (they wait in the gate's
-//! queue), installs Raft snapshots, and switches a new database to WAL mode. Each job takes SQLite's own byte-range
-//! locks, so applications see the daemon as one more writer. The gate does no I/O: its caller asks for the locks,
-//! changes the files, and reports the end with an event.
+//! part serves the daemon, which applies the transactions that other nodes have committed, installs Raft snapshots, and
+//! switches a new database to WAL mode. Each job takes SQLite's own byte-range locks, so applications see the daemon as
+//! one more writer. The gate does no I/O, and pushes [`Effect`]s for its caller instead.
 //!
-//! A *hold* is the time for which one application has the local write lock. The *cluster lock* is the leader's
-//! permission for this node to write the database. An *incarnation* is one life of a database name, from its creation
-//! to its deletion. The *replay* is the phase in which the files catch up with the log before applications get access.
+//! Another node's transaction takes these steps:
+//!
+//! 1. `enqueue` puts it into the gate's `queue`, and pushes [`Effect::Apply`].
+//! 2. The caller calls `begin_to_apply`, which takes the locks and sets `applying`.
+//! 3. The caller writes the pages into the files.
+//! 4. `applied` releases the locks, and `after_release` resumes the applications' requests that waited for them.
+//!
+//! At startup, the same steps *replay* the log into the files, before `serve` gives applications access.
+//!
+//! The gate's `hold` is the open write transaction of a local application. The *cluster lock* (`cluster`) is the
+//! leader's permission for this node to write the database. The `tail` is the end of the WAL with commits that have
+//! returned to their writers before the log has them (write-behind). An *incarnation* is one life of a database name,
+//! from its creation to its deletion.
 //!
 //! # Rules
 //!
@@ -42,19 +51,22 @@ impl Gate {
 
     /// Handles the news that log entry `index` has changed the database and is not in the files yet.
     pub(super) fn fell_behind(&mut self, index: u64, step: &mut Step<'_>) {
-        // A commit by another node after our lock was granted proves that we have lost the lock. Earlier entries only
-        // have to be caught up with. A lock that is still being requested will come with its own index.
+        // `held.index` is the database's last entry when the cluster lock was granted. A later commit by another node
+        // proves that this node has lost the lock. An earlier entry only has to be caught up with.
         if let ClusterLock::Held(held) = self.cluster
             && index > held.index
         {
             self.release_cluster_lock(step);
         }
+        // The last writer is now another node, so this one does not switch the database to WAL mode.
         self.wrote_here = false;
+        // A local transaction that is open was begun on the state before this entry, and has to fail.
         self.doom(step);
     }
 
-    /// Fixes the end of the replay at the last entry that is queued now, unless it is fixed already. Returns whether
-    /// the replay has reached its end.
+    /// Sets the end of the replay to the last entry that is queued now, unless it is set already, so that a steady
+    /// stream of commits cannot keep applications out for ever. Returns whether the replay has reached its end.
+    // RENAME fix_replay_end -> freeze_replay_end
     pub fn fix_replay_end(&mut self) -> bool {
         if let LifeStage::Replaying { until } = &mut self.life {
             until.get_or_insert(self.queue.back().map_or(0, |last| last.entry.index));
@@ -71,8 +83,8 @@ impl Gate {
     /// Takes over from the previous daemon, whose applications keep running across a restart.
     ///
     /// `locks`, `hold` and `cluster` are what that daemon recorded. The cluster lock is kept only for an unfinished
-    /// write, for which the leader keeps it for a moment too. `tail_frame` is the last WAL frame of the commits that
-    /// have returned to their writers but are not in the log yet, if there are any.
+    /// write, for which the leader keeps it for a moment too. `tail_frame` is the last WAL frame of the tail, if there
+    /// is one.
     pub fn resume(
         &mut self,
         locks: FileLocks,
@@ -84,7 +96,7 @@ impl Gate {
         if let ClusterLock::Held(held) = cluster
             && (hold.is_some() || tail_frame.is_some())
         {
-            // The recorded time is on the previous daemon's clock.
+            // `reserved_until` is a time on the previous daemon's clock, and means nothing here.
             self.cluster = ClusterLock::Held(Held { reserved_until: Duration::ZERO, ..held });
         }
         self.locks = locks.without_daemon_locks();
@@ -96,20 +108,21 @@ impl Gate {
     }
 
     /// Removes the transaction of entry `index` from the queue, together with all earlier ones, and returns it. This is
-    /// for a transaction that its local writer puts into the files. Returns `None` if the entry is not queued.
+    /// for a local COMMIT that began before a restart of the daemon: the log's replay has queued it, but its writer
+    /// puts it into the files. Returns `None` if the entry is not queued.
     pub fn take_queued(&mut self, index: u64) -> Option<Queued> {
-        let at = self.queue.iter().position(|queued| queued.entry.index == index)?;
-        self.queue.drain(..=at).next_back()
+        let position = self.queue.iter().position(|queued| queued.entry.index == index)?;
+        self.queue.drain(..=position).next_back()
     }
 
     /// Takes the next transaction of the queue, and the locks that applying it needs. `page_size` is the database's
     /// current one. Returns `None` if there is nothing to apply at this stage, or if a lock is in the way.
     /// [`Effect::Apply`] follows when that lock is released.
     pub fn begin_to_apply(&mut self, mode: Mode, page_size: u32) -> Option<Queued> {
-        let applies = matches!(self.life, LifeStage::Replaying { .. } | LifeStage::Serving);
-        if !applies || self.queue.is_empty() {
+        let may_apply = matches!(self.life, LifeStage::Replaying { .. } | LifeStage::Serving);
+        if !may_apply || self.queue.is_empty() {
             if self.applying.is_none() {
-                // The applier's locks may have been kept for entries that were queued.
+                // With a rollback journal, `applied` keeps the locks for the next entry, which may have been dropped.
                 self.locks.unlock_applier();
             }
             return None;
@@ -117,6 +130,7 @@ impl Gate {
         if !self.lock_to_apply(mode, self.next_resizes(page_size)) {
             return None;
         }
+        // The entries after the end of the replay wait until `serve` has been called.
         let replay_has_ended =
             matches!(self.life, LifeStage::Replaying { until: Some(_) }) && self.is_replayed();
         let next = if replay_has_ended { None } else { self.queue.pop_front() };
@@ -137,7 +151,7 @@ impl Gate {
     }
 
     /// Takes the locks for changing the files, and returns whether that succeeded. It fails while the daemon is at
-    /// work, an application writes, or the WAL has commits that the log lacks.
+    /// work, an application writes, or the WAL has a tail. `resizes` says that the page size is going to change.
     fn lock_to_apply(&mut self, mode: Mode, resizes: bool) -> bool {
         self.applying.is_none()
             && self.hold.is_none()
@@ -151,6 +165,7 @@ impl Gate {
     /// Handles [`super::Event::Applied`]: the transaction of entry `index` is in the files.
     pub(super) fn applied(&mut self, incarnation: Incarnation, index: u64, step: &mut Step<'_>) {
         self.incarnation = Some(incarnation);
+        // From now on, a new reader sees the log up to this entry.
         self.visible = index;
         if step.conditions.mode == Mode::Wal || self.queue.is_empty() {
             return self.work_done(step);
@@ -158,11 +173,13 @@ impl Gate {
         // With a rollback journal, the locks are kept until the queue is empty. Otherwise each transaction would have
         // to wait for the readers that came in between, and the node might never catch up.
         self.applying = None;
+        // This wakes the threads that wait for the entry to become visible.
         step.effects.push(Effect::Changed);
     }
 
     /// Handles [`super::Event::Installed`]: the files hold a snapshot as of entry `index`.
     pub(super) fn installed(&mut self, incarnation: Incarnation, index: u64, step: &mut Step<'_>) {
+        // The snapshot has replaced the damaged files.
         if matches!(self.life, LifeStage::Lost { .. }) {
             self.life = LifeStage::Replaying { until: None };
         }
@@ -192,8 +209,9 @@ impl Gate {
         mode: Mode,
         resizes: bool,
     ) -> SnapshotLock {
-        let is_another = self.incarnation.is_some_and(|local| local.conflicts_with(incarnation));
-        if self.life == LifeStage::Deleted || (is_another && self.applying.is_none()) {
+        let is_other_incarnation =
+            self.incarnation.is_some_and(|local| local.conflicts_with(incarnation));
+        if self.life == LifeStage::Deleted || (is_other_incarnation && self.applying.is_none()) {
             return SnapshotLock::Gone;
         }
         if self.lock_to_apply(mode, resizes) {
@@ -203,8 +221,8 @@ impl Gate {
         SnapshotLock::Busy { pid: self.hold.as_ref().map(|hold| hold.pid) }
     }
 
-    /// Stops the daemon from applying anything until [`super::Event::WorkDone`], so that the caller can work on the
-    /// files. Returns false if they are being changed.
+    /// Keeps queued transactions from being applied until [`super::Event::WorkDone`], so that the caller can work on
+    /// the files. Returns false if they are being changed.
     pub fn lock_for_work(&mut self, mode: Mode) -> bool {
         // With a rollback journal no lock is taken: the program on whose behalf the caller works holds a read lock,
         // which already keeps the daemon from applying.
@@ -221,14 +239,15 @@ impl Gate {
         is_free
     }
 
-    /// Marks the database as lost, because its files are damaged or do not match an entry. `bytes` is their size.
+    /// Marks the database as lost, because its files are damaged or do not match the log. It is unusable until a
+    /// snapshot from another node is installed. `bytes` is the size that the files had.
     pub fn mark_lost(&mut self, bytes: u64) {
         self.life = LifeStage::Lost { bytes };
         self.queue.clear();
         self.stop_applying();
     }
 
-    /// Releases the applier's locks although its work is not done.
+    /// Releases the locks for applying a transaction, although that work is not done.
     pub fn stop_applying(&mut self) {
         self.applying = None;
         self.locks.unlock_applier();
@@ -242,26 +261,26 @@ impl Gate {
         }
     }
 
-    /// Starts the switch to WAL mode if this node wrote the new database last and nobody uses it now. Nobody gets a
-    /// lock during the switch. It starts even if another node waits for the cluster's lock, because that node would
-    /// otherwise find the rollback journal and wait longer.
+    /// Starts to *convert* a new database, which SQLite creates with a rollback journal, to WAL mode. The node that
+    /// wrote it last does that, as soon as nobody uses it. Nobody gets a lock meanwhile. The conversion starts even if
+    /// another node waits for the cluster lock, because that node would otherwise find the rollback journal and wait
+    /// longer.
     pub(super) fn convert_if_unused(&mut self, step: &mut Step<'_>) {
         let conditions: &Conditions = step.conditions;
-        let has_cluster_lock =
-            matches!(self.cluster, ClusterLock::Held(held) if held.term == conditions.term);
-        let may_convert = conditions.mode == Mode::New
-            && !conditions.is_closed_to_writers
-            && conditions.reaches_quorum
-            && has_cluster_lock
+        let is_due_here = conditions.mode == Mode::New
             && self.wrote_here
             && self.life != LifeStage::Deleted
             && self.incarnation.is_some()
-            && !self.converting
-            && !self.has_writer()
+            && !self.converting;
+        // The conversion is a replicated transaction like any other.
+        let can_commit = !conditions.is_closed_to_writers
+            && conditions.reaches_quorum
+            && matches!(self.cluster, ClusterLock::Held(held) if held.term == conditions.term);
+        let is_unused = !self.has_writer()
             && self.queue.is_empty()
             && self.applying.is_none()
             && !self.locks.is_database_locked();
-        if may_convert && self.locks.lock_to_convert() {
+        if is_due_here && can_commit && is_unused && self.locks.lock_to_convert() {
             self.converting = true;
             step.effects.push(Effect::Convert);
         }
@@ -290,11 +309,11 @@ impl Gate {
         kind: LockKind,
     ) -> bool {
         let lock = Lock { owner: LockOwner::Daemon(slot), pid: 0, range, kind };
-        let is_used_alone = self.hold.is_some() && self.locks.exclusive_user().is_some();
-        // The daemon may read beside an application in exclusive locking mode, but not checkpoint. Its checkpoint could
-        // copy nothing, and its first read would make the application's own checkpoint fail.
-        if is_used_alone && lock.owner != CHECKPOINTER {
-            self.locks.lock_beside(file, lock)
+        // An application with `locking_mode=EXCLUSIVE` holds every lock. The daemon may read in spite of that, but not
+        // checkpoint: its checkpoint could copy nothing, and would make the application's own checkpoint fail.
+        let is_used_exclusively = self.hold.is_some() && self.locks.exclusive_user().is_some();
+        if is_used_exclusively && lock.owner != CHECKPOINTER {
+            self.locks.lock_despite_exclusive_use(file, lock)
         } else {
             self.locks.try_lock_for_daemon(file, lock)
         }
@@ -304,6 +323,7 @@ impl Gate {
     pub(super) fn delete(&mut self, step: &mut Step<'_>) {
         self.life = LifeStage::Deleted;
         self.release_cluster_lock(step);
+        // This also ends a request for the cluster lock that has not been granted.
         self.cluster = ClusterLock::None;
         self.queue.clear();
         if let Some(asking) = self.asking.take() {

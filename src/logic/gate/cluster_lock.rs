@@ -5,21 +5,28 @@
 //! lock back. It sends nothing itself, but pushes [`Effect`]s for the gate's caller. The leader's side is
 //! [`crate::cluster::WriteLocks`].
 //!
-//! Each request has a [`Ticket`], which all messages about it carry. A granted lock stays on the node until the leader
-//! *recalls* it for another node, so a node that keeps writing asks only once. A recall is put off while the lock is
-//! *reserved*, which it is for a short time after it arrives and during a busy node's [`Turn`].
+//! 1. The node asks with a new [`Ticket`], which all messages about this request carry (`request_cluster_lock`).
+//! 2. The leader answers "not yet" (`not_granted`), or grants the lock (`granted`).
+//! 3. The lock stays on the node between transactions, so a node that keeps writing asks only once.
+//! 4. The leader *recalls* the lock when another node wants it (`recalled`).
+//! 5. The node gives it back as soon as no transaction needs it (`release_if_recalled`). It puts that off while the
+//!    lock is *reserved*, which it is for a short time after it arrives, and during a busy node's [`Turn`].
+//!
+//! In the gate, `hold` is the open write transaction, and `asking` is the application's lock request that waits for the
+//! cluster lock. A [`Step`] has the node's present conditions, such as the time and the Raft term, and collects the
+//! effects.
 //!
 //! # Rules
 //!
-//! - **The lock moves on, but not before it was used.** A writer takes the local lock before the cluster lock. A recall
-//!   goes before local waiters, once continuous writers have had a turn of 9 to 18 ms. A lock that a program has waited
-//!   for stays on its node for [`RESERVATION`] (250 ms), even if the program unlocks in between to retry. Without this,
-//!   the lock moves on while SQLite sleeps between two retries, two busy nodes take it from each other, and neither
-//!   writes.
-//! - **A slow node can finish a change of files.** For the internal database that stores the directory tree, a node
-//!   keeps a recalled lock for up to 2 s to finish its transaction ([`Gate::reserve`]). If it has lost the lock once
-//!   because it was behind, it also gets 2 s to catch up. Without this, a slow node commits nothing for as long as
-//!   another one changes files.
+//! - **The lock moves on, but not before it was used.** The node asks for the cluster lock only for a writer that no
+//!   local program stands in the way of. A recall takes precedence over local waiters, once programs that write without
+//!   a pause have had a turn of 9 to 18 ms. A lock that a program has waited for stays on its node for [`RESERVATION`]
+//!   (250 ms), even if the program unlocks in between to retry. Without this, the lock moves on while SQLite sleeps
+//!   between two retries, two busy nodes take it from each other, and neither writes.
+//! - **A slow node can finish a change of files.** The directory tree is stored in an internal database, whose writer
+//!   uses [`Gate::reserve`] to keep a recalled lock for up to 2 s and finish its transaction. If the node has lost the
+//!   lock once because it was behind, it also gets 2 s to catch up. Without this, a slow node commits nothing for as
+//!   long as another one changes files.
 
 use std::time::Duration;
 
@@ -86,6 +93,7 @@ impl Gate {
         match self.cluster {
             ClusterLock::Asking { .. } => return,
             ClusterLock::Held(held) if held.term == step.conditions.term => return,
+            // A lock from an earlier term that was not reported to the present leader counts for nothing.
             ClusterLock::Held(_) | ClusterLock::None => {}
         }
         let ticket = step.conditions.ticket;
@@ -97,13 +105,14 @@ impl Gate {
     /// request.
     pub(super) fn not_granted(&mut self, ticket: Ticket, step: &mut Step<'_>) {
         let conditions = step.conditions;
-        let is_asking = self.cluster == ClusterLock::Asking { ticket };
+        let is_current_request = self.cluster == ClusterLock::Asking { ticket };
+        // `wanted` is the time at which an application last asked for the write lock.
         let is_wanted = self.asking.is_some()
             || self.wanted.is_some_and(|wanted| conditions.now.saturating_sub(wanted) < WANTED_FOR);
-        if is_asking && is_wanted {
+        if is_current_request && is_wanted {
             return step.effects.push(Effect::CallLeader { ticket });
         }
-        if is_asking {
+        if is_current_request {
             self.cluster = ClusterLock::None;
         }
         step.effects.push(Effect::Release { ticket, term: conditions.term });
@@ -118,14 +127,15 @@ impl Gate {
         let reserved_until = step.conditions.now + RESERVATION;
         self.cluster = ClusterLock::Held(Held { ticket, term, index, reserved_until, recalled });
         self.turn.begin(step.conditions.now, step.conditions.turn);
+        // The waiting application gets its write lock now, unless this node has not applied the entry `index` yet.
         if !self.try_answer_asking(step) {
             self.wake_when_log_applied(step);
         }
         self.release_if_recalled(step);
     }
 
-    /// Arranges a wake-up if this node has the lock but its log is behind. If none of the missing entries concerns this
-    /// database, nothing else wakes the waiting request.
+    /// Arranges a wake-up for the waiting request if this node has the lock, but has not applied the log up to the
+    /// lock's `index`. If none of the missing entries concerns this database, the gate would otherwise hear of none.
     pub(super) fn wake_when_log_applied(&self, step: &mut Step<'_>) {
         if let ClusterLock::Held(held) = self.cluster
             && self.asking.is_some()
@@ -146,16 +156,20 @@ impl Gate {
                 // The recall has overtaken the answer that grants the lock.
                 self.recalled_early = Some(ticket);
             }
+            // This node does not have the lock by that ticket, so tell the leader that it is free.
             _ => step.effects.push(Effect::Release { ticket, term }),
         }
     }
 
-    /// Releases a recalled lock, unless a transaction is open, commits are still on their way to the log, or the lock
-    /// is reserved. If a local request is waiting, the node then queues for the lock again.
+    /// Releases a recalled lock, unless it is in use or reserved. If a local request is waiting, the node then queues
+    /// for the lock again.
     pub(super) fn release_if_recalled(&mut self, step: &mut Step<'_>) {
         let ClusterLock::Held(held) = self.cluster else { return };
+        // With write-behind, commits return before the log has them. The daemon also needs the lock while it converts a
+        // new database to WAL mode.
         let has_pending_commits = matches!(self.tail, Tail::Pending { .. });
-        if !held.recalled || self.hold.is_some() || self.converting || has_pending_commits {
+        let is_in_use = self.hold.is_some() || self.converting || has_pending_commits;
+        if !held.recalled || is_in_use {
             return;
         }
         if held.is_reserved(step.conditions.now) {
@@ -197,17 +211,19 @@ impl Gate {
     }
 }
 
-/// A turn is this many times as long as the pause between two transactions that ends it early.
+/// The length of a turn divided by this is the shortest gap after a commit that counts as a pause.
 const PAUSES_PER_TURN: u32 = 10;
 
 /// Decides how long a node keeps the cluster lock while another node waits for it.
 ///
 /// Passing the lock on takes longer than a small transaction. So a node whose programs write without a pause keeps it
-/// for a few transactions, which is its turn. Any other node releases it after one. Times count from the node's start.
+/// for a few transactions, which is its turn. Any other node releases it after one. With a turn of 10 ms, for example,
+/// each commit reserves the lock for 1 ms more, until the 10 ms are over. Times count from the node's start.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Turn {
+    /// When the present turn ends.
     ends: Duration,
-    /// A request before this time counts as "without a pause". It is zero if there was a request since the last commit.
+    /// The time from which the gap after the last commit counts as a pause. The next request resets it to zero.
     pause_begins: Duration,
     /// Whether the last writer came without a pause after the commit before it.
     is_busy: bool,
@@ -219,11 +235,14 @@ impl Turn {
         self.ends = now + length;
     }
 
-    /// Records a request for the write lock. Only the first one after a commit counts: a writer that has waited for
-    /// another node sleeps and asks again, because its snapshot is old (`btreeBeginTrans`, btree.c).
+    /// Records a request for the write lock. Only the first one after a commit counts. A writer that has waited for
+    /// another node finds its snapshot outdated, sleeps and asks again (`btreeBeginTrans`, btree.c), and that sleep
+    /// must not be taken for a pause.
     pub fn note_request(&mut self, now: Duration) {
-        if !self.pause_begins.is_zero() {
-            self.is_busy = now < std::mem::take(&mut self.pause_begins);
+        let is_first_since_commit = !self.pause_begins.is_zero();
+        if is_first_since_commit {
+            self.is_busy = now < self.pause_begins;
+            self.pause_begins = Duration::ZERO;
         }
     }
 

@@ -6,9 +6,14 @@
 //! lock longer than one on a local disk, so that would happen more often.
 //!
 //! The [`Gate`], which answers the lock requests for one database, cannot tell which reader is going to write. So it
-//! watches for programs that give up after a refusal of the write lock. In a database where that has happened
-//! repeatedly, requests for a read lock wait for the present writer (the gate's *hold*). SQLite then finds that the
-//! wal-index has changed, and takes a new snapshot (`walTryBeginRead`, wal.c).
+//! first finds out whether the database has such transactions at all:
+//!
+//! 1. A program is refused the write lock (`note_refusal`).
+//! 2. If it asks again soon, SQLite's busy handler is at work, and all is well. If it falls silent or closes the
+//!    database instead, its transaction has failed (`note_failure`).
+//! 3. After two failures in 20 minutes, readers are delayed for the next [`WAITING_PERIOD`]: a request for a read lock
+//!    waits until the present writer (the gate's `hold`) has finished (`ask_to_read`). SQLite then finds that the
+//!    wal-index has changed, and takes a new snapshot (`walTryBeginRead`, wal.c), on which its write can succeed.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -31,7 +36,7 @@ const HOLD_TIME_MAX: Duration = Duration::from_millis(100);
 /// begin a read.
 const WAITS_MAX: u8 = 3;
 
-/// The recent waits of one program.
+/// How often one program has been delayed since the time `since`, which is less than [`HOLD_TIME_MAX`] ago.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 struct RecentWaits {
     since: Duration,
@@ -46,6 +51,7 @@ pub(super) struct DeferredTransactions {
     refused: Option<(Owner, Duration)>,
     /// When a program last gave up after a refusal.
     last_failure: Option<Duration>,
+    /// Until this time, requests for a read lock wait for the present writer.
     readers_wait_until: Duration,
     recent_waits: BTreeMap<Owner, RecentWaits>,
     /// The requests for a read lock that are being delayed.
@@ -53,14 +59,15 @@ pub(super) struct DeferredTransactions {
 }
 
 impl DeferredTransactions {
-    /// Records that a program was refused the write lock, because another one has it.
+    /// Records that a program was refused the write lock, because another one has it. Only one program is watched at a
+    /// time.
     pub fn note_refusal(&mut self, owner: Owner, now: Duration) {
         self.refused.get_or_insert((owner, now));
     }
 
     /// Records a request for the write lock. If the refused program asks again in time, it has a busy handler.
     pub fn note_write_request(&mut self, owner: Owner, now: Duration) {
-        self.note_silence(now);
+        self.note_failure_if_silent(now);
         self.refused.take_if(|(refused, _)| *refused == owner);
     }
 
@@ -72,20 +79,26 @@ impl DeferredTransactions {
     }
 
     /// Counts a failure if the refused program has not asked again in the time that a busy handler would take.
-    fn note_silence(&mut self, now: Duration) {
-        if let Some((_, at)) = self.refused.take_if(|(_, at)| *at + GIVEN_UP_AFTER < now) {
-            self.note_failure(at);
+    fn note_failure_if_silent(&mut self, now: Duration) {
+        if let Some((_, refused_at)) = self.refused
+            && refused_at + GIVEN_UP_AFTER < now
+        {
+            self.refused = None;
+            self.note_failure(refused_at);
         }
     }
 
-    fn note_failure(&mut self, at: Duration) {
-        if self.last_failure.replace(at).is_some_and(|before| at < before + 2 * WAITING_PERIOD) {
-            self.readers_wait_until = at + WAITING_PERIOD;
+    /// Records a failed transaction. If it is the second one in a short time, readers are delayed from now on.
+    fn note_failure(&mut self, failed_at: Duration) {
+        let previous_failure = self.last_failure.replace(failed_at);
+        if previous_failure.is_some_and(|previous| failed_at < previous + 2 * WAITING_PERIOD) {
+            self.readers_wait_until = failed_at + WAITING_PERIOD;
         }
     }
 
-    /// Returns whether this program has to wait now, and counts the wait.
-    fn take_wait(&mut self, owner: Owner, now: Duration) -> bool {
+    /// Counts one more delay of this program, and returns whether that delay is allowed. None is while readers are not
+    /// being delayed at all.
+    fn try_count_wait(&mut self, owner: Owner, now: Duration) -> bool {
         if now >= self.readers_wait_until {
             return false;
         }
@@ -100,19 +113,20 @@ impl Gate {
     /// Handles a request for a read lock of the WAL, and delays it if another program's commit is likely to end soon.
     pub(super) fn ask_to_read(&mut self, id: RequestId, request: LockRequest, step: &mut Step<'_>) {
         let now = step.conditions.now;
-        // The threads of a process share one mutex for their locks, so a writer could not unlock while one of them
-        // waits.
+        // A reader never waits for a writer in its own process. The threads of a process share one mutex for their
+        // locks, so the writer could not unlock while the reader waits.
         if let Some(hold) = self.hold
             && step.conditions.mode == Mode::Wal
             && hold.application().is_some_and(|writer| writer != request.owner)
             && now < hold.since + HOLD_TIME_MAX
-            && self.deferred_transactions.take_wait(request.owner, now)
+            && self.deferred_transactions.try_count_wait(request.owner, now)
         {
             let deadline = hold.since + HOLD_TIME_MAX;
             self.deferred_transactions.readers.push(WaitingRequest { id, request, deadline });
             let time = deadline.saturating_sub(now);
             step.effects.push(Effect::After { time, event: Event::TimeIsUp { id } });
         } else {
+            // This is the ordinary path, which grants the lock unless another one conflicts with it.
             self.try_or_wait(id, request, step);
         }
     }

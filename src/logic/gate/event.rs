@@ -1,18 +1,23 @@
-//! The inputs and outputs of the [`Gate`], and the function that turns the ones into the others.
+//! The inputs and outputs of the [`Gate`], and the function that dispatches each input to its handler.
 //!
 //! The gate is the state machine that decides who may use one database on this node: a local application, or the daemon
 //! with the transactions of other nodes. It does no I/O. Its caller passes each [`Event`] to [`Gate::step`] with the
 //! current [`Conditions`], and carries out the returned [`Effect`]s.
 //!
-//! The comments below use these terms:
+//! A COMMIT on this node typically takes these steps:
 //!
-//! - The *cluster lock* is the leader's permission for this node to write the database. A [`Ticket`] identifies one
-//!   request for it.
-//! - A *verdict* is the Raft log's decision that a transaction is committed or refused. A transaction is
-//!   *indeterminate* if its COMMIT has failed before the verdict, so that it may still be committed.
-//! - A *pending* commit has returned to its writer before its verdict (write-behind). The frames of all pending commits
-//!   are the *tail* of the WAL.
-//! - An `index` is that of an entry in the Raft log, and an *incarnation* is one life of a database name.
+//! 1. [`Event::Lock`] asks for SQLite's write lock. The node also needs the *cluster lock*, the leader's permission to
+//!    write the database. [`Effect::CallLeader`] requests it with a new [`Ticket`], and [`Event::Granted`] brings it.
+//! 2. [`Effect::BeginWrite`] lets the application write.
+//! 3. At [`Event::CommitPoint`], the daemon proposes the transaction to the Raft log. The log's *verdict* arrives as
+//!    [`Event::Committed`] or [`Event::Refused`].
+//! 4. [`Event::Unlock`] ends the write, and [`Effect::EndWrite`] makes the transaction visible.
+//!
+//! With write-behind, a COMMIT returns before its verdict, and is *pending* until then. The frames of all pending
+//! commits are the *tail* of the WAL. Another node's transaction goes through [`Event::Queued`], [`Effect::Apply`] and
+//! [`Event::Applied`].
+//!
+//! An `index` is that of an entry in the Raft log, and an *incarnation* is one life of a database name.
 
 use std::time::Duration;
 
@@ -67,7 +72,8 @@ pub enum Event {
     Lock { id: RequestId, request: LockRequest },
     /// An application releases locks, or closed the file, or died.
     Unlock(LockRequest),
-    /// The write of [`Effect::BeginWrite`] could not be started. The caller answers the lock request itself.
+    /// The caller could not carry out [`Effect::BeginWrite`], so the write lock is taken back. The caller answers the
+    /// lock request itself.
     WriteFailed(LockRequest),
     /// The timer of a waiting request has fired.
     TimeIsUp { id: RequestId },
@@ -76,7 +82,7 @@ pub enum Event {
     AskAhead,
     /// The daemon has carried out [`Effect::Checkpoint`], so the application may get its checkpoint lock.
     Checkpointed { id: RequestId, request: LockRequest },
-    /// One of the daemon's own connections releases a lock.
+    /// The daemon's own SQLite connection with the number `slot` releases a lock.
     DaemonUnlock { slot: u64, file: LockFile, range: ByteRange },
 
     /// The leader has not granted the cluster lock yet.
@@ -85,7 +91,7 @@ pub enum Event {
     Granted { ticket: Ticket, term: u64, index: u64 },
     /// The leader of `term` wants the cluster lock back for another node.
     Recalled { ticket: Ticket, term: u64 },
-    /// The time for which the cluster lock could not be recalled may have expired.
+    /// The node has put off a recall of the cluster lock for a short time, which may now be over.
     ReservationOver,
     /// This node has applied more of its log.
     LogApplied,
@@ -99,9 +105,10 @@ pub enum Event {
     Committed { incarnation: Incarnation, index: u64 },
     /// The transaction will not be committed.
     Refused,
-    /// The writer's COMMIT has failed, and the transaction is indeterminate.
+    /// The writer's COMMIT has failed before its verdict, so the transaction may still be committed.
     OutcomeOpen,
-    /// The log has decided an indeterminate transaction. If it was accepted, it is applied like that of another node.
+    /// The verdict has arrived after [`Self::OutcomeOpen`]. If the transaction was accepted, it is applied like that of
+    /// another node.
     Settled,
     /// [`Effect::HideChanges`] is done.
     ChangesHidden,
@@ -149,11 +156,12 @@ pub enum Event {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Answer {
     Granted,
-    /// Another owner has the lock: EAGAIN.
+    /// Another owner has a conflicting lock, or the request is not allowed at present: EAGAIN.
     Busy,
-    /// Another program is writing, or has waited longer for the write lock: EAGAIN.
+    /// Another program is writing, or has waited longer for the write lock: EAGAIN. Unlike with `Busy`, the caller
+    /// warns if that program has had the lock for long.
     Taken,
-    /// The write lock was not available in time: EAGAIN.
+    /// The cluster lock did not arrive, or the files did not catch up with the log, in time: EAGAIN.
     NotInTime,
     /// The database was deleted: EIO.
     Deleted,
@@ -169,9 +177,9 @@ pub enum Effect {
     /// The writer is done. Make what it has committed visible before the next effect. Otherwise the next writer would
     /// overwrite the commit of one that was killed before it updated the wal-index.
     EndWrite { pid: u32, committed: bool },
-    /// A writer with a rollback journal has gone. Hide its changes from readers.
+    /// A writer with a rollback journal has unlocked or died before its verdict. Hide its changes from readers.
     HideChanges,
-    /// Remove the changes of such a writer, which will never be committed.
+    /// A writer with a rollback journal has gone, and its changes will never be committed. Remove them.
     RemoveChanges,
     /// The transaction that this process has begun will be refused, because it is based on old data.
     Doomed { pid: u32 },
@@ -240,10 +248,12 @@ impl Gate {
             Event::Granted { ticket, term, index } => self.granted(ticket, term, index, step),
             Event::Recalled { ticket, term } => self.recalled(ticket, term, step),
             Event::ReservationOver => self.release_if_recalled(step),
+            // An application's request may have been waiting for the log.
             Event::LogApplied => drop(self.try_answer_asking(step)),
             Event::CommitPoint => self.commit_point(),
             Event::NothingChanged => self.not_committed(Phase::Writing, step),
             Event::Committed { incarnation, index } => self.committed(incarnation, index, step),
+            // After `Settled`, the writer has been told of a failure, so it must not go on whatever the verdict is.
             Event::Refused | Event::Settled => self.not_committed(Phase::Doomed, step),
             Event::OutcomeOpen => self.outcome_open(step),
             Event::ChangesHidden => self.changes_hidden(step),

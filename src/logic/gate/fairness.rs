@@ -9,6 +9,9 @@
 //!   waited longest, from shortly before its next retry is expected.
 //! - [`RetryQueue`] protects the holder, by limiting the rate of all those retries.
 //!
+//! For example, A has been refused every 100 ms for half a second, while B commits again and again. A is now *due*. B
+//! may go on until a few milliseconds before A's next retry. From then on B is refused too, and A finds the lock free.
+//!
 //! A program is identified by its [`Owner`], the kernel's lock owner. All times count from the node's start.
 
 use std::collections::BTreeMap;
@@ -26,7 +29,8 @@ pub(super) const GIVEN_UP_AFTER: Duration = Duration::from_millis(150);
 const PAUSE_MAX: Duration = Duration::from_millis(100);
 /// How much shorter a program's pause may be than its previous one.
 const JITTER: Duration = Duration::from_millis(3);
-/// The interval between the retries of a SQLite that was built without usleep(3) (`unixSleep`, `os_unix.c`).
+/// The interval between the retries of a *slow* program, whose SQLite was built without usleep(3) (`unixSleep`,
+/// `os_unix.c`).
 const SLOW_INTERVAL: Duration = Duration::from_secs(1);
 /// The lock is kept free for one program at most once in this time, so that it is mostly in use.
 const KEPT_FREE_INTERVAL: Duration = Duration::from_millis(500);
@@ -53,8 +57,8 @@ impl Waiter {
 
     /// Whether the program is still waiting and may retry soon. A slow one counts only around its next retry.
     fn is_about_to_retry(&self, now: Duration) -> bool {
-        let since = now.saturating_sub(self.last);
-        if self.slow { is_slow(since) } else { since <= GIVEN_UP_AFTER }
+        let silence = now.saturating_sub(self.last);
+        if self.slow { is_slow_interval(silence) } else { silence <= GIVEN_UP_AFTER }
     }
 
     /// Whether the program has been silent for so long that even a slow one would have retried.
@@ -62,19 +66,22 @@ impl Waiter {
         now.saturating_sub(self.last) > SLOW_INTERVAL + GIVEN_UP_AFTER
     }
 
-    /// Records another refusal. The wait starts over after a pause that does not match SQLite's retries. It also does
-    /// after a long pause next to short ones, because the program itself made that pause.
+    /// Records another refusal, and learns from the time since the last one how the program retries.
     fn refuse(&mut self, now: Duration) {
-        let since = now.saturating_sub(self.last);
-        let slow = is_slow(since) && (self.slow || self.first == self.last);
-        if !slow && since > GIVEN_UP_AFTER {
+        let pause = now.saturating_sub(self.last);
+        // A program is slow only if all its pauses are. One such pause after short ones is the program's own doing.
+        let is_first_retry = self.first == self.last;
+        let slow = is_slow_interval(pause) && (self.slow || is_first_retry);
+        if !slow && pause > GIVEN_UP_AFTER {
+            // The pause was no sleep of SQLite. The program had given up, and this is a new wait.
             self.first = now;
         } else if !slow && self.slow {
+            // The program only seemed slow. It had given up, and its new wait began with the previous refusal.
             self.first = self.last;
         }
         self.slow = slow;
         self.last = now;
-        self.pause = since.min(PAUSE_MAX);
+        self.pause = pause.min(PAUSE_MAX);
         self.has_let_go = false;
     }
 
@@ -84,7 +91,7 @@ impl Waiter {
 }
 
 /// Whether `pause` is about as long as [`SLOW_INTERVAL`].
-fn is_slow(pause: Duration) -> bool {
+fn is_slow_interval(pause: Duration) -> bool {
     pause + GIVEN_UP_AFTER >= SLOW_INTERVAL && pause <= SLOW_INTERVAL + GIVEN_UP_AFTER
 }
 
@@ -108,16 +115,18 @@ impl Fairness {
         self.refused.insert(owner, Waiter::new(now));
     }
 
-    /// Records that the program was refused because another node has the lock. When the lock arrives, it is kept for
-    /// this program at once, however long its pause is.
+    /// Records that the program was refused because another node may write the database at present. Its retry then
+    /// counts as imminent, so that once it is due, no other program overtakes it when this node may write.
     pub fn expect_at_once(&mut self, owner: Owner) {
         self.refused.entry(owner).and_modify(|waiter| waiter.pause = Duration::ZERO);
     }
 
     /// Records that the program releases a lock. Returns whether that is its first release since it was refused.
     pub fn note_unlock(&mut self, owner: Owner) -> bool {
-        let refused = self.refused.get_mut(&owner);
-        refused.is_some_and(|waiter| !std::mem::replace(&mut waiter.has_let_go, true))
+        let Some(waiter) = self.refused.get_mut(&owner) else { return false };
+        let is_first_release = !waiter.has_let_go;
+        waiter.has_let_go = true;
+        is_first_release
     }
 
     /// Records that the program's pause begins later by `delay`, which it spends in the [`RetryQueue`].
@@ -126,26 +135,27 @@ impl Fairness {
     }
 
     /// Returns the time until the program's next retry if it is a slow one, and otherwise `None`.
-    pub fn pause(&self, owner: Owner) -> Option<Duration> {
+    pub fn slow_retry_interval(&self, owner: Owner) -> Option<Duration> {
         self.refused.get(&owner).is_some_and(|waiter| waiter.slow).then_some(SLOW_INTERVAL)
     }
 
     /// Whether `owner` may take the free lock, which it may unless the lock is being kept for another program.
     pub fn may_take_lock(&self, owner: Owner, now: Duration) -> bool {
-        if self.served.is_some_and(|at| now.saturating_sub(at) < KEPT_FREE_INTERVAL) {
+        if self.served.is_some_and(|served| now.saturating_sub(served) < KEPT_FREE_INTERVAL) {
             return true;
         }
-        // Another writer may go first only if it will be done before the due program retries, even if it takes twice
-        // as long as the last writer.
-        let margin = JITTER + 2 * now.saturating_sub(self.granted);
         let due = self
             .refused
             .iter()
             .filter(|(_, waiter)| waiter.is_about_to_retry(now) && waiter.is_due(now));
-        let Some((&longest, waiter)) = due.min_by_key(|(_, waiter)| waiter.first) else {
+        let Some((&longest_waiting, waiter)) = due.min_by_key(|(_, waiter)| waiter.first) else {
             return true;
         };
-        longest == owner || now + margin < waiter.last + waiter.pause
+        // Another writer may go first only if it will be done before the due program retries, even if it takes twice
+        // as long as the last writer. The time since the last grant stands for that writer's time.
+        let last_write_time = now.saturating_sub(self.granted);
+        let expected_retry = waiter.last + waiter.pause;
+        longest_waiting == owner || now + JITTER + 2 * last_write_time < expected_retry
     }
 
     /// Records that the program got the lock.
@@ -164,7 +174,7 @@ const INTERVAL: Duration = Duration::from_millis(1);
 /// The number of simultaneous refusals that the retry queue does not delay.
 const BURST: u32 = 50;
 /// The longest delay in the retry queue. The other threads of a process cannot lock the database meanwhile, and no
-/// request may hang (bounded-answer).
+/// request may hang.
 const DELAY_MAX: Duration = Duration::from_secs(1);
 
 /// Limits the rate at which refused programs retry, so that they do not starve the holder of the lock.
@@ -172,11 +182,11 @@ const DELAY_MAX: Duration = Duration::from_secs(1);
 /// SQLite retries ten times a second, with about five requests each time. With several hundred waiters, each request of
 /// the holder would wait behind theirs. So refused programs continue in the order in which they came, at a fixed rate.
 ///
-/// The delay is not put on the request for the write lock. A writer has a snapshot by then, which keeps the WAL from
-/// being reused and is useless after the holder's commit (`sqlite3WalBeginWriteTransaction`, wal.c). With a rollback
-/// journal, it has SHARED, for which the holder waits. SQLite releases either before it sleeps (`btreeBeginTrans`,
-/// btree.c), and the answer to that unlock is delayed instead. So a program in the queue holds nothing and is owed
-/// nothing, and its death needs no handling.
+/// The queue delays the answer to a refused program's next *unlock*, and not the refusal itself. At the refusal, the
+/// program still has a read lock. In WAL mode, that keeps the WAL from being reused, and its snapshot is useless after
+/// the holder's commit (`sqlite3WalBeginWriteTransaction`, wal.c). With a rollback journal, the holder has to wait for
+/// that SHARED lock. SQLite releases either before it sleeps (`btreeBeginTrans`, btree.c). So a program in the queue
+/// holds no lock and has been promised none, and its death needs no handling.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub(super) struct RetryQueue {
     /// When the last program in the queue would continue if there were no [`BURST`].
@@ -184,11 +194,12 @@ pub(super) struct RetryQueue {
 }
 
 impl RetryQueue {
-    /// Adds a program to the queue, and returns how long it is delayed.
+    /// Adds a program to the queue, and returns how long it is delayed. This is a leaky bucket: each program moves
+    /// `last` on by one [`INTERVAL`], and only the part of that backlog beyond [`BURST`] programs is waited for.
     pub fn join(&mut self, now: Duration) -> Duration {
-        let at_once = now + BURST * INTERVAL;
-        self.last = (self.last.max(now) + INTERVAL).min(at_once + DELAY_MAX);
-        self.last.saturating_sub(at_once)
+        let undelayed_until = now + BURST * INTERVAL;
+        self.last = (self.last.max(now) + INTERVAL).min(undelayed_until + DELAY_MAX);
+        self.last.saturating_sub(undelayed_until)
     }
 }
 
@@ -241,9 +252,9 @@ mod tests {
         let mut fairness = Fairness::default();
         let begin = Duration::ZERO;
         fairness.refuse(A, begin);
-        assert_eq!(fairness.pause(A), None);
+        assert_eq!(fairness.slow_retry_interval(A), None);
         fairness.refuse(A, begin + SLOW_INTERVAL);
-        assert_eq!(fairness.pause(A), Some(SLOW_INTERVAL));
+        assert_eq!(fairness.slow_retry_interval(A), Some(SLOW_INTERVAL));
         let now = begin + SLOW_INTERVAL;
         assert!(fairness.may_take_lock(B, now + 500 * MS));
         assert!(
@@ -271,7 +282,7 @@ mod tests {
         let now = waits(&mut fairness, B, begin + SLOW_INTERVAL.saturating_sub(100 * MS));
         assert!(fairness.may_take_lock(B, now) && !fairness.may_take_lock(A, now));
         fairness.refuse(A, now + SLOW_INTERVAL);
-        assert_eq!(fairness.pause(A), None);
+        assert_eq!(fairness.slow_retry_interval(A), None);
     }
 
     /// The lock is not kept free all the time, even if several programs are due.
@@ -319,7 +330,7 @@ mod tests {
         fairness.postpone(A, SLOW_INTERVAL);
         let now = SLOW_INTERVAL + MS;
         fairness.refuse(A, now);
-        assert_eq!(fairness.pause(A), None);
+        assert_eq!(fairness.slow_retry_interval(A), None);
         assert!(!fairness.may_take_lock(B, now + MS), "it has waited from the beginning");
     }
 }

@@ -8,9 +8,20 @@
 //! RECOVER, the read marks from READ0, and DMS, which each process holds while it has the index open
 //! ([`crate::sqlite::locks`]; `os_unix.c`, `wal.c` and `pager.c` of SQLite).
 //!
-//! The daemon takes the same locks as the applications, under one owner for each of its jobs ([`super::request`]). For
-//! example, [`APPLIER`] writes the transactions of other nodes. *Exclusive use* means that one application has a
-//! database in WAL mode to itself. SQLite then stops locking, so the application is given all lock bytes at once.
+//! The daemon takes the same locks as the applications. Its own SQLite connections are owners with a number, and each
+//! of its other jobs has a fixed owner:
+//!
+//! | Owner | Job |
+//! |---|---|
+//! | [`APPLIER`] | Writes the transactions of other nodes into the files |
+//! | [`WAL_HOLDER`] | Keeps the wal-index open, so that no application is its first or last user |
+//! | [`ORPHAN_HOLDER`] | Keeps the write lock of an application that has gone before its transaction was decided |
+//! | [`TAIL_KEEPER`] | Keeps checkpoints away from commits that are in the WAL, but not yet in the Raft log |
+//! | [`CONVERTER`] | Switches a new database to WAL mode |
+//!
+//! *Exclusive use* means that one application has a database in WAL mode to itself, as with `locking_mode=EXCLUSIVE`.
+//! SQLite then stops locking the wal-index, and the daemon would not see what it does. So the application is given all
+//! lock bytes of both files at once ([`FileLocks::use_exclusively`]).
 
 use std::collections::BTreeSet;
 
@@ -38,14 +49,15 @@ const WHOLE_DATABASE: ByteRange = ByteRange { start: locks::PENDING, end: SHARED
 pub struct FileLocks {
     database: LockTable<LockOwner>,
     shm: LockTable<LockOwner>,
-    /// Read locks that the daemon's own connections hold in spite of an application's exclusive use, and so outside the
-    /// tables. That use may last for months, while another node needs a snapshot. They do not outlive the daemon.
+    /// The read locks that the daemon's own connections hold beside an application's exclusive use. They would conflict
+    /// in the tables, so they are kept here. Exclusive use may last for months, and the daemon has to read meanwhile,
+    /// for example to send a snapshot to another node. These locks do not outlive the daemon.
     #[serde(skip)]
     beside: Vec<(LockFile, Lock<LockOwner>)>,
 }
 
 /// The bytes of the wal-index that SQLite locks to write, checkpoint, recover and read.
-const INDEX: ByteRange =
+const SHM_LOCK_BYTES: ByteRange =
     ByteRange { start: locks::WRITE, end: locks::READ0 + locks::READERS as u64 - 1 };
 
 /// Why a program wants a database in WAL mode to itself.
@@ -57,8 +69,8 @@ pub(super) enum ExclusiveUse {
     ToEndWal,
 }
 
-const fn byte(at: u64) -> ByteRange {
-    ByteRange { start: at, end: at }
+const fn byte(offset: u64) -> ByteRange {
+    ByteRange { start: offset, end: offset }
 }
 
 /// Public queries.
@@ -74,14 +86,19 @@ impl FileLocks {
     /// wal-index.
     pub fn conflict(&self, request: LockRequest) -> Option<Conflict> {
         let owner = LockOwner::App(request.owner);
-        let mut with = self.table(request.file).get_lock(owner, request.range, request.kind)?;
+        let mut conflicting =
+            self.table(request.file).get_lock(owner, request.range, request.kind)?;
         if request.is_for_shm(locks::DMS) && self.has_index_open(request.owner) {
             // With this query, newer versions of SQLite find out whether others have the wal-index open, before they
             // ask for exclusive use (`unixIsSharingShmNode`). The daemon's own lock must not count there.
-            let is_others = |held: &&Lock<LockOwner>| matches!(held.owner, LockOwner::App(other) if other != request.owner);
-            with = *self.shm.locks_in(byte(locks::DMS)).find(is_others)?;
+            let is_of_other_application = |held: &&Lock<LockOwner>| match held.owner {
+                LockOwner::App(other) => other != request.owner,
+                LockOwner::Daemon(_) => false,
+            };
+            conflicting = *self.shm.locks_in(byte(locks::DMS)).find(is_of_other_application)?;
         }
-        Some(Conflict { range: with.range, kind: with.kind, pid: with.pid })
+        let Lock { range, kind, pid, .. } = conflicting;
+        Some(Conflict { range, kind, pid })
     }
 
     /// Whether this application has exclusive use of the database.
@@ -155,9 +172,10 @@ impl FileLocks {
     /// Returns the owner's pid if it holds SHARED on the database although it has not opened the wal-index, which would
     /// show as a lock on DMS.
     pub fn reader_without_index(&self, owner: Owner) -> Option<u32> {
-        let mut own = self.database.locks_of(LockOwner::App(owner));
-        let pid = own.find(|held| covers(held.range, locks::SHARED_FIRST))?.pid;
-        // With open file description locks, one process has a different owner for each file, so compare pids too.
+        let mut database_locks = self.database.locks_of(LockOwner::App(owner));
+        let pid = database_locks.find(|held| covers(held.range, locks::SHARED_FIRST))?.pid;
+        // With open file description locks, one process has a different owner for each file, so compare pids too. The
+        // pid 0 names no process.
         let has_index = self.has_index_open(owner)
             || (pid != 0 && self.shm.locks_in(byte(locks::DMS)).any(|held| held.pid == pid));
         (!has_index).then_some(pid)
@@ -221,8 +239,9 @@ impl FileLocks {
     /// other lock on it.
     pub(super) fn purpose(&self, request: LockRequest) -> ExclusiveUse {
         let owner = LockOwner::App(request.owner);
-        let reads = self.shm.locks_of(owner).any(|held| held.range.end < locks::DMS);
-        if self.has_index_open(request.owner) && !reads {
+        // All other lock bytes of the wal-index come before DMS.
+        let has_other_locks = self.shm.locks_of(owner).any(|held| held.range.end < locks::DMS);
+        if self.has_index_open(request.owner) && !has_other_locks {
             ExclusiveUse::ToEndWal
         } else {
             ExclusiveUse::ToWrite
@@ -232,9 +251,9 @@ impl FileLocks {
     /// Returns the owner of a lock that prevents exclusive use, or `None` if that could be granted.
     pub(super) fn blocker_of_exclusive_use(&self, request: LockRequest) -> Option<LockOwner> {
         let owner = LockOwner::App(request.owner);
-        let file = self.database.get_lock(owner, WHOLE_DATABASE, LockKind::Exclusive);
-        let held = file.or_else(|| self.shm.get_lock(owner, INDEX, LockKind::Exclusive));
-        held.map(|held| held.owner)
+        let on_database = self.database.get_lock(owner, WHOLE_DATABASE, LockKind::Exclusive);
+        let on_shm = || self.shm.get_lock(owner, SHM_LOCK_BYTES, LockKind::Exclusive);
+        on_database.or_else(on_shm).map(|held| held.owner)
     }
 
     /// Whether this is a request on the wal-index while another application checkpoints. A writer must not begin then,
@@ -251,8 +270,9 @@ impl FileLocks {
     /// Whether a writer is about to restart the WAL (`walRestartLog`, wal.c) while an application checkpoints. SQLite
     /// 3.7.0 to 3.51.2 would afterwards treat the new frames as already copied.
     ///
-    /// Another process gets no write lock during a checkpoint, but all threads of one process are one owner here. A
-    /// checkpoint that restarts the WAL itself takes the same read marks. Only the writer also holds READ0.
+    /// Another process gets no write lock during a checkpoint, but all threads of one process are one owner here, so
+    /// one of them can write while another checkpoints. A restart shows as an exclusive lock on all read marks but the
+    /// first. A checkpoint that restarts the WAL itself takes that lock too, but only a writer also holds READ0.
     pub(super) fn restarts_beneath_a_checkpoint(&self, request: LockRequest) -> bool {
         let owner = LockOwner::App(request.owner);
         let first = locks::READ0 + 1;
@@ -298,18 +318,22 @@ impl FileLocks {
         Self { database: part(&self.database), shm: part(&self.shm), beside: Vec::new() }
     }
 
-    /// Replaces the locks of these applications with those in `later`, a newer result of [`Self::restricted_to`].
-    /// Returns false if the new locks conflict with those of other owners.
+    /// Replaces the locks of these applications with those in `newer`, a later result of [`Self::restricted_to`].
+    /// Returns false, and stops halfway, if the new locks conflict with those of other owners.
     #[must_use]
-    pub fn replace(&mut self, owners: &BTreeSet<Owner>, later: &Self) -> bool {
-        [LockFile::Database, LockFile::Shm].into_iter().all(|file| {
+    pub fn replace(&mut self, owners: &BTreeSet<Owner>, newer: &Self) -> bool {
+        for file in [LockFile::Database, LockFile::Shm] {
             let table = self.table_mut(file);
             for owner in owners {
                 table.unlock_all(LockOwner::App(*owner));
             }
-            let mut locks = later.table(file).locks();
-            locks.all(|lock| table.try_lock(lock.owner, lock.pid, lock.range, lock.kind).is_ok())
-        })
+            for lock in newer.table(file).locks() {
+                if table.try_lock(lock.owner, lock.pid, lock.range, lock.kind).is_err() {
+                    return false;
+                }
+            }
+        }
+        true
     }
 
     /// Removes the locks of the previous daemon.
@@ -334,8 +358,9 @@ impl FileLocks {
         }
     }
 
-    /// Takes an exclusive lock for one of the daemon's jobs, and returns whether that succeeded.
-    fn take(&mut self, owner: LockOwner, file: LockFile, range: ByteRange) -> bool {
+    /// Takes an exclusive lock for one of the daemon's jobs, and returns whether that succeeded. Such locks have the
+    /// pid 0.
+    fn lock_for_job(&mut self, owner: LockOwner, file: LockFile, range: ByteRange) -> bool {
         self.table_mut(file).try_lock(owner, 0, range, LockKind::Exclusive).is_ok()
     }
 
@@ -349,17 +374,19 @@ impl FileLocks {
             .map_err(|conflict| conflict.with.owner)
     }
 
-    /// Releases an application's locks in the requested range. Exclusive use ends only with the lock on SHARED.
+    /// Releases an application's locks in the requested range. Exclusive use ends only when the application unlocks
+    /// SHARED on the database file.
     pub(super) fn unlock(&mut self, request: LockRequest) {
         let owner = LockOwner::App(request.owner);
         let range = request.range;
         let is_exclusive = self.is_exclusive_user(request.owner);
         if request.file == LockFile::Shm && is_exclusive {
-            // SQLite releases its read mark, or closes the wal-index, but goes on using the WAL. So it keeps INDEX.
-            let before = ByteRange { start: 0, end: INDEX.start - 1 };
-            let after = ByteRange { start: INDEX.end + 1, end: u64::MAX };
-            for rest in [before, after].into_iter().filter_map(|rest| intersection(rest, range)) {
-                self.shm.unlock(owner, rest);
+            // SQLite releases its read mark, or closes the wal-index, but goes on using the WAL. So the application
+            // keeps `SHM_LOCK_BYTES`, and only the parts of the range below and above them are unlocked.
+            let below = ByteRange { start: 0, end: SHM_LOCK_BYTES.start - 1 };
+            let above = ByteRange { start: SHM_LOCK_BYTES.end + 1, end: u64::MAX };
+            for part in [below, above].into_iter().filter_map(|part| intersection(part, range)) {
+                self.shm.unlock(owner, part);
             }
             return;
         }
@@ -378,22 +405,22 @@ impl FileLocks {
         let owner = LockOwner::App(request.owner);
         let pid = request.pid;
         let kind = LockKind::Exclusive;
-        let file = self.database.try_lock(owner, pid, WHOLE_DATABASE, kind);
-        let index = self.shm.try_lock(owner, pid, INDEX, kind);
-        file.and(index).map_err(|conflict| conflict.with.owner)
+        let on_database = self.database.try_lock(owner, pid, WHOLE_DATABASE, kind);
+        let on_shm = self.shm.try_lock(owner, pid, SHM_LOCK_BYTES, kind);
+        on_database.and(on_shm).map_err(|conflict| conflict.with.owner)
     }
 
     /// Gives the wal-index's lock bytes to an application that has switched to WAL mode under an EXCLUSIVE lock.
     pub(super) fn lock_index(&mut self, owner: Owner, pid: u32) {
-        let _ = self.shm.try_lock(LockOwner::App(owner), pid, INDEX, LockKind::Exclusive);
+        let _ = self.shm.try_lock(LockOwner::App(owner), pid, SHM_LOCK_BYTES, LockKind::Exclusive);
     }
 
-    /// Ends the exclusive use. `reads` is the lock that the application holds on the database from now on.
-    pub(super) fn share_again(&mut self, reads: LockRequest) {
-        let owner = LockOwner::App(reads.owner);
+    /// Ends exclusive use, because the application falls back to the SHARED lock of `request`.
+    pub(super) fn share_again(&mut self, request: LockRequest) {
+        let owner = LockOwner::App(request.owner);
         self.database.unlock(owner, WHOLE_DATABASE);
-        let _nobody_else_has_it =
-            self.database.try_lock(owner, reads.pid, reads.range, LockKind::Shared);
+        // This cannot fail, because the application has just had the whole range to itself.
+        let _ = self.database.try_lock(owner, request.pid, request.range, LockKind::Shared);
         self.end_exclusive_use(owner);
     }
 
@@ -401,7 +428,7 @@ impl FileLocks {
     fn end_exclusive_use(&mut self, owner: LockOwner) {
         // The application may already hold a shared lock on a read mark for its next transaction. That one stays.
         let is_exclusive = |held: &&Lock<LockOwner>| {
-            held.kind == LockKind::Exclusive && held.range.end <= INDEX.end
+            held.kind == LockKind::Exclusive && held.range.end <= SHM_LOCK_BYTES.end
         };
         let ranges: Vec<_> =
             self.shm.locks_of(owner).filter(is_exclusive).map(|held| held.range).collect();
@@ -421,14 +448,18 @@ impl FileLocks {
 
     /// Takes a lock for the daemon in spite of an application's exclusive use. Returns false unless it is a reader's
     /// lock. While it is held, the application may not checkpoint.
-    pub(super) fn lock_beside(&mut self, file: LockFile, lock: Lock<LockOwner>) -> bool {
+    pub(super) fn lock_despite_exclusive_use(
+        &mut self,
+        file: LockFile,
+        lock: Lock<LockOwner>,
+    ) -> bool {
         // A reader locks its read mark exclusively for a moment, to store how far it reads.
-        let is_mark = file == LockFile::Shm && lock.range.start > locks::READ0;
-        let reads = lock.kind == LockKind::Shared || is_mark;
-        if reads {
+        let is_read_mark = file == LockFile::Shm && lock.range.start > locks::READ0;
+        let is_for_reading = lock.kind == LockKind::Shared || is_read_mark;
+        if is_for_reading {
             self.beside.push((file, lock));
         }
-        reads
+        is_for_reading
     }
 
     pub(super) fn unlock_for_daemon(&mut self, slot: u64, file: LockFile, range: ByteRange) {
@@ -448,10 +479,10 @@ impl FileLocks {
     /// journal, PENDING keeps new readers out until the current ones have gone, and stays locked if this call fails.
     pub(super) fn lock_to_apply(&mut self, is_wal: bool) -> bool {
         if is_wal {
-            self.take(APPLIER, LockFile::Shm, byte(locks::WRITE))
+            self.lock_for_job(APPLIER, LockFile::Shm, byte(locks::WRITE))
         } else {
-            let mut take = |range| self.take(APPLIER, LockFile::Database, range);
-            take(byte(locks::PENDING)) && take(byte(locks::RESERVED)) && take(SHARED)
+            let mut lock = |range| self.lock_for_job(APPLIER, LockFile::Database, range);
+            lock(byte(locks::PENDING)) && lock(byte(locks::RESERVED)) && lock(SHARED)
         }
     }
 
@@ -459,20 +490,26 @@ impl FileLocks {
     /// notice a new page size only when they begin to read, so the current ones must finish first. No new ones begin:
     /// each free read mark stays locked, and [`Self::is_reader_kept_out`] covers the others.
     pub(super) fn lock_out_wal_readers(&mut self) -> bool {
-        let marks = locks::READ0..locks::READ0 + locks::READERS as u64;
-        let mut take = |at| self.take(APPLIER, LockFile::Shm, byte(at));
-        let is_ours = take(locks::WRITE) && take(locks::CKPT);
-        // `count` visits every mark, so the free ones are taken even after one has failed.
-        is_ours && marks.filter(|mark| !take(*mark)).count() == 0
+        let mut lock = |offset| self.lock_for_job(APPLIER, LockFile::Shm, byte(offset));
+        if !(lock(locks::WRITE) && lock(locks::CKPT)) {
+            return false;
+        }
+        // Every free mark is taken, even after another one has turned out to be in use.
+        let mut has_all_marks = true;
+        for mark in locks::READ0..locks::READ0 + locks::READERS as u64 {
+            has_all_marks &= lock(mark);
+        }
+        has_all_marks
     }
 
-    /// Whether this is a request for a read mark while [`Self::lock_out_wal_readers`] is in force.
+    /// Whether this is a request for a read mark while [`Self::lock_out_wal_readers`] is in force. The sign of that is
+    /// that the applier has CKPT, which it takes nowhere else.
     fn is_reader_kept_out(&self, request: LockRequest) -> bool {
-        let checkpointer = self.shm.holder_of(byte(locks::CKPT));
+        let checkpoint_lock = self.shm.holder_of(byte(locks::CKPT));
         request.file == LockFile::Shm
             && request.kind == LockKind::Shared
             && (locks::READ0..locks::DMS).contains(&request.range.start)
-            && checkpointer.is_some_and(|held| held.owner == APPLIER)
+            && checkpoint_lock.is_some_and(|held| held.owner == APPLIER)
     }
 
     /// Releases all locks that were taken for applying.
@@ -487,7 +524,7 @@ impl FileLocks {
     pub(super) fn inherit(&mut self, file: LockFile) {
         let end = write_byte(file);
         let start = if file == LockFile::Database { locks::PENDING } else { end };
-        let _is_free = self.take(ORPHAN_HOLDER, file, ByteRange { start, end });
+        let _is_free = self.lock_for_job(ORPHAN_HOLDER, file, ByteRange { start, end });
     }
 
     /// Releases the PENDING lock of [`Self::inherit`], so that readers may come again.
@@ -508,12 +545,12 @@ impl FileLocks {
     /// Takes the checkpoint lock to protect the *tail* of the WAL: the frames of commits that have returned to their
     /// writers but are not in the Raft log yet.
     pub(super) fn keep_tail(&mut self) {
-        let _is_free = self.take(TAIL_KEEPER, LockFile::Shm, byte(locks::CKPT));
+        let _is_free = self.lock_for_job(TAIL_KEEPER, LockFile::Shm, byte(locks::CKPT));
     }
 
     /// Takes the write lock for removing a tail that the log has refused, and returns whether that succeeded.
     pub(super) fn lock_to_undo(&mut self) -> bool {
-        self.take(TAIL_KEEPER, LockFile::Shm, byte(locks::WRITE))
+        self.lock_for_job(TAIL_KEEPER, LockFile::Shm, byte(locks::WRITE))
     }
 
     pub(super) fn release_tail(&mut self) {
@@ -522,7 +559,7 @@ impl FileLocks {
 
     /// Takes all locks of the database file for switching it to WAL mode, and returns whether that succeeded.
     pub(super) fn lock_to_convert(&mut self) -> bool {
-        self.take(CONVERTER, LockFile::Database, WHOLE_DATABASE)
+        self.lock_for_job(CONVERTER, LockFile::Database, WHOLE_DATABASE)
     }
 
     pub(super) fn unlock_converter(&mut self) {

@@ -6,15 +6,28 @@
 //! has given its *verdict*: committed or refused. With write-behind, the operation returns first, and the commit is
 //! *pending* until the verdict. The gate's methods in this file handle the events of those steps.
 //!
-//! An application can unlock or die while its transaction is undecided. The daemon then keeps the hold, as the owner
-//! [`ORPHAN_HOLDER`], and ends it when the verdict is known and the files are clean.
+//! ```text
+//! Writing --commit point--> Committing --accepted--> Committed
+//!    |                          |------refused-----> Doomed
+//!    |                          `--COMMIT gave up--> OutcomeOpen --any verdict--> Doomed
+//!    |--another node has committed--> Doomed
+//!    `--write-behind--> Pending (--fsync--> Syncing) --accepted--> Committed
+//! ```
+//!
+//! An application can unlock or die while its transaction is undecided. The hold is then *orphaned*: the daemon keeps
+//! it and the write lock, as the owner [`ORPHAN_HOLDER`], and ends it when the verdict is known and the files are
+//! clean. With a rollback journal, the changed pages are already in the database file. So the daemon hides them from
+//! readers while the outcome is open, and removes them if the transaction is not committed.
+//!
+//! The methods do no I/O, and push [`Effect`]s for the gate's caller. They also use the gate's `queue`, which has the
+//! transactions of other nodes that wait to be applied, and `visible`, the last log entry that new readers see.
 //!
 //! # Rules
 //!
-//! - **One transaction in each hold.** The exception is an application in exclusive locking mode, which never unlocks.
-//!   There, each transaction is tracked from the previous one, each commit frame counts whatever its checksum, and no
-//!   transaction begins while the outcome of another is open. Without this, the log does not know the state on which
-//!   the second transaction is based.
+//! - **One transaction in each hold.** Without this, the log does not know the state on which the second transaction
+//!   is based. The exception is an application with `locking_mode=EXCLUSIVE`, which never unlocks. There, each
+//!   transaction is tracked from the end of the previous one, each commit frame counts whatever its checksum, and no
+//!   transaction begins while the outcome of another is open.
 
 use std::time::Duration;
 
@@ -40,7 +53,8 @@ pub enum Phase {
     /// The transaction will not be accepted. Its writes fail with EIO, so that it cannot overwrite another node's
     /// commit.
     Doomed,
-    /// The COMMIT has failed with EIO before the verdict, so the transaction may still be committed.
+    /// The COMMIT has failed with EIO before the verdict, so the transaction may still be committed. An orphaned hold
+    /// also has this phase while its changes are being removed.
     OutcomeOpen,
     /// The operation that completes the transaction has returned, and there is no verdict yet.
     Pending,
@@ -52,6 +66,7 @@ pub enum Phase {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Hold {
     pub owner: LockOwner,
+    /// The open file through which the lock was taken.
     pub handle: Handle,
     pub pid: u32,
     /// When the lock was granted, since the node's start.
@@ -76,6 +91,7 @@ impl Hold {
 
     /// Creates a hold for the daemon, for a change that no application makes.
     pub(super) fn for_daemon(pid: u32, since: Duration) -> Self {
+        // No file of the mount is involved, so the handle is a placeholder.
         let handle = Handle(0);
         let file = LockFile::Database;
         Self { owner: ORPHAN_HOLDER, handle, pid, since, file, phase: Phase::Writing }
@@ -95,7 +111,8 @@ impl Hold {
         }
     }
 
-    /// Whether the owner may write. That includes the time after a commit, in which its writes are checked separately.
+    /// Whether the owner may write to the files. It still may after its commit, because SQLite can pad the WAL then.
+    /// The caller checks that such writes begin no second transaction.
     pub fn may_write(&self) -> bool {
         self.phase == Phase::Writing || self.has_committed()
     }
@@ -131,28 +148,29 @@ impl Gate {
         if let Some(hold) = &mut self.hold {
             hold.phase = Phase::Committed { index };
             self.continue_turn(step);
+            // The node that has written last is the one that switches a new database to WAL mode.
             self.wrote_here = true;
             self.end_if_orphaned(step);
         }
     }
 
-    /// Decides after a commit how long this node may keep the cluster-wide lock from other nodes. It stays reserved
-    /// only for programs that write without a pause.
+    /// Decides after a commit how long this node may keep the cluster-wide write lock although another node wants it.
+    /// The node's turn goes on only if its programs write without a pause.
     pub(super) fn continue_turn(&mut self, step: &Step<'_>) {
         if let ClusterLock::Held(held) = &mut self.cluster {
             held.reserved_until = self.turn.note_commit(step.conditions.now, step.conditions.turn);
         }
     }
 
-    /// Records that the transaction has ended without a commit. `phase` is `Writing` if it changed nothing, so that the
-    /// writer may go on, and `Doomed` if it was refused.
-    pub(super) fn not_committed(&mut self, phase: Phase, step: &mut Step<'_>) {
-        // An application with exclusive use writes its next transaction over the refused one, without unlocking. Only
-        // another node's commit dooms it permanently.
-        let goes_on =
+    /// Records that the transaction has ended without a commit. `next_phase` is `Writing` if it changed nothing, so
+    /// that the writer may go on, and `Doomed` if it has failed.
+    pub(super) fn not_committed(&mut self, next_phase: Phase, step: &mut Step<'_>) {
+        // An application in exclusive locking mode writes its next transaction over the refused one, without unlocking.
+        // So it is doomed only if another node's commit is queued.
+        let may_write_again =
             self.queue.is_empty() && self.hold.is_some_and(|hold| self.writes_alone(&hold));
         if let Some(hold) = &mut self.hold {
-            hold.phase = if goes_on { Phase::Writing } else { phase };
+            hold.phase = if may_write_again { Phase::Writing } else { next_phase };
             self.end_if_orphaned(step);
         }
     }
@@ -175,6 +193,7 @@ impl Gate {
     }
 
     /// Makes a transaction fail that has not reached its commit point, because the state that it builds on is outdated.
+    /// A transaction past that point is left to the log's verdict.
     pub(super) fn doom(&mut self, step: &mut Step<'_>) {
         if let Some(hold) = &mut self.hold
             && hold.phase == Phase::Writing
@@ -184,8 +203,9 @@ impl Gate {
         }
     }
 
-    /// Ends the hold, because the write lock is being released. Returns true if the daemon has to take the lock over
-    /// instead, because the transaction is undecided or the files have to be cleaned first.
+    /// Ends the hold, because the write lock is being released, and returns false. If the transaction is undecided or
+    /// the files have to be cleaned first, the hold is orphaned instead. This then returns true, and the caller has to
+    /// give the write lock to [`ORPHAN_HOLDER`].
     pub(super) fn end_hold(&mut self, step: &mut Step<'_>) -> bool {
         let Some(hold) = &mut self.hold else { return false };
         if hold.is_undecided() {
@@ -217,17 +237,20 @@ impl Gate {
     pub(super) fn write_again(&mut self, step: &mut Step<'_>) {
         let Some(hold) = self.hold.filter(Hold::has_committed) else { return };
         cov_mark::hit!(kept_lock_begins_a_new_hold);
+        // A committed hold is never orphaned, so this ends it.
         self.end_hold(step);
+        // The new transaction would build on old data, or on pending commits that the log has refused.
         let is_outdated = !self.queue.is_empty() || self.tail.is_refused();
         let phase = if is_outdated { Phase::Doomed } else { Phase::Writing };
         self.hold = Some(Hold { phase, since: step.conditions.now, ..hold });
         step.effects.push(Effect::Changed);
     }
 
-    /// Ends a hold that the daemon has taken over from an application, if it can be ended now.
+    /// Ends an orphaned hold if it can be ended now, and resumes the requests that waited for its lock.
     pub(super) fn end_if_orphaned(&mut self, step: &mut Step<'_>) {
         let Some(Hold { owner: ORPHAN_HOLDER, file, .. }) = self.hold else { return };
-        if !self.end_hold(step) {
+        let is_still_orphaned = self.end_hold(step);
+        if !is_still_orphaned {
             self.locks.unlock_inherited(file);
             self.after_release(step);
         }

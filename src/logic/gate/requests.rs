@@ -1,7 +1,8 @@
 //! Decides on the lock requests that applications make on one database.
 //!
-//! These methods of the [`Gate`] handle [`Event::Lock`], [`Event::Unlock`] and their timers. They do no I/O, but push
-//! answers and other [`Effect`]s onto the current [`Step`]. A request takes one of three paths:
+//! The mount passes SQLite's `fcntl` locks on the database file and on the wal-index (`Shm`) to the [`Gate`]. These
+//! methods of it handle [`Event::Lock`], [`Event::Unlock`] and their timers. They do no I/O, but push answers and other
+//! [`Effect`]s onto the current [`Step`]. A request takes one of three paths:
 //!
 //! - It is granted or refused at once, as most are. A conflict with another application is always a refusal.
 //! - It conflicts with one of the daemon's own locks, which are brief, and waits in `Gate::waiting`.
@@ -10,8 +11,16 @@
 //!   The application then gets a [`Hold`], the record of its write transaction. Local conflicts are checked first, so
 //!   the node does not take the cluster lock for a program that cannot write anyway.
 //!
-//! No request may hang (bounded-answer), so a wait normally ends after `lock_wait` with EAGAIN. The leader keeps the
-//! node's place in its queue, and SQLite's busy handler does the rest of the waiting.
+//! No request may hang, so a wait normally ends after `lock_wait` with EAGAIN. The leader keeps the node's place in its
+//! queue, and SQLite's busy handler does the rest of the waiting. `Answer::Busy`, `Taken` and `NotInTime` all mean
+//! EAGAIN, and differ only in what the caller logs and counts.
+//!
+//! Three situations need special cases:
+//!
+//! - A *new* database still has a rollback journal, until the daemon switches it to WAL mode.
+//! - In *exclusive use*, one application has a WAL database to itself, as with `locking_mode=EXCLUSIVE`.
+//! - With write-behind, the WAL has a *tail* of commits that have returned before the log has them. If the log refuses
+//!   the tail, nobody may write until the daemon has undone it.
 
 use std::time::Duration;
 
@@ -25,13 +34,14 @@ use crate::sqlite::locks;
 use litefs_py_base::ports::{LockFile, LockKind};
 
 impl Gate {
-    /// Handles a lock request according to what SQLite means by it.
+    /// Handles a lock request according to what SQLite means by it. The first test that matches wins.
     pub(super) fn lock(&mut self, id: RequestId, request: LockRequest, step: &mut Step<'_>) {
         if request.is_to_write() {
             self.ask_to_write(id, request, step);
         } else if is_for_exclusive_use(request, step.conditions.mode) {
             self.ask_for_exclusive_use(id, request, step);
         } else if self.shares_again(request) {
+            // The application ends its exclusive use.
             self.share_again(id, request, step);
         } else if request.is_for_shm(locks::CKPT) {
             self.ask_to_checkpoint(id, request, step);
@@ -41,6 +51,7 @@ impl Gate {
         } else if begins_to_read_new(request, step.conditions.mode) {
             self.ask_to_read_new(id, request, step);
         } else if request.is_for_read_mark() {
+            // A WAL reader may be delayed until the present writer has committed.
             self.ask_to_read(id, request, step);
         } else {
             self.try_or_wait(id, request, step);
@@ -55,6 +66,7 @@ impl Gate {
         }
         match self.locks.try_lock(request) {
             Ok(()) => step.answer(id, Answer::Granted),
+            // The lock in the way belongs to a writer that has the database to itself.
             Err(LockOwner::App(_)) if self.hold.is_some_and(|hold| self.writes_alone(&hold)) => {
                 step.answer(id, Answer::Taken);
             }
@@ -116,28 +128,37 @@ impl Gate {
         if self.life == LifeStage::Deleted {
             return step.answer(id, Answer::Deleted);
         }
-        let own = self.hold.filter(|hold| hold.owner == LockOwner::App(request.owner));
-        if own.is_some_and(|hold| hold.has_journal() && request.file == LockFile::Shm)
-            && !step.conditions.has_uncommitted_changes
-        {
-            // Two connections of one process: the one that holds RESERVED has changed nothing yet, and waits for the
-            // other, which has opened the WAL. So the first one's hold ends.
+        let now = step.conditions.now;
+
+        // The process may have the write lock already, because all its connections are one owner.
+        if let Some(hold) = self.hold.filter(|hold| hold.owner == LockOwner::App(request.owner)) {
+            // One connection holds RESERVED and has changed nothing yet. It waits for a second one, which has opened
+            // the WAL and makes this request. The first connection's hold then ends, and the second gets a new one.
+            let moves_to_wal = hold.has_journal()
+                && request.file == LockFile::Shm
+                && !step.conditions.has_uncommitted_changes;
+            if !moves_to_wal {
+                let is_granted = self.locks.try_lock(request).is_ok();
+                return step.answer(id, if is_granted { Answer::Granted } else { Answer::Busy });
+            }
             self.end_hold(step);
-        } else if own.is_some() {
-            let answer = self.locks.try_lock(request).map_or(Answer::Busy, |()| Answer::Granted);
-            return step.answer(id, answer);
         }
-        self.deferred_transactions.note_write_request(request.owner, step.conditions.now);
-        // Fairness does not apply in a new database, where the program has already waited before it could read.
-        let may_take_lock = step.conditions.mode.is_new()
-            || self.fairness.may_take_lock(request.owner, step.conditions.now);
+
+        // Refuse the request if another program is writing, or the lock is kept for one that has waited longer. That
+        // fairness does not apply in a new database, where the program has already waited before it could read.
+        // `deferred_transactions` watches whether refused programs give up, and then delays readers.
+        self.deferred_transactions.note_write_request(request.owner, now);
+        let may_take_lock =
+            step.conditions.mode.is_new() || self.fairness.may_take_lock(request.owner, now);
         if self.has_writer() || !may_take_lock {
-            self.fairness.refuse(request.owner, step.conditions.now);
+            self.fairness.refuse(request.owner, now);
             if request.file == LockFile::Shm {
-                self.deferred_transactions.note_refusal(request.owner, step.conditions.now);
+                self.deferred_transactions.note_refusal(request.owner, now);
             }
             return step.answer(id, Answer::Taken);
         }
+
+        // Then come the node's own obstacles, and the byte-range locks.
         if step.conditions.is_closed_to_writers || self.tail.is_refused() {
             return step.answer(id, Answer::Busy);
         }
@@ -156,10 +177,11 @@ impl Gate {
     /// statement is usually `PRAGMA journal_mode = wal`, which cannot wait ([`super::new_readers`]).
     fn ask_to_read_new(&mut self, id: RequestId, request: LockRequest, step: &mut Step<'_>) {
         let conditions = step.conditions;
-        let nobody_writes = self.life == LifeStage::Deleted
+        let cannot_write = self.life == LifeStage::Deleted
             || conditions.is_closed_to_writers
             || !conditions.reaches_quorum;
-        if nobody_writes || !self.new_readers.may_wait(request.owner, conditions.now) {
+        // `may_wait` starts the clock for this reader, and limits how long it is kept from reading.
+        if cannot_write || !self.new_readers.may_wait(request.owner, conditions.now) {
             self.try_or_wait(id, request, step);
         } else if self.locks.others_use_database(request.owner) || self.has_writer() {
             self.wait(id, request, step);
@@ -173,6 +195,7 @@ impl Gate {
     fn wait_for_cluster_lock(&mut self, id: RequestId, request: LockRequest, step: &mut Step<'_>) {
         let now = step.conditions.now;
         let time = step.conditions.lock_wait;
+        // These two times decide how long the node keeps asking for the cluster lock, and how long it keeps that lock.
         self.wanted = Some(now);
         self.turn.note_request(now);
         self.asking = Some(WaitingRequest { id, request, deadline: now + time });
@@ -195,12 +218,16 @@ impl Gate {
             return false;
         }
         let Some(held) = self.cluster.usable(conditions.term, conditions.now) else { return false };
-        // A reader must not begin under a lock that is about to go back to the leader.
+        // The only shared request that waits here is a reader of a new database, which is about to become a writer. It
+        // must not begin under a cluster lock that is about to go back to the leader.
+        let is_reader_of_new = request.kind == LockKind::Shared;
         let ends_soon = held.recalled && !held.is_reserved(conditions.now + RESERVATION / 2);
-        if request.kind == LockKind::Shared && ends_soon {
+        if is_reader_of_new && ends_soon {
             return false;
         }
-        // Each applied log entry is queued here first. So with an empty queue, the files are as far as the log.
+        // The files must have the log up to `held.index`, the database's last entry when the cluster lock was granted.
+        // Each entry that this node applies from the log is first put into `queue`. So with an empty queue, the files
+        // are as far as `conditions.applied`.
         let is_caught_up =
             self.queue.is_empty() && self.applying.is_none() && !self.tail.is_refused();
         if !is_caught_up || self.visible.max(conditions.applied) < held.index {
@@ -216,31 +243,47 @@ impl Gate {
             return blocks_itself;
         }
         self.asking = None;
+        self.grant_under_cluster_lock(id, request, step);
+        true
+    }
+
+    /// Takes the byte-range lock of a request that has waited for the cluster lock, and begins the hold of a writer.
+    fn grant_under_cluster_lock(
+        &mut self,
+        id: RequestId,
+        request: LockRequest,
+        step: &mut Step<'_>,
+    ) {
+        let conditions = step.conditions;
         let is_exclusive = is_for_exclusive_use(request, conditions.mode);
-        let taken = if is_exclusive {
+        let locked = if is_exclusive {
             self.locks.use_exclusively(request)
         } else {
             self.locks.try_lock(request)
         };
-        if taken.is_err() {
+        if locked.is_err() {
+            // Somebody has taken a conflicting lock during the wait.
             step.answer(id, Answer::NotInTime);
         } else if request.kind == LockKind::Shared {
             self.let_in_to_read_new(id, request, step);
         } else {
             self.fairness.grant(request.owner, conditions.now);
+            // Exclusive use is requested on the database file, but the transaction is written to the WAL.
             let file = if is_exclusive { LockFile::Shm } else { request.file };
             self.hold = Some(Hold { file, ..Hold::from_request(request, conditions.now) });
             step.effects.push(Effect::BeginWrite { id });
         }
-        true
     }
 
     /// Lets the reader of a new database in. The cluster lock cannot be recalled for a moment, so that the reader can
     /// become a writer.
     fn let_in_to_read_new(&mut self, id: RequestId, request: LockRequest, step: &mut Step<'_>) {
         self.new_readers.let_in(request.owner);
-        // The node that wrote last may not have switched the database to WAL mode. This one will, once it is unused.
-        self.wrote_here |= step.conditions.mode != Mode::Empty;
+        // The node that wrote last switches a new database to WAL mode, but has evidently not done so. Setting
+        // `wrote_here` makes this node do it once the database is unused. An empty database has nothing to switch.
+        if step.conditions.mode != Mode::Empty {
+            self.wrote_here = true;
+        }
         if let ClusterLock::Held(held) = &mut self.cluster
             && !held.recalled
         {
@@ -260,27 +303,30 @@ impl Gate {
         let now = step.conditions.now;
         self.admit_waiting_readers(step);
         // The deadline is checked because a request that has begun another wait has a later one than this timer.
-        let is_over = |waiting: &mut WaitingRequest| waiting.id == id && waiting.deadline <= now;
-        if self.waiting.extract_if(.., is_over).count() > 0 {
+        let has_timed_out =
+            |waiting: &mut WaitingRequest| waiting.id == id && waiting.deadline <= now;
+        let removed_from_waiting = self.waiting.extract_if(.., has_timed_out).count();
+        if removed_from_waiting > 0 {
             step.answer(id, Answer::Busy);
-        } else if let Some(over) = self.asking.take_if(is_over) {
-            self.refuse_for_now(over.request, step);
+        } else if let Some(timed_out) = self.asking.take_if(has_timed_out) {
+            self.expect_retry(timed_out.request, step);
             step.answer(id, Answer::NotInTime);
         }
     }
 
-    /// Keeps the place of a program whose wait for the cluster lock has timed out, because it will retry. If it is
-    /// known to retry late, the lock is requested shortly before that, instead of being kept meanwhile.
-    fn refuse_for_now(&mut self, request: LockRequest, step: &mut Step<'_>) {
+    /// Keeps the place of a program whose wait for the cluster lock has timed out, because it will retry. If its SQLite
+    /// retries only once a second, the node asks for the cluster lock again shortly before that.
+    fn expect_retry(&mut self, request: LockRequest, step: &mut Step<'_>) {
         self.fairness.refuse(request.owner, step.conditions.now);
         self.fairness.expect_at_once(request.owner);
-        if let Some(pause) = self.fairness.pause(request.owner) {
-            let time = pause.saturating_sub(RESERVATION);
+        if let Some(interval) = self.fairness.slow_retry_interval(request.owner) {
+            // A cluster lock stays for `RESERVATION` after it arrives, so this early it still covers the retry.
+            let time = interval.saturating_sub(RESERVATION);
             step.effects.push(Effect::After { time, event: Event::AskAhead });
         }
     }
 
-    /// Requests the cluster lock ahead of the retry that [`Self::refuse_for_now`] expects.
+    /// Requests the cluster lock ahead of the retry that [`Self::expect_retry`] has foreseen.
     pub(super) fn ask_ahead(&mut self, step: &mut Step<'_>) {
         if !self.has_writer() {
             self.wanted = Some(step.conditions.now);
@@ -293,7 +339,8 @@ impl Gate {
     /// commit mark, so that the database file never gets ahead of what the log would replay.
     fn ask_to_checkpoint(&mut self, id: RequestId, request: LockRequest, step: &mut Step<'_>) {
         // A writer in the same process also prevents a checkpoint, because all threads of a process are one owner.
-        // The lock that protects write-behind commits does not: the daemon's checkpoint waits for the log to have them.
+        // `TAIL_KEEPER`, the daemon's lock that protects the tail, is no reason to refuse: the daemon's checkpoint
+        // waits until the log has the tail.
         let is_taken = self.locks.blocker(request).is_some_and(|owner| owner != TAIL_KEEPER);
         if is_taken || self.hold.is_some() {
             step.answer(id, Answer::Busy);
@@ -316,37 +363,45 @@ impl Gate {
 
     /// Handles an unlock. Closing a file arrives here too, as `F_UNLCK` of all bytes.
     pub(super) fn unlock(&mut self, request: LockRequest, step: &mut Step<'_>) {
-        let is_exclusive = self.locks.is_exclusive_user(request.owner);
-        let ends_hold = self.hold.as_ref().filter(|hold| {
-            let file = if is_exclusive { LockFile::Database } else { hold.file };
-            let byte = if is_exclusive { locks::SHARED_FIRST } else { write_byte(file) };
-            hold.owner == LockOwner::App(request.owner)
-                && file == request.file
-                && covers(request.range, byte)
-        });
         // The hold ends first, so that what the writer committed becomes visible before the lock is free. If its
-        // transaction is undecided, the daemon inherits the lock.
-        let inherited = if let Some(&Hold { file, .. }) = ends_hold
+        // transaction is undecided, `end_hold` returns true, and the daemon inherits the write lock on that file.
+        let mut file_to_inherit = None;
+        if let Some(hold) = self.hold
+            && self.releases_write_lock(request, hold)
             && self.end_hold(step)
         {
-            Some(file)
-        } else {
-            None
-        };
+            file_to_inherit = Some(hold.file);
+        }
         self.locks.unlock(request);
+        // In WAL mode, SQLite gives up SHARED only when it closes the database.
         if request.file == LockFile::Database && !self.locks.reads_database(request.owner) {
             self.deferred_transactions.note_close(request.owner, step.conditions.now);
         }
-        if let Some(file) = inherited {
+        if let Some(file) = file_to_inherit {
             self.locks.inherit(file);
         }
-        let is_gone = |waiting: &mut WaitingRequest| {
-            waiting.request.owner == request.owner && request.range.end == u64::MAX
-        };
-        if let Some(gone) = self.asking.take_if(is_gone) {
-            step.answer(gone.id, Answer::Busy);
+
+        // A program that closes the file or dies no longer waits for the cluster lock.
+        let is_close = request.range.end == u64::MAX;
+        if let Some(asking) =
+            self.asking.take_if(|asking| is_close && asking.request.owner == request.owner)
+        {
+            step.answer(asking.id, Answer::Busy);
         }
         self.after_release(step);
+    }
+
+    /// Whether this unlock gives up the write lock of `hold`. In exclusive use, that is the lock on the SHARED range of
+    /// the database file.
+    fn releases_write_lock(&self, unlock: LockRequest, hold: Hold) -> bool {
+        let (file, byte) = if self.locks.is_exclusive_user(unlock.owner) {
+            (LockFile::Database, locks::SHARED_FIRST)
+        } else {
+            (hold.file, write_byte(hold.file))
+        };
+        hold.owner == LockOwner::App(unlock.owner)
+            && unlock.file == file
+            && covers(unlock.range, byte)
     }
 
     /// Returns how long to delay the answer to an unlock or the refusal of a lock, which slows down the retries of
@@ -354,14 +409,22 @@ impl Gate {
     pub fn delay_of_answer(&mut self, request: LockRequest, now: Duration) -> Duration {
         let owner = request.owner;
         let is_unlock = request.kind == LockKind::Unlock;
-        let has_let_go = match request.file {
+        // A delayed program must hold no lock for which others wait: none at all on the database file, and on the
+        // wal-index not the read lock with which it asked to write.
+        let blocks_nobody = match request.file {
             LockFile::Database => !self.locks.has_any(LockFile::Database, owner),
             LockFile::Shm => is_unlock,
         };
+        if !blocks_nobody {
+            return Duration::ZERO;
+        }
         // The delay goes on the first unlock after a refusal. A program that is refused SHARED has nothing to unlock,
         // so there the refusal itself is delayed.
-        if !has_let_go || (is_unlock && !self.fairness.note_unlock(owner)) {
-            return Duration::ZERO;
+        if is_unlock {
+            let is_first_since_refusal = self.fairness.note_unlock(owner);
+            if !is_first_since_refusal {
+                return Duration::ZERO;
+            }
         }
         let delay = self.retry_queue.join(now);
         self.fairness.postpone(owner, delay);
@@ -370,12 +433,18 @@ impl Gate {
 
     /// Resumes everything that can go on after a lock was released or an entry was applied.
     pub(super) fn after_release(&mut self, step: &mut Step<'_>) {
+        // The daemon's own jobs come first: taking its permanent lock on the wal-index, undoing a refused tail, and
+        // switching a new database to WAL mode. With its rollback journal, that database could serve the waiting
+        // requests only one at a time.
         self.keep_wal(step.conditions.mode);
         self.undo_if_free(step);
-        // This comes before the waiting requests, which are served only one at a time while the database has a journal.
         self.convert_if_unused(step);
+
         self.admit_waiting_readers(step);
         self.serve_waiting(step);
+
+        // If nobody writes now, the turn goes to a node that has asked for the cluster lock, then to the queued
+        // transactions of other nodes, and then to the local request that waits for the cluster lock.
         if self.hold.is_none() && !self.converting {
             self.release_if_recalled(step);
             if !self.queue.is_empty() && self.applying.is_none() {
@@ -386,6 +455,7 @@ impl Gate {
                 self.request_cluster_lock(step);
             }
         }
+        // This wakes the daemon's threads that wait for a lock.
         step.effects.push(Effect::Changed);
     }
 }

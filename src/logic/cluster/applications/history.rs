@@ -1,8 +1,15 @@
 //! The release history of one application, and which of its releases a rollback can bring back.
 //!
 //! A *release* is one change of an application's definition (what the machines run) or of its data. An [`Operation`],
-//! such as an update or a restore, makes one. [`History`] is the part of the replicated state that has both. The
-//! rollback functions work on [`ReleaseHistory`], the copy of it that the API returns.
+//! such as an update or a restore, makes one: it stops the application, saves the data, and starts the new release. A
+//! release *takes effect* when its operation ends, unless it has failed and the release before it was brought back. The
+//! *present* release is the last one that has taken effect.
+//!
+//! So the data as release 4 left them are those that the operation of release 5 saved. A rollback to 4 restores them,
+//! and calls 5 the *successor*.
+//!
+//! [`History`] is the replicated state. The rollback functions run in the user's command, and work on
+//! [`ReleaseHistory`], the copy of that state which the API returns.
 
 use std::collections::BTreeMap;
 
@@ -17,23 +24,25 @@ use litefs_py_base::releases::{OperationPhase, RELEASES_MAX, Release, ReleaseHis
 pub struct History {
     /// The releases whose operations have ended, the oldest one first.
     pub releases: Vec<Release>,
+    /// The operation that is under way, if any.
     pub operation: Option<Operation>,
-    /// The revision of the last definition that an operation has approved, or 0. A machine that still has an earlier
-    /// one may not run the application.
+    /// The revision of the last definition that an operation has approved for running, or 0. Each approval raises it. A
+    /// machine that still has an earlier revision may not run the application.
     pub(super) revision: u64,
     /// The index of the last log entry that changed this history.
     pub index: u64,
-    /// The state of the data that each release found when it stopped the application, by the release's number. The
-    /// cluster's state stores these at its end, because its format 7 has none.
+    /// The log position and checksums of the data that each release's operation saved, by the release's number. The
+    /// encoding of the cluster's state stores this field separately, at its end, so that older states still decode.
     #[serde(skip)]
     pub saved: BTreeMap<u64, SavedState>,
 }
 
 impl History {
-    /// The releases, including the one that is under way once it has begun to affect the application.
+    /// Returns the releases, including that of the operation once it has begun to affect the application.
     pub fn all_releases(&self) -> impl DoubleEndedIterator<Item = &Release> {
-        let begun = self.operation.iter().filter(|it| it.phase != OperationPhase::Preparing);
-        self.releases.iter().chain(begun.map(|operation| &operation.release))
+        let under_way =
+            self.operation.iter().filter(|operation| operation.phase != OperationPhase::Preparing);
+        self.releases.iter().chain(under_way.map(|operation| &operation.release))
     }
 
     /// Returns the last release that has ended and has taken effect.
@@ -41,10 +50,13 @@ impl History {
         self.releases.iter().rfind(|release| release.has_taken_effect())
     }
 
-    /// Returns the release whose definition is the approved one. It may still be on trial, or being rolled out.
-    pub(super) fn in_effect(&self) -> Option<&Release> {
-        let tried = self.operation.as_ref().filter(|operation| operation.awaits_verdict());
-        tried.map(|operation| &operation.release).or_else(|| self.present())
+    /// Returns the release whose definition the machines are meant to run now. That is the operation's release from
+    /// its approval until it passes or fails its health check, and the present one at all other times.
+    pub(super) fn approved_release(&self) -> Option<&Release> {
+        match &self.operation {
+            Some(operation) if operation.awaits_verdict() => Some(&operation.release),
+            _ => self.present(),
+        }
     }
 
     /// Drops the releases whose numbers are below `kept_from`, but never the present one.
@@ -54,7 +66,7 @@ impl History {
     }
 
     /// Drops the saved states of the releases that have left the history.
-    pub(super) fn forget_saved(&mut self) {
+    pub(super) fn drop_unused_saved_states(&mut self) {
         let numbers: Vec<_> = self.all_releases().map(|release| release.number).collect();
         self.saved.retain(|number, _| numbers.contains(number));
     }
@@ -63,9 +75,9 @@ impl History {
     pub(super) fn record(&mut self, release: Release) {
         self.releases.push(release);
         if self.releases.len() > RELEASES_MAX {
-            // A long row of failures must not displace the release that runs.
-            let is_present = self.present() == self.releases.first();
-            self.releases.remove(usize::from(is_present));
+            // If the oldest release is the present one, all later ones have failed. Keep it, and drop the next.
+            let is_oldest_present = self.present() == self.releases.first();
+            self.releases.remove(usize::from(is_oldest_present));
         }
     }
 }
@@ -73,8 +85,11 @@ impl History {
 /// The point to which the user wants to roll back.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Destination {
+    /// The release that was in effect before the present one.
     Previous,
+    /// The release with this number.
     Release(u64),
+    /// The release and the data of this time.
     Time { unix_ms: i64 },
 }
 
@@ -82,9 +97,10 @@ pub enum Destination {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Rollback<'a> {
     pub release: &'a Release,
-    /// The time at which the backup has the release's data. It is `None` if they were not saved.
+    /// The time to which the data have to be restored from the backup. It is `None` if they were not saved there.
     pub data_ms: Option<i64>,
-    /// The number of the release whose operation saved those data. A time between two operations has none.
+    /// The number of the release whose operation saved those data. It is `None` for a [`Destination::Time`] at which no
+    /// operation was under way.
     pub successor: Option<u64>,
 }
 
@@ -110,17 +126,7 @@ impl Destination {
         let release = match self {
             Self::Previous => history.effective().nth_back(1).ok_or(NoRollback::NoEarlier)?,
             Self::Release(number) => history.numbered(number).ok_or(NoRollback::NoSuch(number))?,
-            Self::Time { unix_ms } => {
-                let release = history.release_at(unix_ms).ok_or(NoRollback::TooEarly)?;
-                // During an operation, the data may be those of a release that has not passed.
-                let is_during = |other: &&Release| {
-                    other.began_ms <= unix_ms && other.ended_ms.is_none_or(|ms| unix_ms < ms)
-                };
-                let during = history.releases.iter().find(is_during);
-                let data_ms = during.map_or(Some(unix_ms), |other| other.data_before_ms);
-                let successor = during.map(|other| other.number);
-                return Ok(Rollback { release, data_ms, successor });
-            }
+            Self::Time { unix_ms } => return rollback_to_time(history, unix_ms),
         };
         if !release.has_taken_effect() {
             return Err(NoRollback::NeverEffective(release.number));
@@ -135,11 +141,31 @@ impl Destination {
     }
 }
 
-/// Returns the number of the oldest release to keep. That is the one that ran at `horizon_ms`, the earliest time that
-/// the backup has. The present one is always kept, so that its code can come back after the next update.
+/// Finds the release and the data for a [`Destination::Time`].
+fn rollback_to_time(history: &ReleaseHistory, unix_ms: i64) -> Result<Rollback<'_>, NoRollback> {
+    let release = history.release_at(unix_ms).ok_or(NoRollback::TooEarly)?;
+    let was_under_way = |other: &&Release| {
+        other.began_ms <= unix_ms && other.ended_ms.is_none_or(|ended_ms| unix_ms < ended_ms)
+    };
+    Ok(match history.releases.iter().find(was_under_way) {
+        // While an operation is under way, its new release may already have changed the data. So take the data that
+        // the operation saved when it began.
+        Some(successor) => Rollback {
+            release,
+            data_ms: successor.data_before_ms,
+            successor: Some(successor.number),
+        },
+        None => Rollback { release, data_ms: Some(unix_ms), successor: None },
+    })
+}
+
+/// Returns the number of the oldest release to keep, or 0 to keep all. That is the release that ran at `horizon_ms`,
+/// the earliest time that the backup has, or a later one if the history is nearly full. The caller removes the older
+/// releases together with their saved data.
 pub fn oldest_kept(history: &ReleaseHistory, horizon_ms: i64) -> u64 {
     let by_time = history.release_at(horizon_ms);
-    // Leave room for the next release. If that displaced an older one, nobody would remove its part of the backup.
+    // Keep at most `RELEASES_MAX - 1`, to leave room for the next release. Otherwise `History::record` would drop a
+    // release, and nobody would remove that release's data from the backup.
     let by_count = history.releases.iter().nth_back(RELEASES_MAX - 2);
     by_time.into_iter().chain(by_count).map(|release| release.number).max().unwrap_or(0)
 }

@@ -5,13 +5,19 @@
 //! own, and all of them may write. But a node whose grant has expired is *fenced*: its writes are refused until its
 //! guard reports that the instance is gone.
 //!
-//! One instance is the *active* one. It has the floating IP address, and the services that run only once. It stays
-//! active until its grant ends, so the lease that keeps an instance from outliving its grant also keeps two from being
-//! active.
+//! One instance is the *active* one. It has the floating IP address, and runs the services that must exist only once in
+//! the cluster. It stays active until its grant ends, so two instances are never active together.
 //!
-//! A *definition* describes what the machines run, and a *release* is one change of it. A release may have a *release
-//! command*, such as a migration, which only its first instance runs. The leader's scheduler proposes each
-//! [`InstanceStep`], and every node applies it here.
+//! A *definition* describes what the machines run, and a *release* is one change of it. A new release reaches the
+//! machines one by one:
+//!
+//! 1. `BeginTurn` picks a node whose instance is *outdated*, which means that it has another definition.
+//! 2. That node's guard restarts its instance with the new definition (`Redefine`). The first instance of a release
+//!    runs its *release command* beforehand, such as a migration.
+//! 3. The instance passes its health check (`Ready`). From the first such instance on, the release is *proven*.
+//! 4. `EndTurn` makes way for the next node.
+//!
+//! The leader's scheduler proposes each [`InstanceStep`], and every node applies it here.
 //!
 //! The order of all fields and variants in this file is part of the formats of the log and of the state.
 
@@ -28,10 +34,10 @@ use litefs_py_base::{NodeId, TransactionId};
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum InstanceGoal {
     Run,
-    /// The instance has to answer its open requests, and release its grant.
+    /// The instance has to answer its open requests and stop. Its guard then gives up the grant.
     Stop,
-    /// The instance's definition has been replaced for all machines at once, as when a release fails its first check.
-    /// It has to release its grant without getting another client.
+    /// Like `Stop`, but the instance must not get another client. Its definition has been replaced for all machines at
+    /// once, as happens when a release fails its first health check.
     Reject,
 }
 
@@ -39,7 +45,7 @@ pub enum InstanceGoal {
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Instance {
     pub grant: Grant,
-    /// The id of its definition. A guard of `litefs-py run` has none.
+    /// The id of its definition. It is `None` if the user has started the guard by hand, with `litefs-py run`.
     pub definition: Option<String>,
     pub goal: InstanceGoal,
 }
@@ -50,7 +56,7 @@ pub struct Instances {
     pub by_node: BTreeMap<NodeId, Instance>,
     /// The node of the active instance.
     pub active: Option<NodeId>,
-    /// The node that is replacing its instance by one of the present definition. One node does so at a time.
+    /// The node whose turn it is to replace its outdated instance. One node does so at a time.
     pub turn: Option<NodeId>,
     /// The number of the last release of which an instance has been ready.
     pub(super) proven_release: u64,
@@ -59,12 +65,13 @@ pub struct Instances {
 /// A change that concerns the instance of one node.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum InstanceStep {
-    /// Lets the node start an instance, whose writes are accepted from the transaction `first` on.
+    /// Lets the node start an instance. `first` is the node's next transaction: its writes are accepted from that one
+    /// on, and earlier ones are refused, because they may stem from an earlier grant.
     Grant { first: TransactionId, definition: Option<String>, is_active: bool },
     /// The guard has stopped its instance, and starts one of this definition under the same grant.
     Redefine(Option<String>),
-    /// The instance serves clients. That shows that the release with this number works. It is 0 if the instance is
-    /// outdated, or the release needs no such proof.
+    /// The instance passes its health check, and serves clients. `release` is the number of the release that this
+    /// proves. It is 0 if the instance is outdated, or its release is proven already.
     Ready { release: u64 },
     /// The instance no longer passes its check.
     Unready,
@@ -72,7 +79,8 @@ pub enum InstanceStep {
     Activate,
     /// The instance has to stop.
     Stop,
-    /// The instance's processes and the floating address are gone.
+    /// The guard gives up its grant, because the instance's processes and the floating address are gone. This has
+    /// nothing to do with a release of the application.
     Release { failure: Option<String> },
     /// The guard has not renewed its grant. Its instance may still exist.
     Expire,
@@ -90,10 +98,14 @@ impl Instances {
         self.by_node.iter().filter(move |(_, instance)| is_ready(instance)).map(|(node, _)| *node)
     }
 
-    fn change(&mut self, node: NodeId, change: impl FnOnce(&mut Instance)) {
-        self.by_node.get_mut(&node).map(change);
+    /// Changes the instance of this node, if it has one.
+    fn update(&mut self, node: NodeId, change: impl FnOnce(&mut Instance)) {
+        if let Some(instance) = self.by_node.get_mut(&node) {
+            change(instance);
+        }
     }
 
+    /// Removes the instance of this node. If that was the active one, none is active afterwards.
     fn remove(&mut self, node: NodeId) {
         self.by_node.remove(&node);
         self.active.take_if(|active| *active == node);
@@ -103,8 +115,9 @@ impl Instances {
 impl Application {
     /// Applies the log entry `index`. It does nothing unless the application runs on every machine.
     pub(super) fn apply_instance_step(&mut self, node: NodeId, step: &InstanceStep, index: u64) {
+        // The instances are taken out and put back at the end, so that `self` can be borrowed meanwhile.
         let Some(mut instances) = self.instances.take() else { return };
-        let mut activates = false;
+        let mut becomes_active = false;
         match step {
             InstanceStep::Grant { first, definition, is_active } => {
                 let grant = Grant { node, epoch: index, is_ready: false, is_pinned: false };
@@ -112,26 +125,26 @@ impl Application {
                 instances
                     .by_node
                     .insert(node, Instance { grant, definition, goal: InstanceGoal::Run });
-                self.admit(*first);
-                activates = *is_active;
+                self.record_grant(*first);
+                becomes_active = *is_active;
             }
             InstanceStep::Redefine(definition) => {
-                instances.change(node, |instance| {
+                instances.update(node, |instance| {
                     instance.definition.clone_from(definition);
                     instance.grant.is_ready = false;
                 });
                 self.note_version_of(node);
             }
             InstanceStep::Ready { release } => {
-                instances.change(node, |instance| instance.grant.is_ready = true);
+                instances.update(node, |instance| instance.grant.is_ready = true);
                 instances.proven_release = instances.proven_release.max(*release);
             }
             InstanceStep::Unready => {
-                instances.change(node, |instance| instance.grant.is_ready = false);
+                instances.update(node, |instance| instance.grant.is_ready = false);
             }
-            InstanceStep::Activate => activates = true,
+            InstanceStep::Activate => becomes_active = true,
             InstanceStep::Stop => {
-                instances.change(node, |instance| instance.goal = InstanceGoal::Stop);
+                instances.update(node, |instance| instance.goal = InstanceGoal::Stop);
             }
             InstanceStep::Release { failure } => {
                 instances.remove(node);
@@ -146,9 +159,10 @@ impl Application {
             InstanceStep::BeginTurn => instances.turn = Some(node),
             InstanceStep::EndTurn => instances.turn = None,
         }
-        if activates {
+        if becomes_active {
+            // This completes a planned move of the active role. A pinned role does not return to a preferred node.
             let is_pinned = self.end_move_on(node);
-            instances.change(node, |instance| instance.grant.is_pinned = is_pinned);
+            instances.update(node, |instance| instance.grant.is_pinned = is_pinned);
             instances.active = Some(node);
         }
         self.instances = Some(instances);
@@ -161,17 +175,19 @@ impl Application {
 }
 
 impl Applications {
-    /// Whether this is the definition that all instances are meant to have. Any is, unless a release has named one.
+    /// Whether this is the definition that all instances are meant to have. If no release names a definition, no
+    /// instance counts as outdated.
     pub(super) fn is_present_definition(&self, name: &str, definition: Option<&String>) -> bool {
-        let release = self.history(name).and_then(|history| history.in_effect());
+        let release = self.history(name).and_then(|history| history.approved_release());
         let present = release.and_then(|release| release.definition.as_ref());
         present.is_none_or(|present| Some(present) == definition)
     }
 
-    /// Returns the release in effect, if no instance of it has been ready yet. Only one instance may start then.
+    /// Returns the release that the machines are meant to run, if no instance of it has been ready yet. Only one
+    /// instance of it may start then.
     pub(super) fn unproven_release(&self, name: &str) -> Option<&Release> {
         let proven = self.get(name)?.instances.as_ref()?.proven_release;
-        let release = self.history(name)?.in_effect()?;
+        let release = self.history(name)?.approved_release()?;
         (release.outcome != ReleaseOutcome::Passed && release.number > proven).then_some(release)
     }
 
@@ -188,27 +204,24 @@ impl Applications {
         let instances = application.instances.as_ref()?;
         let status = |node: &NodeId| {
             let instance = instances.by_node.get(node);
+            // The first arm that matches wins.
             let state = match instance {
                 Some(_) if application.is_ending_on(*node) => ApplicationState::Stopping,
                 Some(instance) if instance.grant.is_ready => ApplicationState::Running,
                 _ if application.goal != Goal::Run => ApplicationState::Stopped,
                 _ if application.failures_on(*node) > 0 => ApplicationState::Failed,
                 Some(_) => ApplicationState::Starting,
+                // An operator has drained the node for maintenance, so it is not expected to start an instance.
                 None if self.drained().contains(node) => ApplicationState::Stopped,
                 None => ApplicationState::Waiting,
             };
             let is_outdated = instance.is_some_and(|instance| {
                 !self.is_present_definition(name, instance.definition.as_ref())
             });
-            (
-                *node,
-                InstanceStatus {
-                    state,
-                    epoch: instance.map(|instance| instance.grant.epoch),
-                    is_outdated,
-                },
-            )
+            let epoch = instance.map(|instance| instance.grant.epoch);
+            (*node, InstanceStatus { state, epoch, is_outdated })
         };
+        // The node whose turn it is may have neither a guard nor an instance while it installs the new definition.
         let nodes =
             application.guards.keys().chain(instances.by_node.keys()).chain(&instances.turn);
         Some(nodes.map(status).collect())

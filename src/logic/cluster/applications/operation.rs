@@ -1,17 +1,26 @@
 //! The replicated state of an *operation*: an addition, update, rollback or restore of an application that is under
 //! way.
 //!
-//! An operation makes a *release*, which is a new definition (what the machines run), other data, or both. A [`Worker`]
-//! process typically stops the application, saves its data and switches the definition. The new release is then on
-//! *trial*: it starts, but clients wait until it has passed its first health check. [`super::steps`] has the
-//! transitions. This file has the state, and decides how much of a failed operation is undone.
+//! An operation makes a *release*, which is a new definition (what the machines run), other data, or both. Its
+//! [`Worker`] process takes it through these phases:
+//!
+//! 1. `Preparing`: the application still runs.
+//! 2. `Paused`: the application stops, and the worker saves its data.
+//! 3. `Changing`: the worker changes the data, if the operation is meant to.
+//! 4. `Trial`: the new release starts, but clients wait until it has passed its first health check.
+//! 5. `Verifying`: after an addition, the worker compares the application with the *original*, the installation that
+//!    the cluster has taken over.
+//!
+//! An application that runs on every machine can have the single phase `Rolling` in place of 2 to 5. After a failure,
+//! the operation is `Reverting` while the saved data are being restored. [`super::steps`] has the transitions. This
+//! file has the state, and decides how much of a failed operation is undone ([`Operation::revert_scope`]).
 //!
 //! # Rules
 //!
-//! - **Data go back only if no client has seen the new release.** A failed operation takes the data back only if the
-//!   log says that no client could reach the new release, not even through the release's own connections
-//!   ([`Exposure`]). It then takes them back only to the log entry and the checksums that it recorded when it stopped
-//!   the application. Without this, the way back discards what a client has written, or what was written just before
+//! - **Data go back only if no client has seen the new release.** A failed operation restores the saved data only if
+//!   the log says that no client could reach the new release, not even through connections that the release opened
+//!   itself ([`Exposure`]). It then restores exactly the log entry and the checksums that it recorded when it stopped
+//!   the application. Without this, the restore discards what a client has written, or what was written just before
 //!   the stop.
 //!
 //! The order of all fields and variants in this file is part of the formats of the log and of the state.
@@ -42,7 +51,8 @@ pub enum StateAtPause {
     Broken,
     /// An operator had stopped the application, and it stays stopped.
     Stopped,
-    /// The application was [halted](super::Goal::Halt), and only a new definition starts it.
+    /// The application was [halted](super::Goal::Halt) after an earlier failure. This operation starts it only if it
+    /// brings a new definition.
     Halted,
 }
 
@@ -51,11 +61,12 @@ pub enum StateAtPause {
 pub enum DataState {
     Untouched,
     Changed,
-    /// An earlier operation has left the data half changed.
+    /// This operation is a restore that has displaced a stuck one, which had left the data half changed.
     Inherited,
 }
 
-/// Who may have changed the data under the new release. It only ever moves to a later variant.
+/// How far the new release has been exposed to clients, whose writes a restore would discard. It only ever moves to a
+/// later variant.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Exposure {
     /// The new release has not been started.
@@ -77,12 +88,13 @@ pub enum RevertScope {
     DefinitionAndData,
 }
 
-/// One log entry of an operation. All but `Request` and `Abandon` are decisions of the leader.
+/// One log entry of an operation. `Request` comes from a worker, `Abandon` from an operator, and the others are
+/// decisions of the leader.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum OperationStep {
     /// A request of a process. `machine` is the name of its node.
     Request { worker: Worker, machine: String, action: OperationAction },
-    /// The new release is about to be started with this exposure, or has turned out to have it.
+    /// Raises the operation's [`Exposure`], before the new release starts or when clients turn out to have reached it.
     Start(Exposure),
     /// The new release has passed its first check. In a rolling update, all its instances have.
     Pass,
@@ -108,18 +120,21 @@ pub struct Operation {
     pub offer: Option<Offer>,
     /// The nodes that have fetched the images of the new definition, or have tried to.
     pub fetched: BTreeSet<NodeId>,
-    /// Where the data from before the operation are, if they were saved.
+    /// Where the data from before the operation are: in the backup, in a copy on the machine of `origin`, or still with
+    /// the original. It is `None` if they were not saved.
     pub before: Option<Before>,
     /// Why the last attempt to bring the data back has failed.
     pub(super) trouble: Option<String>,
+    /// What the application was doing when the operation paused it.
     pub(super) found: StateAtPause,
     pub(super) data: DataState,
     pub(super) exposure: Exposure,
     /// The application's definition before the operation.
     pub(super) earlier_definition: Option<String>,
-    /// The application's version before the operation.
+    /// The highest version of the application that had run before the operation.
     pub(super) earlier_version: Option<String>,
-    /// How often a machine had been granted the application when the new release took effect.
+    /// How often a machine had been given the right to run the application when the new release was approved. From the
+    /// count since then, the leader sees that a release keeps losing its machines.
     pub(super) earlier_grants: u64,
 }
 
@@ -143,7 +158,7 @@ impl Operation {
         }
     }
 
-    /// Whether the new release is in effect, and clients have to wait.
+    /// Whether the new release has been approved for running, and clients still have to wait.
     pub fn is_on_trial(&self) -> bool {
         matches!(self.phase, OperationPhase::Trial | OperationPhase::Verifying)
     }
@@ -153,7 +168,8 @@ impl Operation {
         self.phase == OperationPhase::Rolling
     }
 
-    /// Whether the new release is in effect, and the leader has yet to decide whether it passes or fails.
+    /// Whether the new release has been approved for running, and the leader has yet to decide whether it passes or
+    /// fails.
     pub(super) fn awaits_verdict(&self) -> bool {
         self.is_on_trial() || self.is_rolling()
     }
@@ -194,36 +210,48 @@ impl Operation {
     /// Decides how much is undone if the operation fails now. Data go back only if no client can have changed them
     /// since they were saved, and earlier software never gets data that later software may have migrated.
     pub fn revert_scope(&self) -> RevertScope {
-        let has_copy = self.can_revert_on(self.origin);
-        let is_changed = self.data != DataState::Untouched;
+        let has_saved_data = self.can_revert_on(self.origin);
+        let has_changed_data = self.data != DataState::Untouched;
+
+        // Before the trial, only the worker can have changed the data.
         if !self.is_on_trial() {
-            // An update only adds directories, but a restore that has stopped halfway leaves a mixture.
-            let is_mixed = has_copy || self.release.data_from_ms.is_some();
-            return if self.data == DataState::Inherited || (is_changed && is_mixed) {
+            // An update only adds directories, so the earlier release can run even if nothing was saved. But setting
+            // the data back to a time leaves a mixture of old and new files if it stops halfway.
+            let sets_data_back = self.release.data_from_ms.is_some();
+            let needs_restore = self.data == DataState::Inherited
+                || (has_changed_data && (has_saved_data || sets_data_back));
+            return if needs_restore {
                 RevertScope::DefinitionAndData
             } else {
                 RevertScope::Definition
             };
         }
-        let is_held = self.exposure != Exposure::Exposed;
+
+        // An addition has only copied the original's data. The original can run again, unless clients have written to
+        // the copy.
+        let is_unseen_by_clients = self.exposure != Exposure::Exposed;
         if self.release.kind == ReleaseKind::Add {
             let has_original = self.before == Some(Before::Original);
-            return if has_original && is_held {
+            return if has_original && is_unseen_by_clients {
                 RevertScope::Definition
             } else {
                 RevertScope::Nothing
             };
         }
+
+        // New software may migrate the data as soon as it starts.
         let may_be_migrated = self.exposure != Exposure::NotStarted
             && self.offer.as_ref().is_some_and(|offer| offer.changes_software);
         if self.found != StateAtPause::Working {
+            // There is no working release to return to.
             RevertScope::Nothing
-        } else if !is_changed && !may_be_migrated {
+        } else if !has_changed_data && !may_be_migrated {
             RevertScope::Definition
-        } else if is_held && has_copy {
+        } else if is_unseen_by_clients && has_saved_data {
             cov_mark::hit!(data_may_go_back);
             RevertScope::DefinitionAndData
         } else {
+            // The earlier release needs its earlier data, and those cannot safely come back.
             RevertScope::Nothing
         }
     }

@@ -1,28 +1,39 @@
 //! The leader's decisions about where applications run: who may start one, when that right expires, and when it moves.
 //!
 //! Each machine has a *guard* for each application, a process that supervises the *instance* (the application's
-//! processes) there. A guard may run its instance only while the Raft log gives its node a *grant*, which is numbered
-//! by its *epoch*. The guard with the grant is the *holder*, and the others are *standbys*. Before a node gets a grant,
-//! it *fences* the files that are open in the application's directory, so that no earlier instance can write through
-//! them.
+//! processes) there. A guard may run its instance only while the Raft log gives its node a *grant*. The index of that
+//! log entry is the grant's *epoch*. The guard with the grant is the *holder*, and the others are *standbys*.
 //!
-//! Guards report twice a second, and a holder's report renews the lease of its grant. [`Scheduler::handle_report`]
-//! decides what follows from one report, and [`Scheduler::tick`] what follows from the passing of time. Neither changes
-//! the replicated [`Applications`]: they return changes, which the caller proposes in this leader's term alone. Each
-//! leader has a new scheduler, and renewals exist only in its memory. The caller supplies the time.
+//! Guards report twice a second, and [`Scheduler::handle_report`] decides what follows from each report:
 //!
-//! An *operation* is an update, rollback or restore that is under way. Its new release is on *trial*, with clients held
-//! back, until it first is ready. [`ties`] keeps *partners*, applications that must share a machine, together.
-//! [`every_machine`] handles applications that have an instance on each machine.
+//! 1. A new guard is *listed* in the log as able to run the application (`Step::Join`).
+//! 2. If nobody has the grant, [`Scheduler::best_node`] picks one of the listed guards.
+//! 3. That node *fences* the files that are open in the application's directory ([`Decision::Fence`]): it makes their
+//!    handles unusable for writing, in case an earlier instance has left some. It then gets the grant (`Step::Grant`).
+//! 4. Each report of the holder renews the lease of its grant ([`Decision::Renew`]).
+//! 5. The grant ends when the holder gives it up (`Step::Release`), or has been silent for too long (`Step::Expire`).
+//!
+//! [`Scheduler::tick`] decides what follows from the passing of time, such as an expiry or a move to a better machine.
+//! Neither function changes the replicated [`Applications`]: they return changes, which the caller proposes in this
+//! leader's term alone. Each leader has a new scheduler, and renewals exist only in its memory. The caller supplies the
+//! time.
+//!
+//! Three features add special cases:
+//!
+//! - An *operation* is an update, rollback or restore that is under way. It may replace the *definition*, which says
+//!   what the guards run. The result is on *trial*, with clients held back, until it first passes its health check.
+//! - *Partners* are applications that must share a machine. [`ties`] keeps them together.
+//! - An application can have an instance and a grant on each machine. Its `instances` is `Some` then, and
+//!   [`every_machine`] decides for it.
 //!
 //! # Rules
 //!
 //! - **A grant moves only after its lease.** Another node gets the grant only when the lease and [`LEASE_MARGIN`] have
-//!   passed since the last renewal. A new leader counts from its election. Only a release by the guard shortens that
-//!   wait. Without this, the old leader renews a grant, and the new one gives it away at once.
-//! - **Failed starts never end.** They back off and move to another machine. After two failures for each machine, the
-//!   application is reported as failed. Without this, an application stays down after the cause has gone, or circles
-//!   through the cluster while nobody is told.
+//!   passed since the last renewal. A new leader counts from its election. The wait is shorter only if the holder gives
+//!   the grant up. Without this, the old leader renews a grant, and the new one gives it away at once.
+//! - **Failed starts are retried for ever.** They back off and move to another machine. After two failures per machine,
+//!   the application is reported as failed. Without this, an application stays down after the cause has gone, or
+//!   circles through the cluster while nobody is told.
 //! - **A drained machine is the last resort.** A machine that an operator has drained gets an application when no other
 //!   machine without a fault can take it, and gives it back as soon as one can. Without this, an upgrade fails, the
 //!   other machine dies, and the application is down beside a healthy machine.
@@ -47,7 +58,7 @@ use litefs_py_base::applications::{ApplicationOptions, GuardAnswer, InstanceRepo
 use litefs_py_base::releases::OperationPhase;
 use litefs_py_base::{NodeId, TransactionId};
 
-/// Whether a guard could run its application.
+/// Whether a guard could run its application: it is the holder, or a standby that is idle on a node that is up to date.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Availability {
     Available,
@@ -73,7 +84,7 @@ const FAULT_DELAY: Duration = Duration::from_secs(4);
 
 /// After a change of its definition, an application waits this long for its previous machine, even if another one is
 /// ready sooner.
-const HOME_DELAY: Duration = Duration::from_millis(700);
+const PREVIOUS_MACHINE_DELAY: Duration = Duration::from_millis(700);
 
 /// The base of the exponential [`backoff`].
 const BACKOFF_UNIT: Duration = Duration::from_millis(250);
@@ -82,7 +93,7 @@ const BACKOFF_UNIT: Duration = Duration::from_millis(250);
 /// writes again.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct FenceConfirmation {
-    /// The application's `index` at the time when the node fenced them.
+    /// [`Application::index`], the application's last change in the log, at the time when the node fenced the files.
     pub index: u64,
     /// The node's next transaction. Neither it nor any later one was made through the fenced files.
     pub first: TransactionId,
@@ -102,7 +113,9 @@ pub struct Report {
     /// Whether the application runs on every machine at once.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub every_machine: bool,
+    /// What the log is to record about the guard.
     pub guard: Guard,
+    /// Whether an instance runs on the guard's machine, and under which grant.
     pub instance: InstanceReport,
     /// Whether the guard is shutting down.
     pub is_leaving: bool,
@@ -137,6 +150,7 @@ pub struct Report {
 }
 
 impl Report {
+    /// Whether the machine has a *fault*: it could run the application, but should only if no other machine can.
     fn has_fault(&self) -> bool {
         self.is_cut_off || self.has_disk_fault
     }
@@ -159,8 +173,8 @@ impl Report {
         let application = apps.get(&self.name);
         let answer = GuardAnswer {
             epoch,
-            is_ending: application.is_some_and(|it| it.is_ending_on(self.node)),
-            index: application.map_or(0, |it| it.index),
+            is_ending: application.is_some_and(|application| application.is_ending_on(self.node)),
+            index: application.map_or(0, |application| application.index),
             is_on_trial: apps.withholds_clients(&self.name, self.node, self.revision),
             revision,
             ..GuardAnswer::default()
@@ -172,7 +186,7 @@ impl Report {
 /// What the leader has to do about a guard's report.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub enum Decision {
-    /// Commit this change, and then ask again.
+    /// Commit this change, and then pass the same report to [`Scheduler::handle_report`] again.
     Change(ApplicationChange),
     /// The node has to fence its open files, and report again.
     Fence,
@@ -185,19 +199,20 @@ pub enum Decision {
 /// What the scheduler remembers of one guard's last report.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 struct LastReport {
-    at: Duration,
-    /// The time since which the guard has been able to take the application without interruption, and without a fault
-    /// beginning or ending.
+    received_at: Duration,
+    /// The time since which the guard has been available without interruption, and without a fault beginning or ending.
+    /// It is `None` while the guard is unavailable.
     available_since: Option<Duration>,
     has_fault: bool,
-    /// Whether the node's disk has a fault, if that has not changed for [`FAULT_DELAY`].
+    /// `Some(true)` if the node's disk has been faulty for [`FAULT_DELAY`], `Some(false)` if it has been sound for as
+    /// long, and `None` if it has changed more recently.
     lasting_disk_fault: Option<bool>,
 }
 
 /// An application's grant, or the lack of one, as the scheduler last saw it, and since when it has been unchanged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 struct GrantPeriod {
-    /// The number of grants so far.
+    /// The number of grants so far. It reveals a grant that has come and gone between two observations.
     grants: u64,
     grant: Option<Grant>,
     since: Duration,
@@ -210,20 +225,22 @@ pub struct Scheduler {
     timers_start: Duration,
     /// The last report of each guard, by the name of its application and its node.
     last_reports: BTreeMap<(String, NodeId), LastReport>,
+    /// The period of each application, by its name.
     grant_periods: BTreeMap<String, GrantPeriod>,
     /// The epochs whose expiry has been proposed. They are never renewed again.
     expired: BTreeSet<u64>,
-    /// What the last report of each application's holder has said about data outside the mount.
+    /// For each application whose holder has reported one, the path outside the mount at which it keeps data.
     left_behind: BTreeMap<String, String>,
-    /// For each application that runs on every machine, since when the machine that is replacing its instance has had
-    /// none.
+    /// For each application that runs on every machine, since when the machine that is replacing its instance has been
+    /// without one.
     vacant_turns: BTreeMap<String, Duration>,
     ties: Ties,
+    /// The timeouts of the operations.
     trials: Trials,
 }
 
 /// Wraps a step in a change that the log accepts only if the application is still as it is now.
-fn change(name: &str, application: &Application, step: Step) -> ApplicationChange {
+fn step_change(name: &str, application: &Application, step: Step) -> ApplicationChange {
     ApplicationChange::Step { name: name.to_owned(), base: application.index, step }
 }
 
@@ -269,81 +286,98 @@ impl Scheduler {
         report: &Report,
     ) -> Result<Decision, Conflict> {
         let name = &report.name;
-        let options = &report.options;
         let Some(application) = apps.get(name) else {
-            if report.is_leaving {
-                return Ok(Decision::Wait);
-            }
-            apps.check_options(name, options)?;
-            let step = Step::Configure(options.clone());
-            return Ok(Decision::Change(ApplicationChange::Step {
-                name: name.clone(),
-                base: 0,
-                step,
-            }));
+            return Self::create_application(apps, report);
         };
-        let propose = |step| Ok(Decision::Change(change(name, application, step)));
         // The guard has had a grant that this log does not know, so the cluster was restored or recovered since.
-        if matches!(report.instance, InstanceReport::Idle { last_epoch, .. } if last_epoch > application.index)
+        if let InstanceReport::Idle { last_epoch, .. } = report.instance
+            && last_epoch > application.index
         {
             return Err(Conflict::History);
         }
-        // A guard that leaves may have an outdated definition.
+        // A guard that leaves may have an outdated definition, so the partners that it names do not count.
         if !report.is_leaving {
             self.ties.note(name, &report.with);
         }
-        let grant = application.grant_on(report.node);
+
         // A guard may find only during the trial that it cannot keep all clients away. The log has to say so, because
-        // a failure must not take the data back then.
-        let is_held = |it: &Operation| it.is_on_trial() && it.exposure == Exposure::Held;
+        // a failure must not restore the earlier data then, which would discard those clients' writes.
+        let grant = application.grant_on(report.node);
+        let log_says_clients_are_held = apps.operation(name).is_some_and(|operation| {
+            operation.is_on_trial() && operation.exposure == Exposure::Held
+        });
         if grant.is_some()
             && report.instance != InstanceReport::Unknown
             && !report.holds_clients
-            && apps.operation(name).is_some_and(is_held)
+            && log_says_clients_are_held
         {
             let step = OperationStep::Start(Exposure::Exposed);
             return Ok(Decision::Change(apps.operation_change(name, step)));
         }
-        // The holder has stopped its instance. Only such an explicit release shortens the wait for the next grant.
-        if let (Some(grant), InstanceReport::Idle { last_epoch, failure }) =
-            (grant, &report.instance)
+
+        // The holder has stopped its instance, and gives up its grant. The next grant then need not wait for the lease.
+        if let Some(grant) = grant
+            && let InstanceReport::Idle { last_epoch, failure } = &report.instance
             && *last_epoch >= grant.epoch
         {
+            // A failure counts only if it has happened under this grant.
             let failure = if *last_epoch == grant.epoch { failure.clone() } else { None };
-            if application.instances.is_some() {
+            let change = if application.instances.is_some() {
                 self.record_report(now, report, Availability::Unavailable);
-                return Ok(Decision::Change(every_machine::release(
-                    apps,
-                    application,
-                    report,
-                    failure,
-                )));
-            }
-            return propose(Step::Release { failure });
+                every_machine::change_for_stopped_instance(apps, application, report, failure)
+            } else {
+                step_change(name, application, Step::Release { failure })
+            };
+            return Ok(Decision::Change(change));
         }
+
+        // A standby has to install the approved definition before it is considered.
         if grant.is_none() && apps.is_outdated(name, report.revision) {
             self.record_report(now, report, Availability::Unavailable);
             return Ok(Decision::Wait);
         }
-        // A guard with other options may change them, but only if it is the application's only guard.
         if let Some(flag) = report.first_difference(application) {
-            if application.guards.keys().any(|node| *node != report.node) {
-                return Err(Conflict::Options(flag));
-            }
-            apps.check_options(name, options)?;
-            // The previous guard on this machine may have left a grant, which this one will release.
-            return if application.is_granted() {
-                Ok(Decision::Wait)
-            } else if application.options == *options {
-                propose(Step::EveryMachine(report.every_machine))
-            } else {
-                propose(Step::Configure(options.clone()))
-            };
+            return Self::adopt_options(apps, application, report, flag);
         }
         Ok(match grant {
             Some(grant) => self.handle_holder_report(now, apps, application, grant, report),
             None => self.handle_standby_report(now, apps, application, report),
         })
+    }
+
+    /// Handles a report about an application that the log does not have yet.
+    fn create_application(apps: &Applications, report: &Report) -> Result<Decision, Conflict> {
+        if report.is_leaving {
+            return Ok(Decision::Wait);
+        }
+        apps.check_options(&report.name, &report.options)?;
+        let step = Step::Configure(report.options.clone());
+        // The base 0 makes the log refuse the change if the application exists by then.
+        Ok(Decision::Change(ApplicationChange::Step { name: report.name.clone(), base: 0, step }))
+    }
+
+    /// Handles the report of a guard whose command-line option `flag` differs from the application in the log. The log
+    /// takes the guard's options, but only if no other machine has a guard for the application.
+    fn adopt_options(
+        apps: &Applications,
+        application: &Application,
+        report: &Report,
+        flag: &'static str,
+    ) -> Result<Decision, Conflict> {
+        if application.guards.keys().any(|node| *node != report.node) {
+            return Err(Conflict::Options(flag));
+        }
+        apps.check_options(&report.name, &report.options)?;
+        // The previous guard on this machine may have left a grant, which this guard has to give up first.
+        if application.is_granted() {
+            return Ok(Decision::Wait);
+        }
+        let step = if application.options == report.options {
+            Step::EveryMachine(report.every_machine)
+        } else {
+            Step::Configure(report.options.clone())
+        };
+        Ok(Decision::Change(step_change(&report.name, application, step)))
     }
 
     /// Handles the report of a guard that has a grant: renews the grant, or first records that its readiness has
@@ -356,33 +390,46 @@ impl Scheduler {
         grant: Grant,
         report: &Report,
     ) -> Decision {
+        if self.expired.contains(&grant.epoch) {
+            return Decision::Wait;
+        }
         let is_ready = match report.instance {
-            _ if self.expired.contains(&grant.epoch) => return Decision::Wait,
             InstanceReport::Running { epoch, is_ready } if epoch == grant.epoch => is_ready,
+            // The guard has not learnt of its grant yet. The renewal tells it.
             InstanceReport::Idle { .. } => false,
+            // The machine may still have processes from another grant.
             InstanceReport::Running { .. } | InstanceReport::Unknown => return Decision::Wait,
         };
         self.record_report(now, report, Availability::Available);
         let name = &report.name;
         if let Some(instance) = application.instance_on(report.node) {
-            let due = every_machine::follow_instance(apps, application, instance, report, is_ready);
-            return due.map_or(Decision::Renew(grant.epoch), Decision::Change);
+            let change = every_machine::change_for_running_instance(
+                apps,
+                application,
+                instance,
+                report,
+                is_ready,
+            );
+            return change.map_or(Decision::Renew(grant.epoch), Decision::Change);
         }
         match &report.left_behind {
             Some(path) => self.left_behind.insert(name.clone(), path.clone()),
             None => self.left_behind.remove(name),
         };
+
+        // The log needs the readiness only if it has changed, and the instance is not about to stop.
         let is_replaced = apps.is_outdated(name, report.revision);
         if is_ready == grant.is_ready || application.is_ending() || is_replaced {
             return Decision::Renew(grant.epoch);
         }
-        // `Ready` lets clients in, so during a trial it comes only after the operation has ended.
+        // `Step::Ready` lets clients in, so an operation has to end first. Its trial passes now. An addition then has
+        // the phase `Verifying`, until the user's command has compared it with the installation that it replaces.
         match apps.operation(name).map(|operation| operation.phase) {
             Some(OperationPhase::Trial) => {
                 Decision::Change(apps.operation_change(name, OperationStep::Pass))
             }
             Some(OperationPhase::Verifying) => Decision::Renew(grant.epoch),
-            _ => Decision::Change(change(name, application, Step::Ready(is_ready))),
+            _ => Decision::Change(step_change(name, application, Step::Ready(is_ready))),
         }
     }
 
@@ -397,7 +444,7 @@ impl Scheduler {
     ) -> Decision {
         let name = &report.name;
         let node = report.node;
-        let propose = |step| Decision::Change(change(name, application, step));
+        let propose = |step| Decision::Change(step_change(name, application, step));
         // A machine that may still have processes of the application gets no grant, because they could write under it.
         let is_idle = matches!(report.instance, InstanceReport::Idle { .. });
         let availability = if is_idle && report.is_fit {
@@ -406,56 +453,80 @@ impl Scheduler {
             Availability::Unavailable
         };
         self.record_report(now, report, availability);
-        let known = application.guards.get(&node);
+
+        // First bring the log's list of guards up to date.
+        let listed = application.guards.get(&node);
         if report.is_leaving {
-            return if known.is_some() { propose(Step::Leave(node)) } else { Decision::Wait };
+            return if listed.is_some() { propose(Step::Leave(node)) } else { Decision::Wait };
         }
-        // A machine with a fault is listed as a standby only if there is no better one.
-        let is_listed = match &application.instances {
-            _ if !report.has_fault() => true,
-            Some(instances) => !report.has_disk_fault || instances.ready().next().is_none(),
-            None => {
-                application.grant.is_none()
-                    && self
-                        .best_node(now, apps, name, None)
-                        .is_none_or(|best| self.has_fault(name, best))
-            }
-        };
-        if !is_listed && known.is_some() {
+        let should_be_listed = self.should_be_listed(now, apps, application, report);
+        if !should_be_listed && listed.is_some() {
             return propose(Step::Leave(node));
         }
-        if is_listed && known != Some(&report.guard) {
+        if should_be_listed && listed != Some(&report.guard) {
             return propose(Step::Join(node, report.guard.clone()));
         }
-        // The node's fence counts only if the application has not changed since it was made.
-        let fence = report.fenced.filter(|fenced| fenced.index == application.index);
+
+        // The node's confirmation counts only if the application has not changed since the node fenced its files.
+        let confirmation = report.fenced.filter(|fenced| fenced.index == application.index);
+        // After a grant has expired, the log refuses all writes of its node, and calls the node itself fenced. That
+        // ends when the instance is gone and the node has fenced its open files.
         if is_idle && application.is_fenced(node) {
-            return fence.map_or(Decision::Fence, |fence| propose(Step::Unfence(fence.first)));
+            return match confirmation {
+                Some(confirmation) => propose(Step::Unfence(confirmation.first)),
+                None => Decision::Fence,
+            };
         }
-        let may_start = match &application.instances {
-            _ if application.goal != Goal::Run => false,
-            Some(instances) => self.may_start_instance(now, apps, application, instances, report),
-            None => self.may_take_over(now, apps, application, report),
-        };
+
+        // Then decide whether this guard gets a grant.
+        let may_start = application.goal == Goal::Run
+            && match &application.instances {
+                Some(instances) => {
+                    self.may_start_instance(now, apps, application, instances, report)
+                }
+                None => self.may_take_over(now, apps, application, report),
+            };
         if !may_start {
             return Decision::Wait;
         }
         let trial = apps.operation(name).filter(|operation| operation.is_on_trial());
         if let Some(operation) = trial
-            && let Some(decision) = Self::before_trial(apps, application, operation, report)
+            && let Some(step) = Self::step_before_trial_grant(application, operation, report)
         {
-            return decision;
+            return Decision::Change(apps.operation_change(name, step));
         }
-        let Some(FenceConfirmation { first, .. }) = fence else { return Decision::Fence };
+        let Some(FenceConfirmation { first, .. }) = confirmation else { return Decision::Fence };
         if application.instances.is_none() {
             return propose(Step::Grant(first));
         }
-        // An instance on trial is the active one, so that the trial also covers the services that run only once.
+        // Of the instances on all machines, only the *active* one runs the services that must exist once in the
+        // cluster. An instance on trial is made the active one, so that the trial covers those services too.
         let definition = report.definition.clone();
         propose(Step::Instance(
             node,
             InstanceStep::Grant { first, definition, is_active: trial.is_some() },
         ))
+    }
+
+    /// Whether this standby belongs on the log's list of guards. A machine with a fault does only as the last resort.
+    fn should_be_listed(
+        &self,
+        now: Duration,
+        apps: &Applications,
+        application: &Application,
+        report: &Report,
+    ) -> bool {
+        if !report.has_fault() {
+            return true;
+        }
+        if let Some(instances) = &application.instances {
+            // As one of several instances, a machine is useful without the floating address. With a faulty disk, it is
+            // wanted only while no instance is ready.
+            return !report.has_disk_fault || instances.ready().next().is_none();
+        }
+        let name = &report.name;
+        application.grant.is_none()
+            && self.best_node(now, apps, name, None).is_none_or(|best| self.has_fault(name, best))
     }
 
     /// Whether this guard gets the grant of an application that runs on one machine at a time.
@@ -471,54 +542,91 @@ impl Scheduler {
         {
             return false;
         }
-        let has_failed = application.failures_on(*node) > 0;
-        if has_failed
-            && self.grant_age(now, name, application) < backoff(application.failure_count())
+        let has_failed_here = application.failures_on(*node) > 0;
+        if has_failed_here
+            && self.track_grant_age(now, name, application) < backoff(application.failure_count())
         {
             return false;
         }
-        revision.is_none() || !self.awaits_home(now, name, application, *node)
+        // Only a guard with a definition is ever off the list to install a new one.
+        let has_definition = revision.is_some();
+        !(has_definition && self.awaits_previous_machine(now, name, application, *node))
     }
 
-    /// Whether `asking` should wait for the machine on which the application ran before. That is so for up to
-    /// [`HOME_DELAY`], if the guard there is alive and may be about to be listed again.
-    fn awaits_home(
+    /// Whether the node `asking` should leave the grant to the machine on which the application ran before.
+    ///
+    /// A new definition takes all guards off the list, and each returns when it has installed it. The planned move
+    /// names the previous machine. If its guard is alive but not listed yet, `asking` waits for up to
+    /// [`PREVIOUS_MACHINE_DELAY`], so that an update does not move the application.
+    fn awaits_previous_machine(
         &self,
         now: Duration,
         name: &str,
         application: &Application,
         asking: NodeId,
     ) -> bool {
-        let last_report = |node| self.last_reports.get(&(name.to_owned(), node));
-        let is_returning = |home: NodeId| {
-            !application.guards.contains_key(&home)
-                && last_report(home).is_some_and(|it| now.saturating_sub(it.at) <= REPORT_AGE_MAX)
-        };
-        let since = last_report(asking).and_then(|it| it.available_since).unwrap_or(now);
-        application.planned_move.is_some_and(|planned| is_returning(planned.to))
-            && now.saturating_sub(since) < HOME_DELAY
+        let Some(Move { to: previous, .. }) = application.planned_move else { return false };
+        let is_alive = self
+            .last_report(name, previous)
+            .is_some_and(|report| now.saturating_sub(report.received_at) <= REPORT_AGE_MAX);
+        let waiting_since =
+            self.last_report(name, asking).and_then(|report| report.available_since).unwrap_or(now);
+        is_alive
+            && !application.guards.contains_key(&previous)
+            && now.saturating_sub(waiting_since) < PREVIOUS_MACHINE_DELAY
     }
 
-    /// Returns what has to be logged before a release on trial gets a grant: its failure, or whether clients will be
-    /// able to reach it. Returns `None` if it may get the grant now.
-    fn before_trial(
-        apps: &Applications,
+    /// Returns what has to be logged before an application on trial gets a grant: that the trial has failed, or whether
+    /// clients will be able to reach the instance. Returns `None` if it may get the grant now.
+    fn step_before_trial_grant(
         application: &Application,
         operation: &Operation,
         report: &Report,
-    ) -> Option<Decision> {
-        let name = &report.name;
+    ) -> Option<OperationStep> {
+        if let Some(why) = trials::failure(operation, application) {
+            return Some(OperationStep::Fail { why });
+        }
+        // The log records the furthest exposure so far, in the order `NotStarted`, `Held`, `Exposed`.
         let exposure = if report.holds_clients { Exposure::Held } else { Exposure::Exposed };
-        let step = match trials::failure(operation, application) {
-            Some(why) => OperationStep::Fail { why },
-            None if exposure > operation.exposure => OperationStep::Start(exposure),
-            None => return None,
-        };
-        Some(Decision::Change(apps.operation_change(name, step)))
+        (exposure > operation.exposure).then_some(OperationStep::Start(exposure))
     }
 
     /// Returns the changes that are due because time has passed. There is at most one for each application.
     pub fn tick(&mut self, now: Duration, apps: &Applications) -> Vec<ApplicationChange> {
+        self.forget_obsolete(apps);
+
+        // The timeouts of operations come first.
+        let mut changes = Vec::new();
+        for (name, operation) in apps.operations() {
+            let step =
+                self.trials.due_step(self.timers_start, now, name, operation, apps.get(name));
+            changes.extend(step.map(|step| apps.operation_change(name, step)));
+        }
+
+        // Then each application's own change, and last the moves that take its partners along.
+        let mut partner_moves = Vec::new();
+        for (name, application) in apps.all() {
+            if let Some(change) = self.due_for_instances(now, apps, name, application) {
+                changes.push(change);
+                continue;
+            }
+            let Some(step) = self.due_step(now, apps, name, application) else { continue };
+            if let Step::Move(planned) = step {
+                partner_moves.extend(self.partner_moves(apps, name, planned));
+            }
+            changes.push(step_change(name, application, step));
+        }
+        changes.append(&mut partner_moves);
+
+        // Keep the first change of each application. The others were decided on the state that it replaces.
+        let mut changed_names = BTreeSet::new();
+        changes
+            .retain(|change| change.name().is_none_or(|name| changed_names.insert(name.clone())));
+        changes
+    }
+
+    /// Drops the memory of applications, grants and operations that the log no longer has.
+    fn forget_obsolete(&mut self, apps: &Applications) {
         self.last_reports.retain(|(name, _), _| apps.get(name).is_some());
         self.grant_periods.retain(|name, _| apps.get(name).is_some());
         let epochs: BTreeSet<u64> =
@@ -527,30 +635,10 @@ impl Scheduler {
         self.vacant_turns.retain(|name, _| apps.get(name).is_some());
         self.ties.forget_removed(apps);
         self.trials.forget_ended(apps);
-        let mut changes = Vec::new();
-        for (name, operation) in apps.operations() {
-            let step =
-                self.trials.due_step(self.timers_start, now, name, operation, apps.get(name));
-            changes.extend(step.map(|step| apps.operation_change(name, step)));
-        }
-        let mut partner_moves = Vec::new();
-        for (name, application) in apps.all() {
-            if let Some(due) = self.due_for_instances(now, apps, name, application) {
-                changes.push(due);
-                continue;
-            }
-            let Some(step) = self.due_step(now, apps, name, application) else { continue };
-            if let Step::Move(planned) = step {
-                partner_moves.extend(self.partner_moves(apps, name, planned));
-            }
-            changes.push(change(name, application, step));
-        }
-        let mut changed = BTreeSet::new();
-        changes.append(&mut partner_moves);
-        changes.retain(|change| change.name().is_none_or(|name| changed.insert(name.clone())));
-        changes
     }
 
+    /// Returns the most urgent step that time has made due for an application: an expiry, the removal of a silent guard
+    /// from the list, the clearing of old failures, or a move.
     fn due_step(
         &mut self,
         now: Duration,
@@ -558,29 +646,31 @@ impl Scheduler {
         name: &str,
         application: &Application,
     ) -> Option<Step> {
-        let age = self.grant_age(now, name, application);
+        let grant_age = self.track_grant_age(now, name, application);
         if let Some(grant) = application.grant
-            && self.expires(now, name, application, grant)
+            && self.expire_if_silent(now, name, application, grant)
         {
             return Some(Step::Expire);
         }
-        let mut guards = application.guards.keys();
-        if let Some(node) = guards.find(|node| self.is_gone(now, name, application, **node)) {
+        let mut listed = application.guards.keys();
+        if let Some(node) = listed.find(|node| self.is_gone(now, name, application, **node)) {
             return Some(Step::Leave(*node));
         }
+        // Only a leader of litefs-py 0.2 gave up on a failing application. This version keeps trying.
         if application.goal == Goal::GiveUp {
             return Some(Step::Start { reset_version: false });
         }
+        // The application is being stopped or moved already.
         if application.is_ending() {
             return None;
         }
         let grant = application.active_grant()?;
         let is_ready = application.all_grants().all(|grant| grant.is_ready);
-        if is_ready && age >= STABLE_TIME && application.last_failure.is_some() {
+        if is_ready && grant_age >= STABLE_TIME && application.last_failure.is_some() {
             return Some(Step::ClearFailures);
         }
-        let to = self.better_node(now, apps, name, application, grant)?;
-        Some(Step::Move(Move { to, is_requested: false }))
+        let target = self.better_node(now, apps, name, application, grant)?;
+        Some(Step::Move(Move { to: target, is_requested: false }))
     }
 
     /// Returns the node to which a running application should move, if any. The reasons are its partners, its preferred
@@ -594,29 +684,42 @@ impl Scheduler {
         grant: Grant,
     ) -> Option<NodeId> {
         let partners = self.ties.partners(apps, name);
-        if let Some(to) = self.node_for_group(now, apps, name, application, grant, &partners) {
-            return Some(to);
+        if let Some(target) = self.node_for_group(now, apps, name, application, grant, &partners) {
+            return Some(target);
         }
-        let to = self.best_node(now, apps, name, None).filter(|to| !self.has_fault(name, *to))?;
-        let last_report = |node| self.last_reports.get(&(name.to_owned(), node));
-        let steady_for = |node| Some(now.saturating_sub(last_report(node)?.available_since?));
-        let available_for = steady_for(to)?;
-        let returns_to_preferred = application.prefers(to)
+
+        // For all other reasons, the only possible target is the best standby, and it must have no fault.
+        let target =
+            self.best_node(now, apps, name, None).filter(|node| !self.has_fault(name, *node))?;
+        let unchanged_for =
+            |node| Some(now.saturating_sub(self.last_report(name, node)?.available_since?));
+        let target_available_for = unchanged_for(target)?;
+
+        // A grant is pinned if an operator has chosen its node, or the application has failed elsewhere. Partners move
+        // together, so a partner that is pinned, or on its own preferred node, keeps the application here too.
+        let partner_wants_to_stay = partners.staying().any(|(_, partner, partner_grant)| {
+            partner_grant.is_pinned || partner.prefers(partner_grant.node)
+        });
+        let returns_to_preferred = application.prefers(target)
             && !grant.is_pinned
-            && !partners
-                .settled()
-                .any(|(_, partner, theirs)| theirs.is_pinned || partner.prefers(theirs.node))
-            && available_for >= RETURN_DELAY;
-        let has_better_machine = self.has_fault(name, grant.node)
-            && steady_for(grant.node).is_some_and(|time| time.min(available_for) >= FAULT_DELAY);
-        let disk_fault = |node| last_report(node)?.lasting_disk_fault;
-        let has_better_disk = disk_fault(grant.node) == Some(true) && disk_fault(to) == Some(false);
+            && !partner_wants_to_stay
+            && target_available_for >= RETURN_DELAY;
+
+        // A fault is timed from the reports that this leader has seen. For a disk, the node's own timing counts too, so
+        // that a new leader need not wait again.
+        let escapes_fault = self.has_fault(name, grant.node)
+            && unchanged_for(grant.node)
+                .is_some_and(|faulty_for| faulty_for.min(target_available_for) >= FAULT_DELAY);
+        let disk_fault = |node| self.last_report(name, node)?.lasting_disk_fault;
+        let escapes_faulty_disk =
+            disk_fault(grant.node) == Some(true) && disk_fault(target) == Some(false);
+
         // Only a fault moves an application to a drained machine, or away from data that it keeps outside the mount.
         let is_drained = |node| apps.drained().contains(&node);
-        let is_wanted = !is_drained(to)
+        let moves_voluntarily = !is_drained(target)
             && (returns_to_preferred || is_drained(grant.node))
             && self.check_movable(apps, name).is_ok();
-        (is_wanted || has_better_machine || has_better_disk).then_some(to)
+        (moves_voluntarily || escapes_fault || escapes_faulty_disk).then_some(target)
     }
 
     /// Whether this node's guard has been silent for longer than an instance can outlive its last renewal.
@@ -625,8 +728,9 @@ impl Scheduler {
             > Duration::from_millis(application.options.lease_ms) + LEASE_MARGIN
     }
 
-    /// Whether the expiry of this grant is due. Once it is, the grant is never renewed again.
-    fn expires(
+    /// Marks the grant as expired if its holder is gone, so that it is never renewed again. Returns whether it is
+    /// marked, by this call or an earlier one.
+    fn expire_if_silent(
         &mut self,
         now: Duration,
         name: &str,
@@ -643,17 +747,18 @@ impl Scheduler {
     /// Whether the application runs on this node, or could move there now.
     fn can_run(&self, now: Duration, name: &str, application: &Application, node: NodeId) -> bool {
         application.holder() == Some(node)
-            || (application.candidates().any(|it| it == node) && self.is_available(now, name, node))
+            || (application.candidates().any(|candidate| candidate == node)
+                && self.is_available(now, name, node))
     }
 
-    /// Plans the move that an operator has requested, to the node `to` or to the best one. Returns `None` if the
-    /// application already runs there.
+    /// Plans the move that an operator has requested, to the node `requested` or else to the best one. Returns `None`
+    /// if the application already runs there.
     pub fn plan_move(
         &self,
         now: Duration,
         apps: &Applications,
         (name, application): (&str, &Application),
-        to: Option<NodeId>,
+        requested: Option<NodeId>,
     ) -> Result<Option<Move>, Conflict> {
         if let Some(operation) = apps.operation(name)
             && application.goal == Goal::Pause
@@ -663,31 +768,32 @@ impl Scheduler {
         if application.goal != Goal::Run {
             return Err(Conflict::Stopped);
         }
-        if to.is_some() && to == application.holder() && !application.is_ending() {
+        if requested.is_some() && requested == application.holder() && !application.is_ending() {
             return Ok(None);
         }
         self.check_movable(apps, name)?;
         let best =
-            || self.best_node(now, apps, name, None).filter(|to| !apps.drained().contains(to));
-        let to = to.or_else(best).ok_or(Conflict::NoStandby)?;
-        apps.check_standby(application, to)?;
-        if !self.is_available(now, name, to) {
+            || self.best_node(now, apps, name, None).filter(|node| !apps.drained().contains(node));
+        let target = requested.or_else(best).ok_or(Conflict::NoStandby)?;
+        apps.check_standby(application, target)?;
+        if !self.is_available(now, name, target) {
             return Err(Conflict::NoGuard);
         }
-        if let Some(partner) = self.unable_partner(now, &self.ties.partners(apps, name), to) {
+        let partners = self.ties.partners(apps, name);
+        if let Some(partner) = self.partner_unable_to_follow(now, &partners, target) {
             return Err(Conflict::Partner(partner.clone()));
         }
-        Ok(Some(Move { to, is_requested: true }))
+        Ok(Some(Move { to: target, is_requested: true }))
     }
 
     /// Fails if a planned move would leave data outside the mount behind, of this application or of one that moves
     /// with it.
     pub fn check_movable(&self, apps: &Applications, name: &str) -> Result<(), Conflict> {
-        let own =
-            apps.get(name).is_some_and(|application| application.grant.is_some()).then_some(name);
+        let has_grant = apps.get(name).is_some_and(|application| application.grant.is_some());
         let partners = self.ties.partners(apps, name);
-        let mut group = own.into_iter().chain(partners.settled().map(|(name, ..)| name.as_str()));
-        match group.find_map(|name| self.left_behind.get_key_value(name)) {
+        let partner_names = partners.staying().map(|(name, ..)| name.as_str());
+        let mut moving = has_grant.then_some(name).into_iter().chain(partner_names);
+        match moving.find_map(|name| self.left_behind.get_key_value(name)) {
             Some((name, path)) => {
                 Err(Conflict::LeftBehind { name: name.clone(), path: path.clone() })
             }
@@ -695,17 +801,18 @@ impl Scheduler {
         }
     }
 
-    /// Whether a move to this node, or to any, only has to wait until a listed standby reports that it is available. A
-    /// guard is listed a moment before its node has caught up, and stays listed while that node restarts.
+    /// Whether a move to `target`, or to any node if that is `None`, is worth retrying soon: there is a listed standby
+    /// for it, but none has reported that it is available. A guard is listed a moment before its node has caught up,
+    /// and stays listed while that node restarts.
     pub fn awaits_standby(
         &self,
         now: Duration,
         apps: &Applications,
         name: &str,
-        to: Option<NodeId>,
+        target: Option<NodeId>,
     ) -> bool {
-        let mut standbys = apps.get(name).map_or_default(|one| apps.standbys(one));
-        standbys.retain(|node| to.is_none_or(|to| to == *node));
+        let mut standbys = apps.get(name).map_or_default(|application| apps.standbys(application));
+        standbys.retain(|node| target.is_none_or(|target| target == *node));
         !standbys.is_empty() && !standbys.iter().any(|node| self.is_available(now, name, *node))
     }
 
@@ -721,38 +828,47 @@ impl Scheduler {
         let application = apps.get(name)?;
         let last_failed = application.last_failure.as_ref().map(|(node, _)| *node);
         let partners = self.ties.partners(apps, name);
-        let group = || partners.0.iter().map(|(_, partner)| *partner).chain([application]);
-        // An application without a grant joins its running partners, so that they can reach each other.
-        let home = if application.grant.is_none() { partners.oldest_grant() } else { None };
-        let suits_partners = |node: &NodeId| match home {
-            Some(home) => home.node == *node,
-            None => self.unable_partner(now, &partners, *node).is_none(),
+        let group = || partners.all.iter().map(|(_, partner)| *partner).chain([application]);
+        // An application without a grant joins its running partners, so that they can reach each other. Otherwise a
+        // node qualifies if all running partners could follow there.
+        let partners_grant =
+            if application.grant.is_none() { partners.oldest_grant() } else { None };
+        let suits_partners = |node: &NodeId| match partners_grant {
+            Some(grant) => grant.node == *node,
+            None => self.partner_unable_to_follow(now, &partners, *node).is_none(),
         };
-        // The lowest rank wins, and the criteria are in the order of their importance.
+
+        // Each part of the rank is a drawback of the node, the most important one first. The lowest rank wins.
         let rank = |node: &NodeId| {
-            let unable =
-                partners.0.iter().filter(|(other, it)| !self.can_run(now, other, it, *node));
+            let partners_unable_to_run = partners
+                .all
+                .iter()
+                .filter(|(partner_name, partner)| !self.can_run(now, partner_name, partner, *node))
+                .count();
+            let has_fault = self.has_fault(name, *node);
+            let is_drained = apps.drained().contains(node);
+            let is_no_move_target =
+                group().all(|app| app.planned_move.is_none_or(|planned| planned.to != *node));
             let failures = application.failures_on(*node).min(FAILURES_MAX);
+            // Machines that have reached `FAILURES_MAX` take turns in the order of their ids, beginning after the one
+            // that failed last.
+            let has_had_its_turn = last_failed.is_some_and(|last| *node <= last);
+            let place_in_rotation = (failures == FAILURES_MAX).then_some((has_had_its_turn, *node));
+            let is_not_preferred = !group().any(|app| app.prefers(*node));
+            let running_applications =
+                apps.all().filter(|(_, other)| other.holder() == Some(*node)).count();
+            // Partners all have to make the same choice, so for them it must not matter who asks.
+            let is_not_asking = partners.all.is_empty() && asking != Some(*node);
             (
-                // The fewest partners that could not run there.
-                unable.count(),
-                // No fault.
-                self.has_fault(name, *node),
-                // Not drained. A drained machine is still better than an application that is down.
-                apps.drained().contains(node),
-                // The target of a planned move.
-                group().all(|app| app.planned_move.is_none_or(|planned| planned.to != *node)),
-                // The fewest failures.
+                partners_unable_to_run,
+                has_fault,
+                is_drained,
+                is_no_move_target,
                 failures,
-                // The machines on which it keeps failing take turns: first those after the last one that failed.
-                (failures == FAILURES_MAX)
-                    .then_some((last_failed.is_some_and(|last| *node <= last), *node)),
-                // A preferred machine.
-                !group().any(|app| app.prefers(*node)),
-                // The fewest running applications.
-                apps.all().filter(|(_, other)| other.holder() == Some(*node)).count(),
-                // The asking node, except in a group, whose applications all have to make the same choice.
-                partners.0.is_empty() && asking != Some(*node),
+                place_in_rotation,
+                is_not_preferred,
+                running_applications,
+                is_not_asking,
             )
         };
         let available = application.candidates().filter(|node| self.is_available(now, name, *node));
@@ -761,44 +877,49 @@ impl Scheduler {
 
     /// Remembers a guard's report.
     fn record_report(&mut self, now: Duration, report: &Report, availability: Availability) {
-        let key = (report.name.clone(), report.node);
-        let last = self
-            .last_reports
-            .get(&key)
-            .filter(|last| now.saturating_sub(last.at) <= REPORT_AGE_MAX);
         let has_fault = report.has_fault();
-        let last = last.filter(|last| last.has_fault == has_fault);
-        let since = last.and_then(|last| last.available_since).unwrap_or(now);
+        // The time of availability begins anew after a gap in the reports, and when a fault begins or ends.
+        let continued = self.last_report(&report.name, report.node).filter(|last| {
+            now.saturating_sub(last.received_at) <= REPORT_AGE_MAX && last.has_fault == has_fault
+        });
+        let since = continued.and_then(|last| last.available_since).unwrap_or(now);
         let available_since = (availability == Availability::Available).then_some(since);
-        let is_lasting = Duration::from_millis(report.disk_steady_ms) >= FAULT_DELAY;
-        let lasting_disk_fault = is_lasting.then_some(report.has_disk_fault);
-        self.last_reports
-            .insert(key, LastReport { at: now, available_since, has_fault, lasting_disk_fault });
+        let is_disk_steady = Duration::from_millis(report.disk_steady_ms) >= FAULT_DELAY;
+        let lasting_disk_fault = is_disk_steady.then_some(report.has_disk_fault);
+        self.last_reports.insert(
+            (report.name.clone(), report.node),
+            LastReport { received_at: now, available_since, has_fault, lasting_disk_fault },
+        );
+    }
+
+    fn last_report(&self, name: &str, node: NodeId) -> Option<&LastReport> {
+        self.last_reports.get(&(name.to_owned(), node))
     }
 
     fn has_fault(&self, name: &str, node: NodeId) -> bool {
-        self.last_reports
-            .get(&(name.to_owned(), node))
-            .is_some_and(|last_report| last_report.has_fault)
+        self.last_report(name, node).is_some_and(|report| report.has_fault)
     }
 
     /// Returns how long a guard has not reported, counted at most from the start of the timers.
     fn silence(&self, now: Duration, name: &str, node: NodeId) -> Duration {
-        let last_report =
-            self.last_reports.get(&(name.to_owned(), node)).map(|last_report| last_report.at);
-        now.saturating_sub(last_report.unwrap_or_default().max(self.timers_start))
+        let received_at = self.last_report(name, node).map(|report| report.received_at);
+        now.saturating_sub(received_at.unwrap_or_default().max(self.timers_start))
     }
 
     /// Whether the guard has recently reported that it could run the application. A new leader assumes that of each
     /// guard until it has had time to report.
     fn is_available(&self, now: Duration, name: &str, node: NodeId) -> bool {
-        let last_report = self.last_reports.get(&(name.to_owned(), node));
         self.silence(now, name, node) <= REPORT_AGE_MAX
-            && last_report.is_none_or(|last_report| last_report.available_since.is_some())
+            && self.last_report(name, node).is_none_or(|report| report.available_since.is_some())
     }
 
     /// Returns how long the application's grant, or the lack of one, has been unchanged, and records any change.
-    fn grant_age(&mut self, now: Duration, name: &str, application: &Application) -> Duration {
+    fn track_grant_age(
+        &mut self,
+        now: Duration,
+        name: &str,
+        application: &Application,
+    ) -> Duration {
         let present =
             GrantPeriod { grants: application.grants, grant: application.grant, since: now };
         let period = self.grant_periods.entry(name.to_owned()).or_insert(present);

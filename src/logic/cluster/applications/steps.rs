@@ -1,26 +1,51 @@
 //! The state machine of an [`Operation`]: an addition, update, rollback or restore of an application.
 //!
-//! An operation makes a *release*, which is a new definition (what the machines run), other data, or both. Its
-//! *worker*, usually the user's command, requests most steps. The leader adds those that judge the *trial*, in which
-//! the new release starts while clients wait, and ends the role of a silent worker. Every node applies each
-//! [`OperationStep`] here, from the Raft log.
+//! An operation makes a *release*: a new *definition* (what the machines run), other data, or both. A process called
+//! the *worker*, usually the user's command, does the work and requests each step. The leader adds the steps that
+//! judge the new release. Every node applies each [`OperationStep`] here, from the Raft log. One entry changes the
+//! operation, the application and its [`Approval`] (the definition that the machines may run) together. So if the
+//! worker dies at any point, the state says how to finish or undo the operation.
 //!
-//! One log entry changes the operation, the application and its [`Approval`] together. The approval names the
-//! definition that the *guards*, which supervise the application on each machine, may run. So whoever finds an
-//! operation without its worker knows how to end it, and an interrupted one never just leaves the application stopped.
+//! # An update that succeeds
 //!
-//! These are the phases ([`OperationPhase`]). The lower path replaces the instances of an application that runs on
-//! every machine one by one, without a stop.
+//! | Step | New phase | What happens |
+//! |---|---|---|
+//! | `Begin` | `Preparing` | The application still runs. |
+//! | `Offer` | | The worker names the new definition. Each machine downloads its images, and reports `Fetched`. |
+//! | `Pause` | `Paused` | The application is told to stop. |
+//! | `SaveState` | | The worker has saved the data, and says where. |
+//! | `Change` | `Changing` | The worker begins to change the data. An update that changes none skips this. |
+//! | `Try` | `Trial` | The new definition is approved and started, but clients still wait. |
+//! | `Pass` | (ended) | The release has passed its first health check, and clients are let in. |
 //!
-//! ```text
-//! Preparing -> Paused -> (Changing) -> Trial -> (Verifying) -> passed
-//!     |          |           |           |
-//!  no trace  taken back      +-----------+--> Reverting -> taken back
+//! There are two other paths. When an application is first added, `Pass` leads to `Verifying`: the worker compares it
+//! with the *original*, the installation that it replaces, and sends `Confirm`. And an application that runs on every
+//! machine can go from `Preparing` to `Rolling`, in which the leader replaces its instances one by one, without a stop.
 //!
-//! Preparing -> Rolling -> passed
-//!                 |
-//!             taken back
-//! ```
+//! # An operation that fails
+//!
+//! [`Transition::fail`] undoes as much as is safe. If the saved data have to be restored, the operation stays in the
+//! phase `Reverting` until a worker has done that. It is *stuck* while it is in that phase without a worker.
+//!
+//! | Step | From | Meaning |
+//! |---|---|---|
+//! | `Fail` | The worker or the leader | The operation has failed. |
+//! | `Cancel` | The worker | Like `Fail`, and the worker states that it has not touched the data. |
+//! | `Lapse` | The leader | The worker has not renewed its lease, and is presumed dead. |
+//! | `Reverted` | The worker | It has restored the saved data, which ends the operation. |
+//! | `GiveUp` | The worker | It could not restore them, so the operation is stuck. |
+//! | `Claim` | Any process | It becomes the worker of a stuck operation. |
+//! | `Abandon` | An operator | The data cannot be restored, so the application starts on them as they are. |
+//!
+//! A release enters the history as `Passed`, `Untested` (in effect, but not started), `Failed` (in effect although it
+//! has failed) or `TakenBack` (the release before it is in effect again).
+//!
+//! # The application's goal
+//!
+//! An application runs only with [`Goal::Run`]. The other goals differ in who starts it again. `Goal::Pause` is set by
+//! an operation, which also ends it. `Goal::Stop` is set by an operator, and outlasts the operation. `Goal::Halt` is
+//! set after a failure whose code could not be put back, and lasts until an operator or a new definition starts the
+//! application.
 
 use super::history::History;
 use super::instances::InstanceGoal;
@@ -53,14 +78,31 @@ pub enum OperationConflict {
 /// The parts of the state that one log entry of an operation may change, with that entry's index and time.
 struct Transition<'a> {
     history: &'a mut History,
-    /// A new application exists only from the first report of its guard on.
+    /// It is `None` for a new application until its first *guard* has reported. A guard is the process that supervises
+    /// the application on one machine.
     application: Option<&'a mut Application>,
     approval: &'a mut Option<Approval>,
     index: u64,
     time_ms: i64,
 }
 
-type Outcome = Result<(), OperationConflict>;
+/// The operation after a step, or `None` if the step has ended it.
+type StepResult = Result<Option<Operation>, OperationConflict>;
+
+/// Whether a request of the worker changes nothing in this phase. A request may arrive twice, so each action is also
+/// accepted in the phase that it leads to.
+fn is_renewal_or_repetition(action: &OperationAction, phase: OperationPhase) -> bool {
+    use OperationAction as Action;
+    use OperationPhase::{Paused, Reverting, Rolling, Trial, Verifying};
+    matches!(
+        (action, phase),
+        (Action::Renew | Action::Claim, _)
+            | (Action::Pause, Paused | Reverting)
+            | (Action::Try, Trial | Verifying)
+            | (Action::Roll { .. }, Rolling)
+            | (Action::Fail { .. } | Action::Cancel { .. }, Reverting)
+    )
+}
 
 impl Applications {
     /// Tries a step on a copy of the state, and returns whether it would change anything. A step that repeats the last
@@ -71,11 +113,12 @@ impl Applications {
         step: &OperationStep,
         mut approval: Option<Approval>,
     ) -> Result<bool, OperationConflict> {
-        let mut after = self.clone();
+        let mut copy = self.clone();
+        // With the history's own index, the comparison below sees only what the step itself has changed.
         let index = self.history(name).map_or(0, |history| history.index);
         let time_ms = 0;
-        after.apply_operation_step(index, time_ms, name, step, &mut approval)?;
-        Ok(after.history(name) != self.history(name))
+        copy.apply_operation_step(index, time_ms, name, step, &mut approval)?;
+        Ok(copy.history(name) != self.history(name))
     }
 
     /// Applies a step of an operation as the log entry `index`. `approval` is the application's. The step works on
@@ -90,90 +133,79 @@ impl Applications {
     ) -> Result<(), OperationConflict> {
         let mut history = self.history(name).cloned().unwrap_or_default();
         let mut application = self.get(name).cloned();
-        let mut approved = approval.clone();
+        let mut new_approval = approval.clone();
         Transition {
             history: &mut history,
             application: application.as_mut(),
-            approval: &mut approved,
+            approval: &mut new_approval,
             index,
             time_ms,
         }
         .apply(step)?;
-        history.forget_saved();
-        *approval = approved;
+
+        // The step is accepted, so the copies replace the state.
+        history.drop_unused_saved_states();
+        *approval = new_approval;
         self.histories.insert(name.to_owned(), History { index, ..history });
-        if let Some(application) = &mut application {
+        if let Some(mut application) = application {
             application.index = index;
+            self.by_name.insert(name.to_owned(), application);
         }
-        self.by_name.extend(application.map(|application| (name.to_owned(), application)));
         Ok(())
     }
 }
 
 impl Transition<'_> {
     /// Applies one step. After an error, the borrowed state may be half changed, and the caller has to discard it.
-    ///
-    /// The operation is taken out of the history here. Each path either puts it back or ends it.
-    fn apply(&mut self, step: &OperationStep) -> Outcome {
-        if let OperationStep::Request { worker, machine, action } = step
+    fn apply(&mut self, step: &OperationStep) -> Result<(), OperationConflict> {
+        let remaining = if let OperationStep::Request { worker, machine, action } = step
             && let OperationAction::Begin { kind, revision, software } = action
         {
-            return self.begin(*worker, self.new_release(*kind, machine, software), *revision);
-        }
-        let mut operation = self.history.operation.take().ok_or(OperationConflict::NotWorker)?;
-        let is_on_trial = operation.is_on_trial();
-        let awaits_verdict = operation.awaits_verdict();
-        match step {
-            OperationStep::Request { worker, action, .. } => {
-                return self.apply_action(operation, *worker, action);
-            }
-            OperationStep::Start(exposure) if is_on_trial => {
-                operation.exposure = operation.exposure.max(*exposure);
-            }
-            OperationStep::Pass if awaits_verdict => {
-                // After an addition, the worker first compares the application with the original that it replaces.
-                if operation.before != Some(Before::Original) || operation.worker.is_none() {
-                    self.end(operation, ReleaseOutcome::Passed);
-                    return Ok(());
-                }
-                operation.phase = OperationPhase::Verifying;
-            }
-            OperationStep::Fail { why } if awaits_verdict => {
-                self.fail(operation, why);
-                return Ok(());
-            }
-            OperationStep::Lapse => {
-                // The leader can judge a trial or a rolling update alone, and a revert waits for another worker.
-                operation.worker = None;
-                if is_on_trial {
-                    operation.phase = OperationPhase::Trial;
-                } else if !awaits_verdict && operation.phase != OperationPhase::Reverting {
-                    self.fail(operation, "its command has ended, or cannot reach the cluster");
-                    return Ok(());
-                }
-            }
-            OperationStep::Abandon if operation.is_stuck() && operation.obstacle().is_some() => {
-                let present = self.history.present().map(|release| release.software.clone());
-                operation.release.software = present.unwrap_or_default();
-                operation.release.definition.clone_from(&operation.earlier_definition);
-                self.resume(&operation);
-                self.end(operation, ReleaseOutcome::Failed);
-                return Ok(());
-            }
-            _ => return Err(OperationConflict::OutOfOrder),
-        }
-        self.history.operation = Some(operation);
+            let release = self.new_release(*kind, machine, software);
+            Some(self.begin(*worker, release, *revision)?)
+        } else {
+            // If there is no operation, the cluster has ended it without the worker that sends this step.
+            let operation = self.history.operation.take().ok_or(OperationConflict::NotWorker)?;
+            self.advance(operation, step)?
+        };
+        self.history.operation = remaining;
         Ok(())
     }
 
-    /// Creates the next release, which has the present definition and software until an offer brings others.
+    /// Applies any step but `Begin` to the operation that is under way.
+    fn advance(&mut self, mut operation: Operation, step: &OperationStep) -> StepResult {
+        // The leader judges the new release in the phases `Trial`, `Verifying` and `Rolling`.
+        let is_being_judged = operation.awaits_verdict();
+        match step {
+            OperationStep::Request { worker, action, .. } => {
+                self.apply_request(operation, *worker, action)
+            }
+            // The exposure says whether clients may have reached the new release. If so, a failure keeps their writes.
+            OperationStep::Start(exposure) if operation.is_on_trial() => {
+                operation.exposure = operation.exposure.max(*exposure);
+                Ok(Some(operation))
+            }
+            OperationStep::Pass if is_being_judged => Ok(self.pass(operation)),
+            OperationStep::Fail { why } if is_being_judged => Ok(self.fail(operation, why)),
+            OperationStep::Lapse => Ok(self.lose_worker(operation)),
+            // The obstacle is the reason why no other worker could restore the data either.
+            OperationStep::Abandon if operation.is_stuck() && operation.obstacle().is_some() => {
+                self.abandon(operation);
+                Ok(None)
+            }
+            _ => Err(OperationConflict::OutOfOrder),
+        }
+    }
+
+    /// Creates the next release. It has the present definition and software until an `Offer` replaces them. `software`
+    /// is a description for people, such as the names of images, and is used only if the history has no release yet.
     fn new_release(&self, kind: ReleaseKind, machine: &str, software: &str) -> Release {
-        let present = self.history.present().map(|release| release.software.as_str());
+        let present_software = self.history.present().map(|release| release.software.as_str());
         Release {
             number: self.history.all_releases().next_back().map_or(1, |last| last.number + 1),
             kind,
-            definition: self.approval.as_ref().and_then(|it| it.definition.clone()),
-            software: present.unwrap_or(software).to_owned(),
+            definition: self.approval.as_ref().and_then(|approval| approval.definition.clone()),
+            software: present_software.unwrap_or(software).to_owned(),
             node: machine.to_owned(),
             began_ms: self.time_ms,
             ended_ms: None,
@@ -184,27 +216,37 @@ impl Transition<'_> {
         }
     }
 
-    /// Begins an operation. `revision` is that of the approval on which the worker has based its plan. Only a restore
-    /// may displace another operation, and only one that is stuck with half-changed data.
-    fn begin(&mut self, worker: Worker, mut release: Release, revision: Option<u64>) -> Outcome {
-        let kind = release.kind;
-        let approved = self.approval.as_ref().map_or(0, |approval| approval.revision);
-        let stuck = match self.history.operation.take() {
-            Some(same) if same.worker == Some(worker) => {
-                self.history.operation = Some(same);
-                return Ok(());
-            }
-            Some(other) if other.is_stuck() && kind == ReleaseKind::Restore => Some(other),
+    /// Begins an operation that makes `release`, and returns it. `planned_revision` is the revision of the approval on
+    /// which the worker has based its plan.
+    fn begin(
+        &mut self,
+        worker: Worker,
+        mut release: Release,
+        planned_revision: Option<u64>,
+    ) -> Result<Operation, OperationConflict> {
+        let is_restore = release.kind == ReleaseKind::Restore;
+        // There is one operation at a time. But a restore replaces the data anyway, so it may displace a stuck one.
+        let displaced = match self.history.operation.take() {
+            // The same worker has sent `Begin` again.
+            Some(begun) if begun.worker == Some(worker) => return Ok(begun),
+            Some(other) if other.is_stuck() && is_restore => Some(other),
             Some(other) => return Err(OperationConflict::Busy(other.release.kind)),
             None => None,
         };
-        if kind == ReleaseKind::Restore && self.application.is_none() {
+
+        let approved_revision = self.approval.as_ref().map_or(0, |approval| approval.revision);
+        if is_restore && self.application.is_none() {
             return Err(OperationConflict::Unknown);
-        } else if kind != ReleaseKind::Restore && revision != Some(approved) {
+        } else if !is_restore && planned_revision != Some(approved_revision) {
             return Err(OperationConflict::Outdated);
         }
-        // The application was running before its history began. Record that as a release, so that it can come back.
-        if kind != ReleaseKind::Add && self.history.present().is_none() && stuck.is_none() {
+
+        // If the application has run since before its history began, record what runs now as a release of the kind
+        // `Found`, so that a rollback can return to it.
+        if release.kind != ReleaseKind::Add
+            && self.history.present().is_none()
+            && displaced.is_none()
+        {
             self.history.record(Release {
                 kind: ReleaseKind::Found,
                 began_ms: 0,
@@ -214,46 +256,112 @@ impl Transition<'_> {
             });
             release.number += 1;
         }
+
         let mut operation = Operation::new(release, worker);
-        // The restore takes over the stopped application, and what the stuck operation has saved.
-        if let Some(stuck) = stuck {
-            operation.phase = OperationPhase::Paused;
-            operation.data = DataState::Inherited;
-            operation.found = stuck.found;
-            operation.before = stuck.before.filter(|before| *before != Before::Copy);
-            operation.release.data_before_ms = stuck.release.data_before_ms;
-            let saved = self.history.saved.get(&stuck.release.number).cloned();
-            self.history.saved.extend(saved.map(|state| (operation.release.number, state)));
-            operation.earlier_version.clone_from(&stuck.earlier_version);
-            self.end(stuck, ReleaseOutcome::TakenBack);
+        if let Some(stuck) = displaced {
+            self.take_over(&mut operation, stuck);
         }
-        self.history.operation = Some(operation);
-        Ok(())
+        Ok(operation)
     }
 
-    /// Applies the request of a process. A request may arrive twice, so each action is also accepted in the phase that
-    /// it leads to.
-    fn apply_action(
+    /// Ends a stuck operation, and gives the restore that displaces it the paused application and the saved data.
+    fn take_over(&mut self, restore: &mut Operation, stuck: Operation) {
+        restore.phase = OperationPhase::Paused;
+        restore.data = DataState::Inherited;
+        restore.found = stuck.found;
+        // Data that were saved in a local copy, and not in the backup, belong to the stuck operation's machine.
+        restore.before = stuck.before.filter(|saved_in| *saved_in != Before::Copy);
+        restore.release.data_before_ms = stuck.release.data_before_ms;
+        if let Some(state) = self.history.saved.get(&stuck.release.number).cloned() {
+            self.history.saved.insert(restore.release.number, state);
+        }
+        restore.earlier_version.clone_from(&stuck.earlier_version);
+        self.end(stuck, ReleaseOutcome::TakenBack);
+    }
+
+    /// Applies the request of the process `sender`. Only `Fetched` and `Claim` may come from another process than the
+    /// worker.
+    fn apply_request(
         &mut self,
         mut operation: Operation,
-        worker: Worker,
+        sender: Worker,
         action: &OperationAction,
-    ) -> Outcome {
-        use OperationAction as Action;
-        use OperationPhase::{Changing, Paused, Preparing, Reverting, Rolling, Trial, Verifying};
-        let is_granted = self.application.as_ref().is_some_and(|it| it.is_granted());
-        match (action, operation.phase) {
-            (Action::Fetched, _) => _ = operation.fetched.insert(worker.node),
-            (Action::Claim, _) if operation.is_stuck() && operation.can_revert_on(worker.node) => {
-                operation.worker = Some(worker);
+    ) -> StepResult {
+        match action {
+            OperationAction::Fetched => {
+                operation.fetched.insert(sender.node);
+                Ok(Some(operation))
             }
-            _ if operation.worker != Some(worker) => return Err(OperationConflict::NotWorker),
-            // Renewals and repeated requests change nothing.
-            (Action::Renew | Action::Claim, _)
-            | (Action::Pause, Paused | Reverting)
-            | (Action::Try, Trial | Verifying)
-            | (Action::Roll { .. }, Rolling)
-            | (Action::Fail { .. } | Action::Cancel { .. }, Reverting) => {}
+            OperationAction::Claim
+                if operation.is_stuck() && operation.can_revert_on(sender.node) =>
+            {
+                operation.worker = Some(sender);
+                Ok(Some(operation))
+            }
+            _ if operation.worker == Some(sender) => self.apply_worker_action(operation, action),
+            _ => Err(OperationConflict::NotWorker),
+        }
+    }
+
+    /// Applies a request of the worker. This handles the actions that can end the operation, and passes the others on.
+    fn apply_worker_action(
+        &mut self,
+        mut operation: Operation,
+        action: &OperationAction,
+    ) -> StepResult {
+        use OperationAction as Action;
+        use OperationPhase::{Changing, Paused, Preparing, Reverting, Verifying};
+        if is_renewal_or_repetition(action, operation.phase) {
+            return Ok(Some(operation));
+        }
+
+        // `Pause` only tells the application to stop. It may still write while any machine has a *grant*, the right to
+        // run it.
+        let may_still_run = self.application.as_deref().is_some_and(Application::is_granted);
+        let needs_stop = matches!(
+            action,
+            Action::Save(_) | Action::SaveState { .. } | Action::Change { .. } | Action::Try
+        );
+        if needs_stop && operation.phase == Paused && may_still_run {
+            return Err(OperationConflict::NotStopped);
+        }
+
+        Ok(match (action, operation.phase) {
+            (Action::Try, Paused | Changing) => self.begin_trial(operation),
+            (Action::Confirm, Verifying) => {
+                self.end(operation, ReleaseOutcome::Passed);
+                None
+            }
+            (Action::Cancel { why }, Preparing | Paused | Changing) => {
+                // By cancelling, the worker states that it has not touched the data after all.
+                if operation.data == DataState::Changed {
+                    operation.data = DataState::Untouched;
+                }
+                self.fail(operation, why)
+            }
+            (Action::Fail { why }, _) => self.fail(operation, why),
+            (Action::Reverted, Reverting) => {
+                self.restore_goal_or_halt(&operation);
+                self.end(operation, ReleaseOutcome::TakenBack);
+                None
+            }
+            _ => {
+                self.apply_intermediate_action(&mut operation, action)?;
+                Some(operation)
+            }
+        })
+    }
+
+    /// Applies a request of the worker after which the operation always goes on.
+    fn apply_intermediate_action(
+        &mut self,
+        operation: &mut Operation,
+        action: &OperationAction,
+    ) -> Result<(), OperationConflict> {
+        use OperationAction as Action;
+        use OperationPhase::{Changing, Paused, Preparing, Reverting};
+        match (action, operation.phase) {
+            // The worker prunes old releases from the history.
             (Action::Expire { kept_from }, Preparing) => self.history.expire(*kept_from),
             (Action::Offer(offer), Preparing | Paused)
                 if operation.release.kind != ReleaseKind::Restore =>
@@ -262,56 +370,28 @@ impl Transition<'_> {
                 operation.release.software.clone_from(&offer.software);
                 operation.offer = Some(offer.clone());
             }
-            (Action::Pause, Preparing) => self.pause(&mut operation),
+            (Action::Pause, Preparing) => self.pause(operation),
             (Action::Roll { before, state }, Preparing) => {
-                self.roll(&mut operation)?;
-                self.save(&mut operation, *before, state.as_ref());
+                self.begin_rolling(operation)?;
+                self.record_saved_data(operation, *before, state.as_ref());
             }
-            (
-                Action::Save(_) | Action::SaveState { .. } | Action::Change { .. } | Action::Try,
-                Paused,
-            ) if is_granted => {
-                return Err(OperationConflict::NotStopped);
-            }
-            // Half-changed data are not worth saving. What the earlier operation saved stays.
+            // A restore that has displaced a stuck operation finds half-changed data, which are not worth saving. It
+            // keeps what the stuck operation had saved.
             (Action::Save(_) | Action::SaveState { .. }, Paused)
                 if operation.data == DataState::Inherited => {}
-            (Action::Save(before), Paused) => self.save(&mut operation, Some(*before), None),
+            (Action::Save(before), Paused) => {
+                self.record_saved_data(operation, Some(*before), None);
+            }
             (Action::SaveState { before, state }, Paused) => {
-                self.save(&mut operation, Some(*before), Some(state));
+                self.record_saved_data(operation, Some(*before), Some(state));
             }
             (Action::Change { from_ms }, Paused | Changing) => {
-                self.leave_saved_state(&operation);
+                self.note_that_data_may_change(operation);
                 operation.phase = Changing;
                 operation.release.data_from_ms = *from_ms;
                 if operation.data == DataState::Untouched {
                     operation.data = DataState::Changed;
                 }
-            }
-            (Action::Try, Paused | Changing) => {
-                self.begin_trial(operation);
-                return Ok(());
-            }
-            (Action::Confirm, Verifying) => {
-                self.end(operation, ReleaseOutcome::Passed);
-                return Ok(());
-            }
-            (Action::Cancel { why }, Preparing | Paused | Changing) => {
-                // By cancelling, the worker states that it has not touched the data after all.
-                if operation.data == DataState::Changed {
-                    operation.data = DataState::Untouched;
-                }
-                self.fail(operation, why);
-                return Ok(());
-            }
-            (Action::Fail { why }, _) => {
-                self.fail(operation, why);
-                return Ok(());
-            }
-            (Action::Reverted, Reverting) => {
-                self.resume_after_failure(&operation);
-                self.end(operation, ReleaseOutcome::TakenBack);
-                return Ok(());
             }
             (Action::GiveUp { why }, Reverting) => {
                 operation.worker = None;
@@ -319,34 +399,36 @@ impl Transition<'_> {
             }
             _ => return Err(OperationConflict::OutOfOrder),
         }
-        self.history.operation = Some(operation);
         Ok(())
     }
 
-    /// Records where the data from before the operation were saved.
-    fn save(
+    /// Records where the data from before the operation are: in the backup, in a local copy, or still with the
+    /// original. `state` has their checksums, against which a later restore is verified.
+    fn record_saved_data(
         &mut self,
         operation: &mut Operation,
-        before: Option<Before>,
+        saved_in: Option<Before>,
         state: Option<&SavedState>,
     ) {
-        self.history.saved.extend(state.map(|state| (operation.release.number, state.clone())));
-        operation.before = before;
-        if let Some(Before::Backup { at_ms }) = before {
+        if let Some(state) = state {
+            self.history.saved.insert(operation.release.number, state.clone());
+        }
+        operation.before = saved_in;
+        if let Some(Before::Backup { at_ms }) = saved_in {
             operation.release.data_before_ms = Some(at_ms);
         }
     }
 
     /// Approves the offered definition while the instances keep running. The leader then replaces one after the other.
-    fn roll(&mut self, operation: &mut Operation) -> Outcome {
-        let can_roll = |it: &&mut Application| {
-            it.instances.is_some() && it.goal == Goal::Run && operation.offer.is_some()
+    fn begin_rolling(&mut self, operation: &mut Operation) -> Result<(), OperationConflict> {
+        let Some(application) = self.application.as_deref_mut() else {
+            return Err(OperationConflict::OutOfOrder);
         };
-        let application = self
-            .application
-            .as_deref_mut()
-            .filter(can_roll)
-            .ok_or(OperationConflict::OutOfOrder)?;
+        let runs_on_every_machine = application.instances.is_some();
+        if !runs_on_every_machine || application.goal != Goal::Run || operation.offer.is_none() {
+            return Err(OperationConflict::OutOfOrder);
+        }
+        // The application runs already. This clears its failures, so that they do not count against the new release.
         application.start();
         operation.earlier_grants = application.grants;
         operation.phase = OperationPhase::Rolling;
@@ -355,96 +437,158 @@ impl Transition<'_> {
         Ok(())
     }
 
-    /// Stops the application, and records what it was doing, so that the operation can return it to that.
+    /// Tells the application to stop. `operation.found` records what it was doing, for [`Self::restore_goal`].
     fn pause(&mut self, operation: &mut Operation) {
         operation.phase = OperationPhase::Paused;
         operation.release.began_ms = self.time_ms;
         let Some(application) = &mut self.application else { return };
-        let has_failed =
-            self.history.present().is_some_and(|it| it.outcome == ReleaseOutcome::Failed);
-        let is_ready = application.all_grants().any(|grant| grant.is_ready);
+        let has_failed_release =
+            self.history.present().is_some_and(|release| release.outcome == ReleaseOutcome::Failed);
+        let is_serving = application.all_grants().any(|grant| grant.is_ready);
         operation.found = if application.goal == Goal::Stop {
             StateAtPause::Stopped
         } else if application.goal == Goal::Halt {
             StateAtPause::Halted
-        } else if !is_ready && (has_failed || application.keeps_failing()) {
+        } else if !is_serving && (has_failed_release || application.keeps_failing()) {
             StateAtPause::Broken
         } else {
             StateAtPause::Working
         };
         operation.earlier_version.clone_from(&application.version);
         if operation.found != StateAtPause::Stopped {
-            application.halt(Goal::Pause);
+            application.stop_with_goal(Goal::Pause);
         }
     }
 
-    /// Puts the new release into effect, and begins its trial. If nothing will start it, it ends as untested instead.
-    fn begin_trial(&mut self, mut operation: Operation) {
-        let has_guards = self.application.as_ref().is_some_and(|it| !it.guards.is_empty());
+    /// Puts the new release into effect, and returns the operation in the phase `Trial`. If no machine is going to
+    /// start the release, this ends the operation as `Untested`, and returns `None`.
+    fn begin_trial(&mut self, mut operation: Operation) -> Option<Operation> {
+        let has_guards =
+            self.application.as_ref().is_some_and(|application| !application.guards.is_empty());
         if operation.offer.is_some() {
-            self.replace_guards(operation.release.definition.clone());
+            self.approve_for_all_at_once(operation.release.definition.clone());
+            // A new definition starts a halted application. `Broken` says that there is no working release to return
+            // to if this trial fails too.
             if operation.found == StateAtPause::Halted {
                 operation.found = StateAtPause::Broken;
             }
         }
-        self.leave_saved_state(&operation);
-        self.resume(&operation);
+        self.note_that_data_may_change(&operation);
+        self.restore_goal(&operation);
         if let Some(application) = &mut self.application {
             operation.earlier_grants = application.grants;
-            // A rollback goes to an older version on purpose, so the version that has already run must not bar it.
-            application.version.take_if(|_| operation.release.kind == ReleaseKind::Rollback);
+            // No machine may start an older version of the application than `version`. A rollback does so on purpose.
+            if operation.release.kind == ReleaseKind::Rollback {
+                application.version = None;
+            }
         }
-        if matches!(operation.found, StateAtPause::Stopped | StateAtPause::Halted)
-            || (operation.offer.is_none() && !has_guards)
-        {
+
+        let stays_stopped = matches!(operation.found, StateAtPause::Stopped | StateAtPause::Halted);
+        // With a new definition, guards report once they have installed it. Without one, they have to exist already.
+        let lacks_guards = operation.offer.is_none() && !has_guards;
+        if stays_stopped || lacks_guards {
             self.end(operation, ReleaseOutcome::Untested);
-        } else {
-            operation.phase = OperationPhase::Trial;
-            self.history.operation = Some(operation);
+            return None;
+        }
+        operation.phase = OperationPhase::Trial;
+        Some(operation)
+    }
+
+    /// Handles the first passed health check of the new release. Returns the operation if its worker still has to
+    /// compare the application with the original.
+    fn pass(&mut self, mut operation: Operation) -> Option<Operation> {
+        let replaces_original = operation.before == Some(Before::Original);
+        if replaces_original && operation.worker.is_some() {
+            operation.phase = OperationPhase::Verifying;
+            return Some(operation);
+        }
+        self.end(operation, ReleaseOutcome::Passed);
+        None
+    }
+
+    /// Handles the expiry of the worker's lease. Returns the operation if it goes on without that worker.
+    fn lose_worker(&mut self, mut operation: Operation) -> Option<Operation> {
+        use OperationPhase::{Changing, Paused, Preparing, Reverting, Rolling, Trial, Verifying};
+        operation.worker = None;
+        match operation.phase {
+            // The leader judges a trial by itself. Nobody is left to verify, so the next `Pass` ends the operation.
+            Trial | Verifying => {
+                operation.phase = Trial;
+                Some(operation)
+            }
+            // The leader also finishes a rolling update by itself, and a revert waits for another worker.
+            Rolling | Reverting => Some(operation),
+            Preparing | Paused | Changing => {
+                self.fail(operation, "its command has ended, or cannot reach the cluster")
+            }
         }
     }
 
-    /// Handles the failure of an operation, and undoes as much of it as is safe. One that was only being prepared
-    /// leaves no trace.
-    fn fail(&mut self, mut operation: Operation, why: &str) {
+    /// Handles the failure of an operation, and undoes as much of it as is safe. Returns the operation, in the phase
+    /// `Reverting`, if the saved data still have to be restored.
+    fn fail(&mut self, mut operation: Operation, why: &str) -> Option<Operation> {
+        // The application has not been touched, so the operation is dropped without an entry in the history.
         if operation.phase == OperationPhase::Preparing {
-            return;
+            return None;
         }
         operation.release.failure = Some(why.to_owned());
-        // Clients have been writing all the time, so the data stay.
+
+        // Clients have been writing throughout a rolling update, so the data stay, and only the definition goes back.
         if operation.is_rolling() {
             self.approve(operation.earlier_definition.clone());
-            self.resume(&operation);
-            return self.end(operation, ReleaseOutcome::TakenBack);
+            self.restore_goal(&operation);
+            self.end(operation, ReleaseOutcome::TakenBack);
+            return None;
         }
-        let scope = operation.revert_scope();
-        if scope == RevertScope::Nothing {
-            return self.end(operation, ReleaseOutcome::Failed);
-        }
-        if operation.is_on_trial() {
-            if operation.offer.is_some() {
-                self.replace_guards(operation.earlier_definition.clone());
+
+        match operation.revert_scope() {
+            RevertScope::Nothing => {
+                self.end(operation, ReleaseOutcome::Failed);
+                None
             }
-            if let Some(application) = &mut self.application {
-                application.version.clone_from(&operation.earlier_version);
+            RevertScope::Definition => {
+                // Before its trial, the new definition has been neither approved nor started.
+                if operation.is_on_trial() {
+                    self.restore_definition(&operation);
+                    self.restore_goal_or_halt(&operation);
+                } else {
+                    self.restore_goal(&operation);
+                }
+                self.end(operation, ReleaseOutcome::TakenBack);
+                None
+            }
+            RevertScope::DefinitionAndData => {
+                if operation.is_on_trial() {
+                    self.restore_definition(&operation);
+                }
+                self.begin_reverting(&mut operation);
+                Some(operation)
             }
         }
-        if scope == RevertScope::Definition {
-            if operation.is_on_trial() {
-                self.resume_after_failure(&operation);
-            } else {
-                self.resume(&operation);
-            }
-            return self.end(operation, ReleaseOutcome::TakenBack);
-        }
+    }
+
+    /// Enters the phase `Reverting`, in which the application is paused until a worker has restored the saved data.
+    fn begin_reverting(&mut self, operation: &mut Operation) {
         operation.phase = OperationPhase::Reverting;
+        // If even the machine on which the operation began has no saved data, the operation is stuck at once.
         if !operation.can_revert_on(operation.origin) {
             operation.worker = None;
         }
-        if let Some(application) = self.application.as_mut().filter(|it| it.goal == Goal::Run) {
-            application.halt(Goal::Pause);
+        if let Some(application) = &mut self.application
+            && application.goal == Goal::Run
+        {
+            application.stop_with_goal(Goal::Pause);
         }
-        self.history.operation = Some(operation);
+    }
+
+    /// Ends a stuck operation without restoring the data. Its release counts as in effect, because its changes of the
+    /// data stay. But the earlier definition is the approved one, so the history records the release with that.
+    fn abandon(&mut self, mut operation: Operation) {
+        let earlier_software = self.history.present().map(|release| release.software.clone());
+        operation.release.software = earlier_software.unwrap_or_default();
+        operation.release.definition.clone_from(&operation.earlier_definition);
+        self.restore_goal(&operation);
+        self.end(operation, ReleaseOutcome::Failed);
     }
 
     /// Approves a definition under the next revision. Guards run it as root, so it must be one that root has offered,
@@ -455,46 +599,60 @@ impl Transition<'_> {
         self.history.revision = revision;
     }
 
-    /// Approves a definition that all guards have to install at once. They are listed again when they have done so.
-    fn replace_guards(&mut self, definition: Option<String>) {
+    /// Approves a definition that all guards have to install at once. Each guard is taken off the list of those that
+    /// may run the application, and returns to it when it reports the new revision.
+    fn approve_for_all_at_once(&mut self, definition: Option<String>) {
         self.approve(definition);
         let Some(application) = &mut self.application else { return };
         application.guards.clear();
+        // If the application runs on every machine, no machine waits for its turn to be replaced. `Reject` tells each
+        // instance to stop without taking another client.
         if let Some(instances) = &mut application.instances {
             instances.turn = None;
-            instances
-                .by_node
-                .values_mut()
-                .for_each(|instance| instance.goal = InstanceGoal::Reject);
+            for instance in instances.by_node.values_mut() {
+                instance.goal = InstanceGoal::Reject;
+            }
         }
     }
 
-    /// Records this entry as the first from which the data may differ from their saved state.
-    fn leave_saved_state(&mut self, operation: &Operation) {
+    /// Brings back the definition and the application's version that [`Self::begin_trial`] has replaced.
+    fn restore_definition(&mut self, operation: &Operation) {
+        if operation.offer.is_some() {
+            self.approve_for_all_at_once(operation.earlier_definition.clone());
+        }
+        if let Some(application) = &mut self.application {
+            application.version.clone_from(&operation.earlier_version);
+        }
+    }
+
+    /// Records this log entry as the first from which the data may differ from what was saved, unless an earlier entry
+    /// is recorded already.
+    fn note_that_data_may_change(&mut self, operation: &Operation) {
         if let Some(state) = self.history.saved.get_mut(&operation.release.number) {
             state.until_entry.get_or_insert(self.index);
         }
     }
 
     /// Gives the application the goal that it had before the operation.
-    fn resume(&mut self, operation: &Operation) {
-        match (&mut self.application, operation.found) {
-            (Some(application), StateAtPause::Working | StateAtPause::Broken) => {
-                application.start();
-            }
-            (Some(application), StateAtPause::Halted) => application.halt(Goal::Halt),
-            (None, _) | (_, StateAtPause::Stopped) => {}
+    fn restore_goal(&mut self, operation: &Operation) {
+        let Some(application) = &mut self.application else { return };
+        match operation.found {
+            StateAtPause::Working | StateAtPause::Broken => application.start(),
+            StateAtPause::Halted => application.stop_with_goal(Goal::Halt),
+            // `pause` has left the operator's `Goal::Stop` in place.
+            StateAtPause::Stopped => {}
         }
     }
 
-    /// Like [`Self::resume`], unless the earlier definition would start the code that has just failed.
-    fn resume_after_failure(&mut self, operation: &Operation) {
+    /// Like [`Self::restore_goal`], but halts the application if the update has overwritten its program in place. The
+    /// earlier definition only names the program's path, so it would start the code that has just failed.
+    fn restore_goal_or_halt(&mut self, operation: &Operation) {
         let saved = self.history.saved.get(&operation.release.number);
-        let halts =
-            operation.found != StateAtPause::Stopped && saved.is_some_and(|it| it.is_code_replaced);
+        let must_halt = operation.found != StateAtPause::Stopped
+            && saved.is_some_and(|state| state.is_code_replaced);
         match &mut self.application {
-            Some(application) if halts => application.halt(Goal::Halt),
-            _ => self.resume(operation),
+            Some(application) if must_halt => application.stop_with_goal(Goal::Halt),
+            _ => self.restore_goal(operation),
         }
     }
 

@@ -1,13 +1,24 @@
 //! The applications in the replicated state, and the Raft log entries that change them.
 //!
 //! Each application owns a directory of the mount. On each machine, a *guard* process supervises it, and may start an
-//! *instance* only while its node has the [`Grant`]. The leader's [scheduler](super::Scheduler) proposes each
-//! [`ApplicationChange`], and every node applies it to its [`Applications`], without a clock. The state machine then
-//! asks [`Applications::admits`] whether a transaction may change a database.
+//! *instance* (the application's processes) only while its node has the [`Grant`]. That node is the *holder*. The
+//! leader's [scheduler](super::Scheduler) proposes each [`ApplicationChange`], and every node applies it to its
+//! [`Applications`], without a clock. The state machine then asks [`Applications::admits`] whether a transaction may
+//! change a database.
 //!
-//! A node whose grant has expired is *fenced*: its instance may still be running, so its writes to the directory are
-//! refused until its guard confirms that the instance is gone. An [`Operation`] is an update, rollback or restore that
-//! is under way. It makes a *release*, and may approve a new *definition* of what the guards run.
+//! The usual [`Step`]s of an application are:
+//!
+//! 1. `Configure` creates it, and `Join` lists each machine's guard as able to run it.
+//! 2. `Grant` lets one node start it, and `Ready` lets clients in.
+//! 3. `Move` or `Stop` asks the holder to stop its instance. The holder then gives up the grant with `Release`.
+//! 4. If the holder falls silent instead, `Expire` ends its grant. Its instance may still be running, so the node is
+//!    *fenced*: its writes to the directory are refused until its guard confirms that the instance is gone (`Unfence`).
+//!
+//! An application can also run on every machine at once. Each node then has a grant of its own in [`Instances`], all of
+//! them may write, and "the holder" is the one that has the floating IP address.
+//!
+//! An [`Operation`] is an update, rollback or restore that is under way. It adds a [`Release`] to the application's
+//! [`History`], and may approve a new *definition* of what the guards run. Each approval has the next *revision*.
 //!
 //! # Rules
 //!
@@ -45,12 +56,13 @@ pub enum Goal {
     Run,
     /// An operator has stopped the application.
     Stop,
-    /// A leader of litefs-py 0.2 has given the application up. A later leader starts it again.
+    /// Only the log of litefs-py 0.2 sets this, whose leader stopped retrying a failing application. A leader of a
+    /// later version starts the application again.
     GiveUp,
     /// An operation has stopped the application, and will start it again.
     Pause,
-    /// A failed release was taken back, but its code may still be where the earlier one runs from. An operator has to
-    /// start the application.
+    /// A failed update was undone, but it may have overwritten the program in place, so that a start would run the
+    /// failed code again. An operator has to start the application.
     Halt,
 }
 
@@ -101,15 +113,16 @@ pub struct Application {
     pub last_failure: Option<(NodeId, String)>,
     /// The highest version that has had a grant.
     pub version: Option<String>,
-    /// For each node that has had a grant, the first of its transactions that cannot stem from an earlier grant. It is
+    /// For each node that has had a grant, the first of its transactions that may write to the directory. A node
+    /// numbers its transactions in increasing order, so earlier ones may stem from an earlier grant. The value is
     /// `None` while the node is fenced.
     first_transactions: BTreeMap<NodeId, Option<TransactionId>>,
     /// The number of grants so far.
     pub grants: u64,
     /// The index of the last log entry that changed the application.
     pub index: u64,
-    /// The grants of an application that runs on every machine, and `None` for any other. The encoded state has them at
-    /// its end.
+    /// The grants of an application that runs on every machine, and `None` for any other. The encoding of the
+    /// cluster's state stores this field separately, at its end.
     #[serde(skip)]
     pub instances: Option<Instances>,
 }
@@ -123,25 +136,26 @@ pub enum Step {
     Join(NodeId, Guard),
     /// Removes the guard of this node from the list.
     Leave(NodeId),
-    /// Grants the directory to the node of this transaction, from this transaction on.
+    /// Grants the directory to the node that this id names. The id is that of the node's next transaction, and the
+    /// node may write from that transaction on.
     Grant(TransactionId),
-    /// The expired instance on the node of this transaction is gone, so that node may write from this transaction on.
+    /// The expired instance of a fenced node is gone, so the node may write again. The id is as in `Grant`.
     Unfence(TransactionId),
     /// The holder's instance has become ready for clients, or has stopped being so.
     Ready(bool),
     /// The holder gives the grant up. Its processes and the floating IP address are gone.
-    Release {
-        failure: Option<String>,
-    },
+    Release { failure: Option<String> },
     /// The holder has not renewed its grant. Its instance may still exist, so its node is fenced.
     Expire,
+    /// Plans a move, so that the holder has to give up its grant.
     Move(Move),
+    /// The application has run well for a while, so its failures no longer count.
     ClearFailures,
+    /// An operator stops the application.
     Stop,
     /// Lets the application run again. `reset_version` also allows versions older than the last one that ran.
-    Start {
-        reset_version: bool,
-    },
+    Start { reset_version: bool },
+    /// See [`Goal::GiveUp`].
     GiveUp,
     /// Removes the application from the state.
     Forget,
@@ -157,7 +171,8 @@ pub enum ApplicationChange {
     /// Changes an application. It is refused unless the application was last changed by the entry `base`, which is 0
     /// for a new one.
     Step { name: String, base: u64, step: Step },
-    /// Drains a node or ends that. A drained node gets a grant only as the last resort.
+    /// Drains a node, as an operator does before maintenance, or ends that. A drained node gets a grant only as the
+    /// last resort.
     Drain { node: NodeId, is_drained: bool },
     /// Advances an operation. It is refused unless the application's history was last changed by the entry `base`.
     Operation { name: String, base: u64, time_ms: i64, step: OperationStep },
@@ -241,13 +256,15 @@ pub(in crate::cluster) mod with_histories {
 
     use super::Applications;
 
-    pub fn serialize<S: Serializer>(all: &Applications, to: S) -> Result<S::Ok, S::Error> {
-        (all, &all.histories).serialize(to)
+    pub fn serialize<S: Serializer>(apps: &Applications, serializer: S) -> Result<S::Ok, S::Error> {
+        (apps, &apps.histories).serialize(serializer)
     }
 
-    pub fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Arc<Applications>, D::Error> {
-        let (all, histories) = <(Applications, _)>::deserialize(from)?;
-        Ok(Arc::new(Applications { histories, ..all }))
+    pub fn deserialize<'de, D: Deserializer<'de>>(
+        deserializer: D,
+    ) -> Result<Arc<Applications>, D::Error> {
+        let (apps, histories) = <(Applications, _)>::deserialize(deserializer)?;
+        Ok(Arc::new(Applications { histories, ..apps }))
     }
 }
 
@@ -271,7 +288,9 @@ impl Application {
 
     /// Returns the state to display. With several instances, the one that is doing best counts.
     pub fn state(&self) -> ApplicationState {
-        let best = self.all_grants().max_by_key(|it| (!self.is_ending_on(it.node), it.is_ready));
+        let best =
+            self.all_grants().max_by_key(|grant| (!self.is_ending_on(grant.node), grant.is_ready));
+        // The first arm that matches wins.
         match (best, self.goal) {
             (Some(grant), _) if self.is_ending_on(grant.node) => ApplicationState::Stopping,
             (Some(grant), _) if grant.is_ready => ApplicationState::Running,
@@ -286,11 +305,13 @@ impl Application {
     /// Whether the application has failed so often that it is reported as failed. That stays true during further
     /// attempts, unless they are on a machine where it has not failed.
     pub(super) fn keeps_failing(&self) -> bool {
-        let next = self.holder().or(self.planned_move.map(|planned| planned.to));
-        self.failure_count() >= FAILURES_MAX * self.failures.len().max(1) as u32
-            && next.is_none_or(|node| self.failures_on(node) > 0)
+        let next_node = self.holder().or(self.planned_move.map(|planned| planned.to));
+        let failed_machines = self.failures.len().max(1) as u32;
+        self.failure_count() >= FAILURES_MAX * failed_machines
+            && next_node.is_none_or(|node| self.failures_on(node) > 0)
     }
 
+    /// Returns the number of failures on all machines together.
     pub(super) fn failure_count(&self) -> u32 {
         self.failures.values().copied().fold(0, u32::saturating_add)
     }
@@ -310,26 +331,28 @@ impl Application {
         self.all_grants().find(|grant| grant.node == node)
     }
 
-    /// Returns the grant of the active machine: the only one, or the one with the floating IP address if the
-    /// application runs on every machine.
+    /// Returns the holder's grant: the only one, or the one with the floating IP address if the application runs on
+    /// every machine.
     pub fn active_grant(&self) -> Option<Grant> {
         self.grant.or_else(|| self.grant_on(self.instances.as_ref()?.active?))
     }
 
-    /// Returns the node of the active machine.
+    /// Returns the node of [`Self::active_grant`].
     pub fn holder(&self) -> Option<NodeId> {
         self.active_grant().map(|grant| grant.node)
     }
 
-    /// Whether the holder has to release its grant.
+    /// Whether the holder has to stop its instance and give up its grant.
     pub fn is_ending(&self) -> bool {
         self.goal != Goal::Run || self.planned_move.is_some()
     }
 
-    /// Whether this node has to release its grant.
+    /// Whether this node has to stop its instance and give up its grant. This differs from [`Self::is_ending`] only if
+    /// the application runs on every machine.
     pub fn is_ending_on(&self, node: NodeId) -> bool {
         match self.instance_on(node) {
             Some(instance) if instance.goal != InstanceGoal::Run => true,
+            // A planned move concerns only the holder.
             Some(_) if self.holder() != Some(node) => self.goal != Goal::Run,
             _ => self.is_ending(),
         }
@@ -359,7 +382,7 @@ impl Application {
     pub(super) fn check_version(&self, node: NodeId) -> Result<(), Conflict> {
         let guard = self.guards.get(&node).ok_or(Conflict::NoGuard)?;
         match (&guard.version, &self.version) {
-            (Some(own), Some(last)) if is_older(own, last) => {
+            (Some(installed), Some(last)) if is_older(installed, last) => {
                 cov_mark::hit!(older_version_gets_no_grant);
                 Err(Conflict::Version(last.clone()))
             }
@@ -367,8 +390,8 @@ impl Application {
         }
     }
 
-    /// Checks that this node may become the active one. If the application runs on every machine, it has to be ready
-    /// there.
+    /// Checks that this node may become the holder. If the application runs on every machine, the node's instance has
+    /// to be ready.
     fn check_candidate(&self, node: NodeId) -> Result<(), Conflict> {
         match &self.instances {
             Some(instances) if instances.ready().any(|ready| ready == node) => Ok(()),
@@ -377,22 +400,23 @@ impl Application {
         }
     }
 
-    /// Returns the nodes that may become the active one, apart from the present one.
+    /// Returns the nodes that may become the holder, apart from the present one.
     pub fn candidates(&self) -> impl Iterator<Item = NodeId> {
         let others = self.guards.keys().copied().filter(|node| Some(*node) != self.holder());
         others.filter(|node| self.check_candidate(*node).is_ok())
     }
 
-    /// Ends the planned move, because this node becomes the active one. Returns whether the application is pinned
-    /// there.
+    /// Ends the planned move, because this node becomes the holder. Returns the value for [`Grant::is_pinned`].
     pub(super) fn end_move_on(&mut self, node: NodeId) -> bool {
-        let is_requested =
-            self.planned_move.take().is_some_and(|moved| moved.is_requested && moved.to == node);
+        let is_requested = self
+            .planned_move
+            .take()
+            .is_some_and(|planned| planned.is_requested && planned.to == node);
         is_requested || !self.failures.is_empty()
     }
 
     /// Counts a new grant for the node of the transaction `first`, whose writes are accepted from that transaction on.
-    pub(super) fn admit(&mut self, first: TransactionId) {
+    pub(super) fn record_grant(&mut self, first: TransactionId) {
         self.first_transactions.insert(first.node, Some(first));
         self.grants = self.grants.saturating_add(1);
         self.note_version_of(first.node);
@@ -410,16 +434,17 @@ impl Application {
         self.last_failure = Some((node, why.to_owned()));
     }
 
-    /// Keeps a node whose grant has expired from writing.
+    /// Keeps a node whose grant has expired from writing, and takes its guard off the list.
     pub(super) fn fence(&mut self, node: NodeId) {
         self.first_transactions.insert(node, None);
         self.guards.remove(&node);
     }
 
-    /// Gives the application a goal that stops it, and plans to start it again on the same node.
-    pub(super) fn halt(&mut self, goal: Goal) {
-        let back = |grant: Grant| Move { to: grant.node, is_requested: grant.is_pinned };
-        self.planned_move = self.planned_move.or(self.grant.map(back));
+    /// Gives the application a goal that stops it. This also plans a move to the holder's own node, unless a move is
+    /// planned already, so that the application later starts where it ran, and stays pinned if it was.
+    pub(super) fn stop_with_goal(&mut self, goal: Goal) {
+        let return_to = |grant: Grant| Move { to: grant.node, is_requested: grant.is_pinned };
+        self.planned_move = self.planned_move.or(self.grant.map(return_to));
         self.goal = goal;
     }
 
@@ -440,14 +465,15 @@ impl Application {
                 let is_pinned = self.end_move_on(first.node);
                 self.grant =
                     Some(Grant { node: first.node, epoch: index, is_ready: false, is_pinned });
-                self.admit(*first);
+                self.record_grant(*first);
             }
             Step::Unfence(first) => _ = self.first_transactions.insert(first.node, Some(*first)),
             Step::Ready(is_ready) => {
                 self.grant = self.grant.map(|grant| Grant { is_ready: *is_ready, ..grant });
             }
             Step::Release { failure } => {
-                if let (Some(grant), Some(failure)) = (self.grant.take(), failure) {
+                let released = self.grant.take();
+                if let (Some(grant), Some(failure)) = (released, failure) {
                     self.note_failure(grant.node, failure);
                 }
             }
@@ -457,6 +483,7 @@ impl Application {
                 }
             }
             Step::Move(planned) => {
+                // The target gets a fresh chance, even if the application has failed there.
                 self.failures.remove(&planned.to);
                 self.planned_move = Some(*planned);
             }
@@ -464,12 +491,15 @@ impl Application {
                 self.failures.clear();
                 self.last_failure = None;
             }
-            Step::Stop => self.halt(Goal::Stop),
+            Step::Stop => self.stop_with_goal(Goal::Stop),
             Step::Start { reset_version } => {
                 self.start();
-                self.version.take_if(|_| *reset_version);
+                if *reset_version {
+                    self.version = None;
+                }
             }
             Step::GiveUp => self.goal = Goal::GiveUp,
+            // `Applications::change` removes the application, and does not call this.
             Step::Forget => {}
             Step::EveryMachine(is_on) => self.instances = is_on.then(Instances::default),
             Step::Instance(node, step) => self.apply_instance_step(*node, step, index),
@@ -488,6 +518,7 @@ impl Applications {
         self.by_name.iter()
     }
 
+    /// Whether there is no application, and none is being added.
     pub fn is_empty(&self) -> bool {
         self.by_name.is_empty() && self.operations().next().is_none()
     }
@@ -496,7 +527,7 @@ impl Applications {
         self.histories.get(name)
     }
 
-    /// Returns the saved states of all applications that have some, for encoding the cluster's state.
+    /// Returns [`History::saved`] for each application that has entries there, for encoding the cluster's state.
     pub(in crate::cluster) fn saved_states(&self) -> BTreeMap<&String, &BTreeMap<u64, SavedState>> {
         let all = self.histories.iter().map(|(name, history)| (name, &history.saved));
         all.filter(|(_, saved)| !saved.is_empty()).collect()
@@ -518,40 +549,51 @@ impl Applications {
 
     /// Returns the operations that are under way, with the names of their applications.
     pub fn operations(&self) -> impl Iterator<Item = (&String, &Operation)> {
-        self.histories.iter().filter_map(|(name, it)| Some((name, it.operation.as_ref()?)))
+        self.histories
+            .iter()
+            .filter_map(|(name, history)| Some((name, history.operation.as_ref()?)))
     }
 
-    /// Whether an operation has replaced the definition of a guard that has this revision.
+    /// Whether a guard with this revision has a definition that an operation has replaced since.
     pub(super) fn is_outdated(&self, name: &str, revision: Option<u64>) -> bool {
         self.history(name).is_some_and(|history| revision.unwrap_or(0) < history.revision)
     }
 
-    /// Whether the guard on this node has to keep clients from its instance, because its definition has been replaced
-    /// or its release has not passed its first check. A failure could otherwise discard what those clients have
-    /// written.
+    /// Whether the guard on this node, whose definition has this revision, has to keep clients from its instance. That
+    /// is so if its definition has been replaced, or an operation may still restore the saved data, which would discard
+    /// what those clients write.
     pub fn withholds_clients(&self, name: &str, node: NodeId, revision: Option<u64>) -> bool {
         use OperationPhase::{Paused, Preparing, Rolling};
-        let is_replaced = match self.get(name).and_then(|it| it.instance_on(node)) {
+        let instance = self.get(name).and_then(|application| application.instance_on(node));
+        let is_replaced = match instance {
+            // On every machine, an outdated instance serves on until its turn, unless the leader has rejected it.
             Some(instance) => instance.goal == InstanceGoal::Reject,
             None => self.is_outdated(name, revision),
         };
-        let is_open = |it: &Operation| matches!(it.phase, Preparing | Paused | Rolling);
-        is_replaced || !self.operation(name).is_none_or(is_open)
+        // An instance in the first two phases is the old one, whose data are saved only after it has stopped. A rolling
+        // update never restores data.
+        let may_restore_data =
+            |operation: &Operation| !matches!(operation.phase, Preparing | Paused | Rolling);
+        is_replaced || self.operation(name).is_some_and(may_restore_data)
     }
 
-    /// Wraps the step of an operation in a change that the log accepts only if the history is still as it is now.
+    /// Wraps the step of an operation in a change that the log accepts only if the history is still as it is now. The
+    /// proposer adds the time with [`ApplicationChange::with_time`].
     pub fn operation_change(&self, name: &str, step: OperationStep) -> ApplicationChange {
         let base = self.history(name).map_or(0, |history| history.index);
         ApplicationChange::Operation { name: name.to_owned(), base, time_ms: 0, step }
     }
 
-    /// Drops the history of an application that is forgotten or created anew, unless an operation is under way. A
-    /// history with nothing but additions that were taken back stays, because their machine may still have to start the
-    /// original.
+    /// Drops the history of an application that is forgotten or created anew, unless an operation is under way.
+    ///
+    /// A history in which no release has ever taken effect stays, and only loses its revision. It records a failed
+    /// attempt to add the application, and that machine may still have to restart the installation that the attempt had
+    /// stopped.
     fn forget_history(&mut self, name: &str) {
-        let Some(history) = self.histories.get_mut(name).filter(|it| it.operation.is_none()) else {
+        let Some(history) = self.histories.get_mut(name) else { return };
+        if history.operation.is_some() {
             return;
-        };
+        }
         history.revision = 0;
         if history.releases.iter().any(Release::has_taken_effect) {
             self.histories.remove(name);
@@ -567,7 +609,7 @@ impl Applications {
         self.get(name)?.all_grants().find(|grant| grant.epoch == epoch).map(|grant| grant.node)
     }
 
-    /// Returns the application whose directory one node alone may write under the grant of this epoch.
+    /// Returns the application whose [`Application::grant`] has this epoch. It never runs on every machine.
     pub fn in_epoch(&self, epoch: u64) -> Option<&Application> {
         self.by_name.values().find(|app| app.grant.is_some_and(|grant| grant.epoch == epoch))
     }
@@ -599,7 +641,7 @@ impl Applications {
         application.check_candidate(node)
     }
 
-    /// Returns the application's candidates that are not drained.
+    /// Returns the nodes that may become the holder, apart from the present one and the drained ones.
     pub fn standbys(&self, application: &Application) -> Vec<NodeId> {
         application.candidates().filter(|node| !self.drained.contains(node)).collect()
     }
@@ -634,6 +676,7 @@ impl Applications {
         change: &ApplicationChange,
         approval: &mut Option<Approval>,
     ) -> Result<(), Refused> {
+        // A drain and an operation's step are applied at once. The rest of the function handles `Step`.
         let (name, base, step) = match change {
             ApplicationChange::Step { name, base, step } => (name, *base, step),
             ApplicationChange::Drain { node, is_drained } => {
@@ -663,17 +706,20 @@ impl Applications {
             Step::Configure(options) => {
                 // Another application may have been created since the leader checked this.
                 self.check_options(name, options).map_err(|_| Refused::ApplicationChanged)?;
-                if base == 0 && approval.as_ref().is_none_or(|it| it.definition.is_none()) {
+                // A new application without an approved definition, as `litefs-py run` creates it, must not inherit
+                // the history of an earlier one with the same name.
+                let is_new = base == 0;
+                if is_new && approval.as_ref().is_none_or(|approval| approval.definition.is_none())
+                {
                     self.forget_history(name);
                 }
-                let new = || Application::new(options.clone());
-                self.by_name.entry(name.clone()).or_insert_with(new).apply_step(step, index);
+                let create = || Application::new(options.clone());
+                self.by_name.entry(name.clone()).or_insert_with(create).apply_step(step, index);
             }
-            _ => self
-                .by_name
-                .get_mut(name)
-                .ok_or(Refused::ApplicationChanged)?
-                .apply_step(step, index),
+            _ => {
+                let application = self.by_name.get_mut(name).ok_or(Refused::ApplicationChanged)?;
+                application.apply_step(step, index);
+            }
         }
         Ok(())
     }

@@ -1,12 +1,22 @@
-//! One node's copy of the accepted batches, from which it shows the newest state of the files.
+//! One node's copy of the recent changes of files, which it lays over its own version of the file tree.
 //!
-//! Ordinary files are stored in the *tree*, an internal database whose versions are numbered by their TXID. Recent
-//! changes are not in it yet: they are *records*, which the Raft log has in *batches*, and which a node lays over its
-//! tree. A later transaction of the tree *folds* them in, and [`Command::Folded`] then drops them from the cluster's
-//! [`State`].
+//! Ordinary files are stored in the *tree*, an internal database whose versions are numbered by their transaction
+//! number (TXID). Recent changes are not in it yet: they are numbered *records*, which the Raft log has in *batches*. A
+//! node answers reads from its tree with these records on top. A later transaction of the tree *folds* the records into
+//! it, and the log entry [`Command::Folded`] then drops their batches from the cluster's [`State`].
 //!
-//! A node's own tree can lag behind its log, however. So [`ReceivedBatches`] keeps each batch until the tree that this
-//! node shows has it, and knows which batches go on top of which version of the tree.
+//! A node's own tree can lag behind its log, however. Suppose that the log has:
+//!
+//! | Entry | Content |
+//! |---|---|
+//! | 10 | The transaction that takes the tree to TXID 5 |
+//! | 11 | A batch |
+//! | 12 | The transaction that folds this batch, and takes the tree to TXID 6 |
+//! | 13 | `Folded` up to entry 11 |
+//!
+//! While the node's tree is at TXID 4, it must not use the batch, which builds on TXID 5. At TXID 5 it needs the batch,
+//! even if the state has dropped it already. Only from TXID 6 on can it forget the batch. [`ReceivedBatches`] keeps
+//! track of these two TXIDs for each batch.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -15,11 +25,11 @@ use super::LoggedBatch;
 use crate::cluster::{Command, State};
 use litefs_py_base::{DatabaseName, NodeId};
 
-/// A batch with the versions of the tree on which it has to be shown.
+/// A batch with the versions of the tree on top of which it belongs.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 struct ReceivedBatch {
     logged: Arc<LoggedBatch>,
-    /// The TXID of the tree at this entry of the log. The batch is shown only on top of that tree or a later one.
+    /// The TXID of the tree at this entry of the log. The batch belongs only on top of that tree or a later one.
     tree_txid: u64,
     /// The TXID of a tree that has the records, once the log has said that they are folded.
     folded_txid: Option<u64>,
@@ -31,23 +41,23 @@ impl ReceivedBatch {
     }
 }
 
-/// The number of a node's newest record in a directory, and the TXID that the tree needs for showing it.
+/// The number of a node's newest record in a directory, and the TXID of the tree on which that record builds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct LastRecord {
     pub number: i64,
     pub tree_txid: u64,
 }
 
-/// The batches that this node has received from the log, and that the tree which it shows may lack.
+/// The batches that this node has received from the log, and that its own tree may lack.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
 pub struct ReceivedBatches {
     /// The batches in the order of the log.
     list: VecDeque<ReceivedBatch>,
-    /// The newest record of each node in each directory. It outlasts its batch.
+    /// The newest record of each node in each directory. It stays here when its batch is dropped.
     last_records: BTreeMap<NodeId, BTreeMap<String, LastRecord>>,
     /// The TXID of the tree according to the log.
     tree_txid: u64,
-    /// The oldest TXID on which the remaining batches can be shown. An older tree needs batches that were dropped.
+    /// The oldest TXID of a tree that the remaining batches complete. An older tree needs batches that were dropped.
     needed_txid: u64,
 }
 
@@ -69,19 +79,21 @@ impl ReceivedBatches {
         }
     }
 
-    /// Continues from a state, as after a Raft snapshot, in place of the entries before it. Its batches are shown only
-    /// on its own tree or a later one, because this node may have missed earlier batches.
+    /// Continues from a state, as after a Raft snapshot, in place of the entries before it. The state's batches count
+    /// as building on the state's own tree, because this node may have missed earlier batches.
+    // RENAME take_state -> continue_from_state
     pub fn take_state(&mut self, state: &State) {
         let tree = state.database(&DatabaseName::tree());
         let tree_txid = tree.map_or(0, |tree| tree.position.txid.0);
-        // Only the snapshot of another history has an older tree.
+        // The tree's TXID goes back only if the snapshot comes from another history, in which nothing here is valid.
         if tree_txid < self.needed_txid {
             *self = Self::default();
         }
         self.tree_txid = tree_txid;
-        // The batches that the state has dropped are folded.
+        // All batches before the state's first one are folded. If the state has none, all are.
         let first_index = state.batches().next().map_or(u64::MAX, |first| first.index);
         self.note_folded(first_index.saturating_sub(1));
+        // Add the state's batches that this node has not received.
         let known_index = self.list.back().map_or(0, |last| last.logged.index);
         for logged in state.batches().filter(|logged| logged.index > known_index) {
             self.add(Arc::clone(logged));
@@ -90,11 +102,12 @@ impl ReceivedBatches {
 
     fn add(&mut self, logged: Arc<LoggedBatch>) {
         let tree_txid = self.tree_txid;
-        let last = LastRecord { number: logged.batch.last_number, tree_txid };
+        let record = LastRecord { number: logged.batch.last_number, tree_txid };
+        // An overtaken batch can arrive after one with later records, so keep the highest number.
         let by_directory = self.last_records.entry(logged.node).or_default();
-        let known = by_directory.entry(logged.batch.directory.clone()).or_insert(last);
-        if known.number < last.number {
-            *known = last;
+        let newest = by_directory.entry(logged.batch.directory.clone()).or_insert(record);
+        if newest.number < record.number {
+            *newest = record;
         }
         self.list.push_back(ReceivedBatch { logged, tree_txid, folded_txid: None });
     }
@@ -108,20 +121,24 @@ impl ReceivedBatches {
 
     /// Returns the batches after the entry `index` that go on top of the tree with this TXID. `None` means that this
     /// tree is too old by now, so the caller has to begin again with the newest one.
+    // RENAME shown_on -> on_top_of
     pub fn shown_on(&self, txid: u64, index: u64) -> Option<Vec<Arc<LoggedBatch>>> {
+        if txid < self.needed_txid {
+            return None;
+        }
         let first = self.list.partition_point(|batch| batch.logged.index <= index);
-        let shown = self.list.range(first..).take_while(|batch| batch.tree_txid <= txid);
-        (txid >= self.needed_txid).then(|| shown.map(|batch| Arc::clone(&batch.logged)).collect())
+        let usable = self.list.range(first..).take_while(|batch| batch.tree_txid <= txid);
+        Some(usable.map(|batch| Arc::clone(&batch.logged)).collect())
     }
 
-    /// Drops the batches that the tree with this TXID has. Call this once the node shows that tree.
+    /// Drops the batches that the tree with this TXID has. Call this once the node's own tree has reached that TXID.
     pub fn drop_folded(&mut self, txid: u64) {
         while let Some(dropped) = self.list.pop_front_if(|batch| batch.is_in_tree(txid)) {
             self.needed_txid = self.needed_txid.max(dropped.folded_txid.unwrap_or(0));
         }
     }
 
-    /// Returns the batches that the cluster's state still has.
+    /// Returns the batches that the log has not declared as folded, and that the cluster's state therefore still has.
     pub fn in_state(&self) -> Vec<Arc<LoggedBatch>> {
         let kept = self.list.iter().filter(|batch| batch.folded_txid.is_none());
         kept.map(|batch| Arc::clone(&batch.logged)).collect()

@@ -1,7 +1,8 @@
-//! Checks of the state machine's invariants, for tests.
+//! Checks of the invariants of the Raft state machine, for tests.
 //!
-//! A test passes every [`Step`] of every node to each check, which reports the step that violates it. The checks
-//! observe `State` from outside and share no code with it.
+//! The [`State`] applies each [`Command`] of the log, such as a transaction of a database, and returns its [`Effect`]:
+//! accepted, refused, or a duplicate of an earlier entry. A test passes every such [`Step`] of every node to each
+//! check, which reports the step that violates it. The checks observe `State` from outside and share no code with it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -36,8 +37,8 @@ pub struct Violation {
     pub what: String,
 }
 
-/// Checks the promise one-history: all nodes apply the same transactions in the same order, and each is made on the
-/// position that the one before it led to.
+/// Checks that all nodes apply the same transactions in the same order, and that each is made on the *position*
+/// (transaction number and checksum) that the one before it led to.
 ///
 /// So every node sees the same command and the same effect at each index. Within an incarnation (one life of a database
 /// name), the accepted transactions form one chain that starts at the empty position.
@@ -49,6 +50,7 @@ pub struct Violation {
 pub struct OneHistory {
     /// The command and the effect at each index, as seen by the first node that applied it.
     entries: BTreeMap<u64, (Command, Effect)>,
+    /// The position at which the chain of each incarnation ends so far.
     chains: BTreeMap<(DatabaseName, Incarnation), Position>,
 }
 
@@ -113,24 +115,26 @@ impl Invariant for TxidMonotonic {
         let skipped = step.entry.index > seen.index + 1;
         seen.index = step.entry.index;
         for (name, database) in step.after.databases() {
-            let now = (database.incarnation, database.position.txid);
-            let changed = database.index == step.entry.index;
-            let before = seen.databases.insert(name.clone(), now);
-            let right = match before {
-                Some((incarnation, txid)) if incarnation == now.0 => {
-                    let expected = txid.0 + u64::from(changed);
-                    now.1.0 == expected || (skipped && now.1.0 > expected)
+            let (incarnation, txid) = (database.incarnation, database.position.txid);
+            let is_changed_by_step = database.index == step.entry.index;
+            let before = seen.databases.insert(name.clone(), (incarnation, txid));
+            let is_valid = match before {
+                Some((old_incarnation, old_txid)) if old_incarnation == incarnation => {
+                    let expected = old_txid.0 + u64::from(is_changed_by_step);
+                    txid.0 == expected || (skipped && txid.0 > expected)
                 }
-                Some((incarnation, _)) if incarnation > now.0 => false,
-                _ => now.1 == Txid(1) || (skipped && now.1 > Txid(1)),
+                // An earlier incarnation has come back.
+                Some((old_incarnation, _)) if old_incarnation > incarnation => false,
+                // The incarnation is new.
+                _ => txid == Txid(1) || (skipped && txid > Txid(1)),
             };
-            if !right {
+            if !is_valid {
                 return Err(Violation {
                     invariant: "txid-monotonic",
                     what: format!(
                         "at index {} node {} has {name} at incarnation {} and TXID {}, after \
                          {before:?}",
-                        step.entry.index, step.node, now.0, now.1.0
+                        step.entry.index, step.node, incarnation, txid.0
                     ),
                 });
             }
@@ -141,12 +145,14 @@ impl Invariant for TxidMonotonic {
 
 /// Checks that the verdict on a transaction (accepted or refused) never changes. At most one index decides about a
 /// transaction, and every later entry that names it is a duplicate with the same verdict. Otherwise an acknowledged
-/// commit could be lost (no-lost-ack).
+/// commit could be lost.
 ///
-/// Once a verdict is forgotten, the answer stays "forgotten", and such an entry decides nothing. A node that restarts
-/// decides again at the same index.
+/// The state keeps only each node's latest verdicts, and refuses any older transaction as "forgotten". Once a
+/// transaction has got that answer, it gets no other, and such an entry decides nothing. A node that restarts replays
+/// its log, and so decides again at the same index.
 #[derive(Debug, Default)]
 pub struct VerdictStable {
+    /// The index that has decided each transaction, and the verdict.
     decided: BTreeMap<TransactionId, (u64, Verdict)>,
     /// The forgotten transactions, with each index at which they were answered so.
     forgotten: BTreeSet<(TransactionId, u64)>,
@@ -157,22 +163,24 @@ impl Invariant for VerdictStable {
         let id = step.command.id();
         let index = step.entry.index;
         let decided = self.decided.get(&id).copied();
-        let was_forgotten = self.forgotten.range((id, 0)..(id, index)).next().is_some();
-        let right = match step.effect {
+        let was_forgotten_earlier = self.forgotten.range((id, 0)..(id, index)).next().is_some();
+        let is_valid = match step.effect {
             Effect::Refused(Refusal::Forgotten) => {
                 self.forgotten.insert((id, index));
-                decided.is_none_or(|(by, _)| by < index)
+                decided.is_none_or(|(deciding_index, _)| deciding_index < index)
             }
-            _ if was_forgotten => false,
-            Effect::Duplicate(verdict) => {
-                decided.is_some_and(|(by, before)| by < index && before == verdict)
-            }
+            // Any answer but "forgotten" is wrong after that one.
+            _ if was_forgotten_earlier => false,
+            Effect::Duplicate(verdict) => decided.is_some_and(|(deciding_index, first_verdict)| {
+                deciding_index < index && first_verdict == verdict
+            }),
+            // Record the decision if it is the first. Otherwise it has to equal the first.
             Effect::Accepted { .. } | Effect::Refused(_) => {
-                let now = (index, step.effect.verdict());
-                *self.decided.entry(id).or_insert(now) == now
+                let decision = (index, step.effect.verdict());
+                *self.decided.entry(id).or_insert(decision) == decision
             }
         };
-        if right {
+        if is_valid {
             return Ok(());
         }
         Err(Violation {

@@ -1,5 +1,11 @@
-//! Runs random schedules of nodes that follow the protocol, a leader with the lock table, and a network that delays,
-//! reorders and duplicates the nodes' messages.
+//! A property test of [`WriteLocks`], the leader's table of which node may write to which database.
+//!
+//! A node *requests* a database's lock with a [`Ticket`] that numbers the request. The leader *grants* the lock, and
+//! *recalls* it when another node waits. A node that had to wait gets a *reservation*, a short time without a recall.
+//! A new leader first collects the nodes' *reports* of the locks that they hold from its predecessor.
+//!
+//! The test starts a new leader, and makes random [`Move`]s in a [`World`] of that leader, nodes that follow the
+//! protocol, and a network that delays, reorders and duplicates the nodes' messages. Nodes and databases are indexes.
 //!
 //! Checked at every step:
 //! - at most one living node believes that it holds a database, and the table agrees with it;
@@ -11,7 +17,7 @@
 //! At the end, all messages arrive and recalled nodes release. Every node that asked must then have been served.
 //!
 //! A node that did not report in time may believe in its old lock until it is told otherwise. That is not a violation,
-//! because the table cannot know it and one-history does not depend on it.
+//! because the table cannot know it, and the Raft log refuses a transaction that was made on an outdated state.
 
 use std::collections::BTreeSet;
 
@@ -21,9 +27,10 @@ use super::*;
 
 const NODES: usize = 3;
 const DATABASES: usize = 2;
+/// The time by which the nodes have to report their locks to the new leader.
 const DEADLINE: Duration = Duration::from_millis(400);
 
-/// A database of one node.
+/// What one node believes about the lock of one database.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 enum Local {
     #[default]
@@ -35,47 +42,58 @@ enum Local {
     },
 }
 
+/// A message to the leader. The `usize` is the database.
 #[derive(Debug, Clone)]
 enum ToLeader {
     Request(usize, NodeId, Ticket),
     Release(usize, NodeId, Ticket),
+    /// A node's report of the locks that it holds.
     Reclaim(NodeId, Vec<(DatabaseName, Ticket)>),
 }
 
+/// A message from the leader.
 #[derive(Debug, Clone)]
 enum ToNode {
     Action(Action),
+    /// The node may not keep the lock of this database, which it has reported with this ticket.
     Lost(usize, Ticket),
 }
 
 #[derive(Debug, Default)]
 struct Node {
+    /// How often the node's daemon has restarted.
     boot: u64,
+    /// The number of the node's last ticket.
     number: u64,
     local: [Local; DATABASES],
     inbox: VecDeque<ToNode>,
-    /// The node's report to the new leader was accepted, or the node started after the reports.
+    /// Whether the leader has stopped waiting for this node's report: it has arrived, the deadline has passed, or the
+    /// node has died or restarted.
     heard: bool,
 }
 
+/// One random event. A pair of numbers is a node and a database.
 #[derive(Debug, Clone)]
 enum Move {
+    /// The node requests the lock.
     Ask(usize, usize),
-    Deliver {
-        which: prop::sample::Index,
-        again: bool,
-    },
+    /// One message of the network reaches the leader. With `again`, a copy stays in the network.
+    Deliver { which: prop::sample::Index, again: bool },
+    /// This node handles its next message from the leader.
     Receive(usize),
+    /// The node releases the lock, or withdraws its request.
     Finish(usize, usize),
+    /// This node dies with its applications, and starts again without locks.
     Die(usize),
     /// The node's daemon restarts. If the next daemon comes in time, it resumes the locks of its applications.
-    Restart {
-        node: usize,
-        ms: u64,
-    },
+    Restart { node: usize, ms: u64 },
+    /// A transaction of this database is proposed to the Raft log.
     Propose(usize),
+    /// The log decides a proposed transaction of this database.
     Decide(usize),
+    /// This many milliseconds pass.
     Wait(u64),
+    /// The leader applies the first log entry of its term, before which it grants nothing.
     FirstEntry,
 }
 
@@ -101,7 +119,8 @@ fn name(database: usize) -> DatabaseName {
     DatabaseName::new(format!("{database}.db")).unwrap()
 }
 
-fn number(name: &DatabaseName) -> usize {
+/// The inverse of [`name`].
+fn index_of(name: &DatabaseName) -> usize {
     (0..DATABASES).find(|database| super::simulation::name(*database) == *name).unwrap()
 }
 
@@ -109,42 +128,49 @@ fn id(node: usize) -> NodeId {
     NodeId(node as u64)
 }
 
+/// The table under test, the simulated nodes, and an independent record of what has happened.
 struct World {
     now: Duration,
     locks: WriteLocks,
     nodes: Vec<Node>,
+    /// The messages that are on their way to the leader.
     network: Vec<ToLeader>,
-    // What the checks remember.
+    // The remaining fields are what the checks remember.
+    /// Whether [`Move::FirstEntry`] has happened.
     first_entry: bool,
+    /// The number of undecided transactions of each database.
     proposals: [usize; DATABASES],
-    /// For each grant: whether the node had waited, and when it was granted.
+    /// For each grant, by its database, node and ticket: whether it has a reservation, and when it was made.
     grants: BTreeMap<(usize, NodeId, Ticket), (bool, Duration)>,
+    /// The grants that were recalled.
     recalls: BTreeSet<(usize, NodeId, Ticket)>,
-    /// The grant or claim by which each lock is held.
+    /// The node and the ticket by which each database's lock is held.
     held: BTreeMap<usize, (NodeId, Ticket)>,
 }
 
 impl World {
-    /// `before`: which node holds which database by an earlier leader's grant.
-    fn new(before: [Option<usize>; DATABASES]) -> Self {
+    /// `earlier_holders` says for each database which node holds its lock by an earlier leader's grant.
+    fn new(earlier_holders: [Option<usize>; DATABASES]) -> Self {
         let mut nodes: Vec<Node> = (0..NODES).map(|_| Node::default()).collect();
-        for (database, node) in before.into_iter().enumerate() {
+        for (database, node) in earlier_holders.into_iter().enumerate() {
             let Some(node) = node else { continue };
             nodes[node].number += 1;
             let ticket = Ticket { boot: Boot(0), number: nodes[node].number };
             nodes[node].local[database] = Local::Holding { ticket, recalled: false };
         }
-        let mut network: Vec<ToLeader> = (0..NODES).map(|node| claim(&nodes, node)).collect();
+        let report = |node| ToLeader::Reclaim(id(node), locks_held_by(&nodes[node]));
+        let mut network: Vec<ToLeader> = (0..NODES).map(report).collect();
         // Copies of the requests that gave them these locks are still under way.
         for (node, database) in (0..NODES).flat_map(|n| (0..DATABASES).map(move |d| (n, d))) {
             if let Local::Holding { ticket, .. } = nodes[node].local[database] {
                 network.push(ToLeader::Request(database, id(node), ticket));
             }
         }
-        let hear = (0..NODES).map(id).collect();
+        let term = 3;
+        let unreported = (0..NODES).map(id).collect();
         Self {
             now: Duration::ZERO,
-            locks: WriteLocks::new(3, hear, DEADLINE),
+            locks: WriteLocks::new(term, unreported, DEADLINE),
             nodes,
             network,
             first_entry: false,
@@ -158,19 +184,22 @@ impl World {
     fn step(&mut self, step: &Move) {
         match *step {
             Move::Ask(node, database) => {
-                let me = &mut self.nodes[node];
-                if me.local[database] == Local::Idle {
-                    me.number += 1;
-                    let ticket = Ticket { boot: Boot(me.boot), number: me.number };
-                    me.local[database] = Local::Asking(ticket);
+                let actor = &mut self.nodes[node];
+                if actor.local[database] == Local::Idle {
+                    actor.number += 1;
+                    let ticket = Ticket { boot: Boot(actor.boot), number: actor.number };
+                    actor.local[database] = Local::Asking(ticket);
                     self.network.push(ToLeader::Request(database, id(node), ticket));
                 }
             }
             Move::Deliver { which, again } => {
                 if !self.network.is_empty() {
-                    let at = which.index(self.network.len());
-                    let message =
-                        if again { self.network[at].clone() } else { self.network.swap_remove(at) };
+                    let position = which.index(self.network.len());
+                    let message = if again {
+                        self.network[position].clone()
+                    } else {
+                        self.network.swap_remove(position)
+                    };
                     self.deliver(message);
                 }
             }
@@ -199,14 +228,15 @@ impl World {
                 if self.proposals[database] > 0 {
                     self.proposals[database] -= 1;
                     // A transaction was decided: no lock of this database is reserved any more.
-                    for ((of, ..), (reserved, _)) in &mut self.grants {
-                        *reserved &= *of != database;
+                    for ((granted_database, ..), (reserved, _)) in &mut self.grants {
+                        *reserved &= *granted_database != database;
                     }
                     self.call(None, |locks, now| locks.proposal_finished(now, &name(database)));
                 }
             }
             Move::Wait(ms) => {
                 self.now += Duration::from_millis(ms);
+                // The nodes that have missed the deadline lose their locks.
                 if self.now >= DEADLINE {
                     for node in self.nodes.iter_mut().filter(|node| !node.heard) {
                         node.local = [Local::Idle; DATABASES];
@@ -223,13 +253,14 @@ impl World {
         self.check_beliefs();
     }
 
+    /// Ends a node's daemon, lets `ms` milliseconds pass, and reports the node's locks from the next daemon.
     fn restart(&mut self, node: usize, ms: u64) {
-        let me = &mut self.nodes[node];
-        let was_heard = std::mem::replace(&mut me.heard, true);
-        me.boot += 1;
-        me.number = 0;
-        me.inbox.clear();
-        for local in &mut me.local {
+        let actor = &mut self.nodes[node];
+        let was_heard = std::mem::replace(&mut actor.heard, true);
+        actor.boot += 1;
+        actor.number = 0;
+        actor.inbox.clear();
+        for local in &mut actor.local {
             match local {
                 Local::Asking(_) => *local = Local::Idle,
                 Local::Holding { recalled, .. } => *recalled = false,
@@ -242,33 +273,28 @@ impl World {
             self.locks.was_waited_for(self.now, &name(0), id(node));
         }
         // While it is away, time passes for the others.
-        let back = self.now + Duration::from_millis(ms);
-        let claims = self.claims(node);
+        let back_at = self.now + Duration::from_millis(ms);
+        let reported = locks_held_by(&self.nodes[node]);
         let kept = std::mem::take(&mut self.nodes[node].local);
-        self.step(&Move::Wait(back.saturating_sub(self.now).as_millis() as u64));
+        self.step(&Move::Wait(back_at.saturating_sub(self.now).as_millis() as u64));
         // After a restart, each lock may be recalled again.
-        self.recalls.retain(|(_, of, _)| *of != id(node));
+        self.recalls.retain(|(_, recalled_node, _)| *recalled_node != id(node));
         let mut lost = Vec::new();
         self.call(None, |locks, now| {
-            let answer = locks.node_returned(now, id(node), &claims);
+            let answer = locks.node_returned(now, id(node), &reported);
             lost = answer.lost;
             answer.actions
         });
-        for (database, ticket) in claims.iter().filter(|(name, _)| !lost.contains(name)) {
-            let database = number(database);
+        // The node believes again in the locks that the leader has let it keep.
+        for (database, ticket) in reported.iter().filter(|(name, _)| !lost.contains(name)) {
+            let database = index_of(database);
             self.grants.entry((database, id(node), *ticket)).or_insert((false, self.now));
             self.held.insert(database, (id(node), *ticket));
             self.nodes[node].local[database] = kept[database];
         }
     }
 
-    fn claims(&self, node: usize) -> Vec<(DatabaseName, Ticket)> {
-        match claim(&self.nodes, node) {
-            ToLeader::Reclaim(_, held) => held,
-            _ => Vec::new(),
-        }
-    }
-
+    /// Passes a node's message to the leader.
     fn deliver(&mut self, message: ToLeader) {
         match message {
             ToLeader::Request(database, node, ticket) => {
@@ -281,58 +307,60 @@ impl World {
             }
             ToLeader::Reclaim(node, held) => {
                 let mut lost = Vec::new();
-                let me = &mut self.nodes[node.0 as usize];
-                let counts = !me.heard;
-                me.heard = true;
+                let actor = &mut self.nodes[node.0 as usize];
+                let is_in_time = !actor.heard;
+                actor.heard = true;
                 self.call(None, |locks, now| {
                     let answer = locks.reclaim(now, node, &held);
                     lost = answer.lost;
                     answer.actions
                 });
-                let me = &mut self.nodes[node.0 as usize];
+                let actor = &mut self.nodes[node.0 as usize];
                 for (database, ticket) in held {
-                    let key = (number(&database), node, ticket);
+                    let key = (index_of(&database), node, ticket);
                     self.grants.entry(key).or_insert((false, self.now));
                     if !lost.contains(&database) {
                         self.held.insert(key.0, (node, ticket));
                     }
                     if lost.contains(&database) {
-                        let database = number(&database);
+                        let database = index_of(&database);
                         let holding = matches!(
-                            me.local[database],
+                            actor.local[database],
                             Local::Holding { ticket: mine, .. } if mine == ticket
                         );
-                        assert!(!(counts && holding), "a claim in time was refused");
-                        me.inbox.push_back(ToNode::Lost(database, ticket));
+                        assert!(!(is_in_time && holding), "a claim in time was refused");
+                        actor.inbox.push_back(ToNode::Lost(database, ticket));
                     }
                 }
             }
         }
     }
 
+    /// Lets a node handle its next message. It answers a grant or a recall for a ticket that it no longer uses with a
+    /// release.
     fn receive(&mut self, node: usize) {
-        let me = &mut self.nodes[node];
-        match me.inbox.pop_front() {
+        let actor = &mut self.nodes[node];
+        match actor.inbox.pop_front() {
             None => {}
             Some(ToNode::Lost(database, claimed)) => {
-                if matches!(me.local[database], Local::Holding { ticket, .. } if ticket == claimed)
+                if matches!(actor.local[database], Local::Holding { ticket, .. } if ticket == claimed)
                 {
-                    me.local[database] = Local::Idle;
+                    actor.local[database] = Local::Idle;
                 }
             }
             Some(ToNode::Action(Action::Grant { database, ticket, .. })) => {
-                let database = number(&database);
-                match me.local[database] {
+                let database = index_of(&database);
+                match actor.local[database] {
                     Local::Asking(mine) if mine == ticket => {
-                        me.local[database] = Local::Holding { ticket, recalled: false };
+                        actor.local[database] = Local::Holding { ticket, recalled: false };
                     }
                     Local::Holding { ticket: mine, .. } if mine == ticket => {}
                     _ => self.network.push(ToLeader::Release(database, id(node), ticket)),
                 }
             }
             Some(ToNode::Action(Action::Recall { database, ticket, .. })) => {
-                let database = number(&database);
-                match &mut me.local[database] {
+                let database = index_of(&database);
+                match &mut actor.local[database] {
                     Local::Holding { ticket: mine, recalled } if *mine == ticket => {
                         *recalled = true;
                     }
@@ -342,27 +370,30 @@ impl World {
         }
     }
 
-    /// Calls the table, and checks its answer against its previous state.
+    /// Calls the table, checks the result against the table's previous state, and sends its actions to the nodes.
+    /// `requester` is the node that this call adds to a queue, if any.
     fn call(
         &mut self,
         requester: Option<NodeId>,
         call: impl FnOnce(&mut WriteLocks, Duration) -> Vec<Action>,
     ) {
-        let before = self.lines();
+        let before = self.lock_statuses();
         let actions = call(&mut self.locks, self.now);
-        let after = self.lines();
+        let after = self.lock_statuses();
         let open = self.first_entry && self.nodes.iter().all(|node| node.heard);
         assert_eq!(self.locks.is_open(), open);
+
+        // Nobody has overtaken another: the new holder and the remaining waiters are in their earlier order.
         for database in 0..DATABASES {
             let order: Vec<NodeId> =
                 before[database].waiting.iter().copied().chain(requester).collect();
             let old = &before[database];
             let new = &after[database];
-            // A claim bypasses the queue, but a grant does not.
-            let claimed = new.holder.is_some_and(|node| {
+            // A report bypasses the queue, but a grant does not.
+            let is_by_report = new.holder.is_some_and(|node| {
                 !actions.iter().any(|action| is_grant(action, &name(database), node))
             });
-            let served = if new.holder != old.holder && !claimed { new.holder } else { None };
+            let served = if new.holder != old.holder && !is_by_report { new.holder } else { None };
             let places: Vec<usize> = served
                 .iter()
                 .chain(&new.waiting)
@@ -370,10 +401,12 @@ impl World {
                 .collect();
             assert!(places.is_sorted(), "{before:?} became {after:?}");
         }
+
+        // Send each action, and check that it was allowed.
         for action in actions {
             let (Action::Grant { database, node, ticket }
             | Action::Recall { database, node, ticket }) = action.clone();
-            let database = number(&database);
+            let database = index_of(&database);
             let key = (database, node, ticket);
             self.nodes[node.0 as usize].inbox.push_back(ToNode::Action(action.clone()));
             assert_eq!(after[database].holder, Some(node), "{action:?}");
@@ -385,6 +418,7 @@ impl World {
                 }
                 continue;
             }
+            // The action is a grant.
             assert!(open, "granted before the hearing was over");
             // The same node may hold it already, by another ticket.
             if self.held.insert(database, (node, ticket)) != Some((node, ticket)) {
@@ -396,6 +430,8 @@ impl World {
             }
         }
         self.held.retain(|database, (node, _)| after[*database].holder == Some(*node));
+
+        // Nobody waits without a reason: a free lock is granted, and a held one is recalled or has a timer for that.
         for (database, line) in after.iter().enumerate() {
             let twice = line.waiting.iter().any(|node| line.holder == Some(*node));
             assert!(!twice, "waits for what it holds: {line:?}");
@@ -408,7 +444,8 @@ impl World {
         }
     }
 
-    fn lines(&self) -> Vec<LockStatus> {
+    /// Returns the table's entry for each database, or an empty entry if the table has none.
+    fn lock_statuses(&self) -> Vec<LockStatus> {
         let status = self.locks.status();
         let find = |name: DatabaseName| {
             let unused = LockStatus {
@@ -423,6 +460,7 @@ impl World {
         (0..DATABASES).map(|database| find(name(database))).collect()
     }
 
+    /// Checks that at most one node believes that it holds each lock, and that the table agrees.
     fn check_beliefs(&self) {
         for database in 0..DATABASES {
             let believers: Vec<usize> = (0..NODES)
@@ -438,8 +476,9 @@ impl World {
     }
 
     /// From here on everything arrives, time passes, and recalled nodes release.
-    fn end_well(&mut self) {
+    fn run_to_the_end(&mut self) {
         self.step(&Move::FirstEntry);
+        // A hundred rounds are far more than three nodes need to pass two locks around.
         for _ in 0..100 {
             while let Some(message) = self.network.pop() {
                 self.deliver(message);
@@ -475,15 +514,14 @@ fn is_grant(action: &Action, name: &DatabaseName, to: NodeId) -> bool {
     matches!(action, Action::Grant { database, node, .. } if database == name && *node == to)
 }
 
-/// The report of its locks that a node sends to a new leader.
-fn claim(nodes: &[Node], node: usize) -> ToLeader {
-    let held = (0..DATABASES)
-        .filter_map(|database| match nodes[node].local[database] {
+/// Returns the locks that a node would report to a new leader.
+fn locks_held_by(node: &Node) -> Vec<(DatabaseName, Ticket)> {
+    (0..DATABASES)
+        .filter_map(|database| match node.local[database] {
             Local::Holding { ticket, .. } => Some((name(database), ticket)),
             _ => None,
         })
-        .collect();
-    ToLeader::Reclaim(id(node), held)
+        .collect()
 }
 
 proptest! {
@@ -491,13 +529,13 @@ proptest! {
 
     #[test]
     fn the_promises_hold_on_any_schedule(
-        before in [prop::option::of(0..NODES), prop::option::of(0..NODES)],
+        earlier_holders in [prop::option::of(0..NODES), prop::option::of(0..NODES)],
         moves in prop::collection::vec(a_move(), 1..250),
     ) {
-        let mut world = World::new(before);
+        let mut world = World::new(earlier_holders);
         for step in &moves {
             world.step(step);
         }
-        world.end_well();
+        world.run_to_the_end();
     }
 }

@@ -2,8 +2,11 @@
 //!
 //! A *guard*, the process that supervises an application on one machine, reports its application's ties to the leader.
 //! Only the [`Scheduler`]'s memory has them. A tie holds in both directions, and through other applications, so ties
-//! form *groups*. The other members of an application's group are its *partners*. An application runs on the node that
-//! has its [`Grant`], so the scheduler consults this file whenever it gives or moves one.
+//! form *groups*. The other members of an application's group are its *partners*.
+//!
+//! An application runs on the node that has its [`Grant`], the right to run it, so the scheduler consults this file
+//! whenever it gives or moves a grant. A lower `epoch` means an older grant, and the oldest grant of a group decides
+//! where the group runs.
 //!
 //! # Rules
 //!
@@ -14,7 +17,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use super::Scheduler;
+use super::{Scheduler, step_change};
 use crate::cluster::applications::table::{
     Application, ApplicationChange, Applications, FAILURES_MAX, Goal, Grant, Move, Step,
 };
@@ -25,37 +28,43 @@ const STRANDED_DELAY: Duration = Duration::from_secs(10);
 
 /// For each application, the names of those to which its guards have tied it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
-pub(super) struct Ties(BTreeMap<String, BTreeSet<String>>);
+pub(super) struct Ties {
+    by_name: BTreeMap<String, BTreeSet<String>>,
+}
 
-/// The other applications of a group with their names, without those that are stopped.
-pub(super) struct Partners<'a>(pub Vec<(&'a String, &'a Application)>);
+/// The other applications of a group, without those that are stopped or run on every machine.
+pub(super) struct Partners<'a> {
+    /// Each partner with its name.
+    pub all: Vec<(&'a String, &'a Application)>,
+}
 
 impl Ties {
     /// Records the ties that a guard of the application `name` has reported.
-    pub fn note(&mut self, name: &str, with: &BTreeSet<String>) {
-        if with.is_empty() {
-            self.0.remove(name);
+    pub fn note(&mut self, name: &str, tied_to: &BTreeSet<String>) {
+        if tied_to.is_empty() {
+            self.by_name.remove(name);
         } else {
-            self.0.insert(name.to_owned(), with.clone());
+            self.by_name.insert(name.to_owned(), tied_to.clone());
         }
     }
 
     pub fn forget_removed(&mut self, apps: &Applications) {
-        self.0.retain(|name, _| apps.get(name).is_some());
+        self.by_name.retain(|name, _| apps.get(name).is_some());
     }
 
     /// Finds the partners of an application, by following the ties in both directions.
     pub fn partners<'a>(&self, apps: &'a Applications, name: &str) -> Partners<'a> {
+        // An application with `instances` runs on every machine. It needs no partners, and is nobody's partner.
+        let runs_everywhere = |application: &Application| application.instances.is_some();
         let mut group = BTreeSet::from([name]);
-        // An application that runs on every machine is wherever the others are.
-        let is_tied = apps.get(name).is_none_or(|application| application.instances.is_none());
-        let mut waiting = Vec::from_iter(is_tied.then_some(name));
-        while let Some(member) = waiting.pop() {
-            let named = self.0.get(member).into_iter().flatten();
-            let naming = self.0.iter().filter(|(_, with)| with.contains(member));
-            for other in named.chain(naming.map(|(other, _)| other)) {
+        let mut unvisited =
+            if apps.get(name).is_some_and(runs_everywhere) { Vec::new() } else { vec![name] };
+        while let Some(member) = unvisited.pop() {
+            let outgoing = self.by_name.get(member).into_iter().flatten();
+            let incoming = self.by_name.iter().filter(|(_, tied_to)| tied_to.contains(member));
+            for other in outgoing.chain(incoming.map(|(other, _)| other)) {
                 if apps.get(other).is_some() && group.insert(other) {
-                    waiting.push(other);
+                    unvisited.push(other);
                 }
             }
         }
@@ -63,33 +72,30 @@ impl Ties {
             *other != name
                 && group.contains(other.as_str())
                 && application.goal == Goal::Run
-                && application.instances.is_none()
+                && !runs_everywhere(application)
         };
-        Partners(apps.all().filter(is_partner).collect())
+        Partners { all: apps.all().filter(is_partner).collect() }
     }
 }
 
 impl<'a> Partners<'a> {
-    /// Returns the partners that have a grant and are not about to release it.
-    pub fn settled(&self) -> impl Iterator<Item = (&'a String, &'a Application, Grant)> {
-        let staying = self.0.iter().filter(|(_, application)| !application.is_ending());
+    /// Returns the partners that have a grant and are not being moved, each with its name and its grant.
+    pub fn staying(&self) -> impl Iterator<Item = (&'a String, &'a Application, Grant)> {
+        let staying = self.all.iter().filter(|(_, application)| !application.is_ending());
         staying.filter_map(|(name, application)| Some((*name, *application, application.grant?)))
     }
 
-    /// Returns the oldest grant of a settled partner, which decides where the group runs.
+    /// Returns the oldest grant of a partner that is not being moved.
     pub fn oldest_grant(&self) -> Option<Grant> {
-        self.settled().map(|(_, _, grant)| grant).min_by_key(|grant| grant.epoch)
+        self.staying().map(|(_, _, grant)| grant).min_by_key(|grant| grant.epoch)
     }
 
     /// Returns the changes that take the partners along with a move.
     pub fn follow(&self, planned: Move) -> Vec<ApplicationChange> {
-        let elsewhere = self.settled().filter(|(_, _, grant)| grant.node != planned.to);
-        let step = |(name, application, _): (&String, &Application, _)| ApplicationChange::Step {
-            name: name.clone(),
-            base: application.index,
-            step: Step::Move(planned),
-        };
-        elsewhere.map(step).collect()
+        let elsewhere = self.staying().filter(|(_, _, grant)| grant.node != planned.to);
+        elsewhere
+            .map(|(name, partner, _)| step_change(name, partner, Step::Move(planned)))
+            .collect()
     }
 }
 
@@ -104,9 +110,8 @@ impl Scheduler {
         self.ties.partners(apps, name).follow(planned)
     }
 
-    /// Returns the node to which a running application has to move so that its whole group runs on one machine, or
-    /// `None` if it stays. It follows an older grant of a partner. The application with the oldest grant moves only if
-    /// a partner is *stranded*, which means that it cannot run on this machine.
+    /// Returns the node to which a running application, which has `grant`, has to move so that its whole group runs on
+    /// one machine. Returns `None` if it stays.
     pub(super) fn node_for_group(
         &self,
         now: Duration,
@@ -116,46 +121,56 @@ impl Scheduler {
         grant: Grant,
         partners: &Partners<'_>,
     ) -> Option<NodeId> {
-        // The grants can differ because two were decided at the same time, or because the tie is new.
+        // If a partner has an older grant, follow that. The two can be on different nodes because they were decided at
+        // the same time, or because the tie is new.
         if let Some(older) = partners.oldest_grant().filter(|older| older.epoch < grant.epoch) {
             let follows = older.node != grant.node
                 && self.can_run(now, name, application, older.node)
-                && self.unable_partner(now, partners, older.node).is_none();
+                && self.partner_unable_to_follow(now, partners, older.node).is_none();
             return follows.then_some(older.node);
         }
-        let is_stranded = |(other, partner): &&(&String, &Application)| {
-            let has_waited = self.grant_periods.get(*other).is_some_and(|period| {
-                period.grant == partner.grant && now.saturating_sub(period.since) >= STRANDED_DELAY
-            });
-            let works_here =
-                partner.grant.is_some_and(|theirs| theirs.node == grant.node && theirs.is_ready);
-            let fails_here = !works_here && partner.failures_on(grant.node) >= FAILURES_MAX;
-            fails_here || (has_waited && !self.can_run(now, other, partner, grant.node))
-        };
-        let (_, stranded) = partners.0.iter().find(is_stranded)?;
-        // Each machine is tried once, so an application that fails everywhere does not keep the others moving.
+
+        // This application has the oldest grant, so it moves only for a partner that cannot run on this machine.
+        let stranded: Vec<_> = partners
+            .all
+            .iter()
+            .filter(|(partner_name, partner)| {
+                self.is_stranded(now, partner_name, partner, grant.node)
+            })
+            .collect();
+        let (_, first_stranded) = stranded.first()?;
         apps.standbys(application).into_iter().find(|node| {
-            stranded.failures_on(*node) == 0
+            // Skipping the machines on which the partner has failed keeps the group from moving for ever.
+            first_stranded.failures_on(*node) == 0
                 && !self.has_fault(name, *node)
                 && self.is_available(now, name, *node)
-                && self.unable_partner(now, partners, *node).is_none()
-                && partners
-                    .0
+                && self.partner_unable_to_follow(now, partners, *node).is_none()
+                && stranded
                     .iter()
-                    .filter(is_stranded)
-                    .all(|(other, partner)| self.can_run(now, other, partner, *node))
+                    .all(|(partner_name, partner)| self.can_run(now, partner_name, partner, *node))
         })
     }
 
-    /// Returns the name of a running partner that could not follow to this node.
-    pub(super) fn unable_partner<'a>(
+    /// Whether a partner cannot run on `node`, where its group is. Either it keeps failing there, or it cannot start
+    /// there, and its grant (or the lack of one) has not changed for [`STRANDED_DELAY`].
+    fn is_stranded(&self, now: Duration, name: &str, partner: &Application, node: NodeId) -> bool {
+        let has_waited = self.grant_periods.get(name).is_some_and(|period| {
+            period.grant == partner.grant && now.saturating_sub(period.since) >= STRANDED_DELAY
+        });
+        let works_there = partner.grant.is_some_and(|grant| grant.node == node && grant.is_ready);
+        let keeps_failing_there = !works_there && partner.failures_on(node) >= FAILURES_MAX;
+        keeps_failing_there || (has_waited && !self.can_run(now, name, partner, node))
+    }
+
+    /// Returns the name of a partner that serves clients now, and could not run on this node.
+    pub(super) fn partner_unable_to_follow<'a>(
         &self,
         now: Duration,
         partners: &Partners<'a>,
         node: NodeId,
     ) -> Option<&'a String> {
-        let mut running = partners.settled().filter(|(_, _, grant)| grant.is_ready);
-        running
+        let mut serving = partners.staying().filter(|(_, _, grant)| grant.is_ready);
+        serving
             .find(|(name, partner, _)| !self.can_run(now, name, partner, node))
             .map(|(name, ..)| name)
     }
