@@ -1,13 +1,20 @@
 //! Decides when a program may learn of commits that were made as a *group commit*
 //! ([decision](../../docs/internals/decisions/group-commits.md)).
 //!
-//! Normally a COMMIT keeps SQLite's write lock until the Raft log has given its *verdict*: accepted or refused. The
-//! commits of a group are in the WAL and in the wal-index before that, so the next writer need not wait. Their programs
-//! wait after they have released the write lock, and whoever reads one of their WAL frames waits too. For each such
-//! request, the daemon asks [`GroupProgress::verdict`] whether it can be answered yet.
+//! Normally a COMMIT keeps SQLite's write lock until the Raft log has given its *verdict*: accepted or refused. So
+//! each writer costs a round trip to the other nodes. A group commit lets several writers share one:
 //!
-//! A group that the log refuses, or does not decide in time, is *withdrawn*: further frames undo it, and a reader whose
-//! snapshot has it gets the committed pages in place of its frames. So reads go on without a quorum.
+//! 1. A commit goes into the WAL and the wal-index at once, and its program releases the write lock. The next writer
+//!    does the same. These commits are the *group*, and their frames are *pending*.
+//! 2. No program may learn of them yet. So the daemon, which serves the files through FUSE, holds back the system call
+//!    with which each COMMIT ends, and each read of a pending frame. For each such [`FrameRequest`], it asks
+//!    [`GroupProgress::verdict`] whether to answer.
+//! 3. The daemon proposes the commits to the log. When the log accepts them, the requests succeed.
+//!
+//! If the log refuses the proposal, or does not decide in time, the group is *withdrawn*: the daemon appends frames
+//! that undo it. A reader whose snapshot includes the group gets the last committed pages in place of the group's
+//! frames, so reads go on without a quorum. A proposal that was only late may still be accepted afterwards, which
+//! [`WithdrawnProposal`] tracks.
 
 use std::ops::RangeInclusive;
 
@@ -23,21 +30,24 @@ pub struct WithdrawnGroup {
     pub salts: Salts,
     /// The last committed frame before the group.
     pub base_frame: u32,
+    /// The last frame of the group.
     pub last_frame: u32,
     pub proposal: WithdrawnProposal,
 }
 
-/// What the log says about the commits that had already been proposed when their group was withdrawn. Those end with
-/// the frame `last_frame`, and the later commits of the group have failed.
+/// The fate of the proposal that was on its way to the log when its group was withdrawn. The proposal has the group's
+/// commits up to the variant's `last_frame`. Any later commits of the group were never proposed, and have failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum WithdrawnProposal {
-    /// None was proposed, or the log has refused them.
+    /// Nothing was proposed, or the log has refused the proposal.
     Refused,
     /// The proposal `id` has no verdict yet.
     Undecided { id: TransactionId, last_frame: u32 },
-    /// The operator's timeout has passed, so their programs get an error although the log may still accept them.
+    /// The configured timeout has passed without a verdict. The programs get an error, although the log may still
+    /// accept their commits.
     Indeterminate,
-    /// The log has accepted them as the entry `index`, which this node applies like another node's.
+    /// The log has accepted the proposal as the entry `index`. The group was undone in the WAL, so this node applies
+    /// that entry like a transaction of another node.
     Accepted { index: u64, last_frame: u32 },
 }
 
@@ -83,13 +93,15 @@ impl GroupProgress {
         let has_frame =
             |group: &WithdrawnGroup| (group.base_frame + 1..=group.last_frame).contains(&frame);
         let Some(withdrawn) = self.withdrawn.filter(has_frame) else {
+            // The usual case: the frame was not withdrawn, so it is either pending or committed.
             let is_pending = self.pending.as_ref().is_some_and(|frames| frames.contains(&frame));
             return if is_pending { FrameVerdict::Undecided } else { FrameVerdict::Committed };
         };
         match (request, withdrawn.proposal) {
-            // SQLite drops its cached pages only when it finds that the wal-index has changed
-            // (`pagerBeginReadTransaction`).
+            // The program has withdrawn pages in its cache. SQLite drops those only when it finds that the wal-index
+            // has changed (`pagerBeginReadTransaction`), so the program waits until the undoing frames are there.
             (FrameRequest::Rollback, _) if !self.is_undone => FrameVerdict::Undecided,
+            // This COMMIT was proposed and may still be accepted, so its result is not known yet.
             (FrameRequest::Commit, WithdrawnProposal::Undecided { last_frame, .. })
                 if frame <= last_frame =>
             {

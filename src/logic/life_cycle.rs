@@ -1,9 +1,12 @@
 //! Decides whether a name on the mount is an ordinary file or a database.
 //!
 //! The two are replicated differently: a file by its bytes, and a database by SQLite's transactions. Users do not
-//! declare which is which, and to them a database has to stay a file (database-is-a-file). A call succeeds only if it
-//! does what it would do on a local disk. So a name changes its [`Form`] only when no open handle or lock would be
-//! deceived by that, and only because of what a program does, never because of what it is called.
+//! declare which is which, and file names play no part. A name changes its [`Form`] because of what programs do with
+//! it. To them a database has to behave like any file on a local disk, so the form changes only while no open handle
+//! or lock depends on the old one.
+//!
+//! For example, a program creates `app.db`, which is an empty file. SQLite locks it, which makes it an empty database
+//! on this node alone. The first commit then makes it a database on all nodes.
 //!
 //! ```text
 //!            SQLite locks an empty file                  its first commit
@@ -11,7 +14,7 @@
 //!    ^ |  <----------------------------                                     ^  |
 //!    | |    its first page is not SQLite's, or another node fills the file  |  |
 //!    | +--------------------------------------------------------------------+  |
-//!    |      SQLite locks a sound file that nobody else has locked              |
+//!    |      SQLite locks a file of valid pages that nobody else has locked     |
 //!    +-------------------------------------------------------------------------+
 //!           a program writes it, or locks it for writing, without SQLite, while nobody uses it
 //! ```
@@ -55,6 +58,7 @@ pub enum Content {
     Empty,
     /// The file has SQLite's pages, and no other byte.
     Pages,
+    /// Anything else, such as text or an encrypted database.
     Other,
 }
 
@@ -63,6 +67,7 @@ pub enum Content {
 pub enum FileUse {
     Unused,
     /// A node is converting the file, and holds the [`CONVERSION_LOCK`].
+    // RENAME Converted -> BeingConverted
     Converted,
     /// A program has a byte-range lock on the file, has its WAL or journal open, or has written to it while this node
     /// treats it as an empty database.
@@ -82,7 +87,7 @@ impl FileUse {
 pub enum DatabaseUse {
     /// No handle has ever locked the database.
     Unused,
-    /// The database has connections, of which none holds a lock now.
+    /// A handle has locked the database before, so SQLite is connected, but no lock is held now.
     Idle,
     /// A connection holds a lock.
     Locked,
@@ -153,43 +158,57 @@ impl Form {
     /// Decides what has to happen before `call`. A name changes its form only if nobody goes on using the old one.
     pub fn step(self, call: Call) -> Step {
         match self {
-            Self::File(content, used) => match (call, content, used) {
+            // An ordinary file changes its form only when SQLite locks it, and only if nobody else uses it.
+            Self::File(content, file_use) => match (call, content, file_use) {
                 (Call::SqliteLock, _, FileUse::Converted) => Step::Wait,
                 (Call::SqliteLock, Content::Empty, FileUse::Unused) => Step::ToEmptyDatabase,
                 (Call::SqliteLock, Content::Pages, FileUse::Unused) => Step::ToDatabase,
                 _ => Step::Stay,
             },
-            Self::EmptyDatabase(file_use, used) => match (call, file_use, used) {
+            // The order of these arms matters: each applies only to what the arms above have left.
+            Self::EmptyDatabase(file_use, database_use) => match (call, file_use, database_use) {
+                // A write beyond the header belongs to the transaction of the connection that holds the lock.
                 (Call::Change, _, DatabaseUse::Locked) => Step::Stay,
-                // Somebody has used the file meanwhile. Those who hold a lock have seen it empty, and have to begin
-                // again.
+                // Somebody has used the name as an ordinary file meanwhile. The connections that hold a lock here have
+                // seen it empty, so the call fails, and they have to begin again.
                 (_, FileUse::Used, DatabaseUse::Locked) => Step::Refuse,
+                // It is used as a file and no connection holds a lock, or it gets a header that is not SQLite's.
                 (_, FileUse::Used, _) | (Call::OtherHeader, ..) => Step::ToFile,
                 (Call::SqliteLock, ..) => Step::Stay,
+                // The call is not SQLite's, which locks before it writes and takes no other write lock. No connection
+                // holds a lock, so the name can become a file.
                 (_, _, DatabaseUse::Unused) | (Call::OtherWriteLock, _, DatabaseUse::Idle) => {
                     Step::ToFile
                 }
+                // SQLite writes the first page, which begins the first commit.
                 (Call::SqliteHeader, FileUse::Converted, _) => Step::Wait,
                 (Call::SqliteHeader, FileUse::Unused, _) => Step::ToDatabase,
+                // A connection holds a lock, so the name cannot become a file for the other program.
                 (Call::OtherWriteLock, ..) => Step::Refuse,
                 (Call::Change, ..) => Step::Stay,
             },
+            // No SQLite connection uses the database, and another program writes it or locks it, as `cp` over it does.
             Self::Database(DatabaseUse::Unused) if call != Call::SqliteLock => Step::ToFile,
-            // The holder of that lock would keep a log of its own, whose commits the database never gets.
+            // Such a program (Turso) would write its commits into a log of its own, which is not replicated.
             Self::Database(_) if call == Call::OtherWriteLock => Step::Refuse,
             Self::Database(_) => Step::Stay,
         }
     }
 }
 
-/// Whether the connection behind a handle of a database is known to see the files beside it. In WAL mode, an unproven
-/// handle does not get the size of the file, and cannot change it.
+/// Whether the SQLite connection behind a file handle is known to see the database's directory.
 ///
-/// If the file alone is bound into a container, SQLite in WAL mode creates a WAL there, and its commits reach no node.
-/// After it has taken SHARED, SQLite looks for a journal and a WAL, then asks for the size of the file, and only then
-/// learns the journal mode from the first page (`sqlite3PagerSharedLock`, pager.c). The mount gets those lookups only
-/// from a connection that sees the directory. With a rollback journal no proof is needed, because each write shows
-/// whether its journal is here.
+/// If only the database file is bind-mounted into a container, SQLite in WAL mode creates its WAL inside the container,
+/// and its commits reach no node. The mount detects that from the order of SQLite's calls (`sqlite3PagerSharedLock`,
+/// pager.c):
+///
+/// 1. SQLite takes the SHARED lock. The handle is now [`Reach::Unproven`].
+/// 2. It looks for a journal and a WAL. The mount gets those lookups only if the connection sees the directory, and
+///    they make the handle [`Reach::Trusted`].
+/// 3. It asks for the size of the file, and only then learns the journal mode from the first page. In WAL mode, a
+///    handle that is still unproven is refused the size, and cannot change the file.
+///
+/// With a rollback journal no proof is needed, because each write shows whether its journal is on the mount.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Reach {
     /// The handle has not locked, or has no need to prove anything.
@@ -202,7 +221,7 @@ pub enum Reach {
 /// What changes the [`Reach`] of a handle.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Evidence {
-    /// The handle asks for SHARED, which its owner does not hold.
+    /// The handle asks for SHARED, and its lock owner does not hold that lock yet.
     BeginsToRead,
     /// The handle gets SHARED while the database has a rollback journal. Nobody else can change the mode until it
     /// unlocks.

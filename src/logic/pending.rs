@@ -1,18 +1,29 @@
 //! Decides when the write-behind changes of one application are sent to the Raft log.
 //!
-//! With write-behind, a change returns to the application before a quorum has it, and is *pending* until the log's
-//! *verdict* accepts or refuses it. A change is an SQLite commit, or a *record*, which describes one change of an
-//! ordinary file. [`Pending`] is the bookkeeping for one *epoch*, the time for which the application runs on this node.
-//! It has no clock and no I/O: the crate `commit` tells it what has happened, and asks it what is due. All times count
-//! from the node's start.
+//! With write-behind, a change returns to the application before a quorum has it. The change is *pending* until the
+//! log accepts or refuses it, which is its *verdict*. A change is either an SQLite commit, or a *record*, which
+//! describes one change of an ordinary file. [`Pending`] is the bookkeeping for one run of the application on this node
+//! (an *epoch*). It has no clock and no I/O: the crate `commit` tells it what has happened, and asks it what is due.
+//! All times count from the node's start.
 //!
-//! Each commit and each record gets the next *number*. One [`Bundle`] at a time is on its way to the log. It has all
-//! commits that were made since the last one, in all databases, and all records up to the same moment. The log accepts
-//! or refuses it as a whole, so what survives is always a prefix of the application's history, and no row survives
-//! without the file before it.
+//! # Commits
+//! 1. [`Pending::add_commit`] merges each commit into the unsent [`Bundle`], which spans all databases.
+//! 2. A caller that needs a commit to be safe says so with [`Pending::want`], and watches the [`Progress`].
+//! 3. [`Pending::due`] says when to send the bundle, and [`Pending::send`] marks it as sent. It becomes one log entry,
+//!    together with all records up to the same moment. Only one bundle is on its way at a time.
+//! 4. The outcome is [`Pending::accept`], [`Pending::refuse`], or [`Pending::abandon`] if it never reached the log.
 //!
-//! Records travel without a commit only while no commit is pending. A bundle may overtake them, because it has them
-//! too.
+//! The log accepts or refuses a bundle as a whole. So what survives a crash is always a prefix of the application's
+//! history: if it writes a file and then inserts a row that names the file, the row never survives alone.
+//!
+//! # Records without a commit
+//! While no commit is pending, records are sent by themselves: [`Pending::records_due`], [`Pending::send_records`], and
+//! then [`Pending::finish_records`] or [`Pending::fail_records`]. A bundle may be sent meanwhile, because it has those
+//! records too. The records themselves are stored elsewhere.
+//!
+//! # Two numberings
+//! - A *change number* (`u64`) is given here to each commit and each change of a file, in one sequence.
+//! - A *record number* (`i64`) counts only records, and comes from the code that stores them.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -21,8 +32,8 @@ use crate::capture::WalTransaction;
 use crate::sqlite::WalTip;
 use litefs_py_base::DatabaseName;
 
-/// A commit waits for its verdict if an earlier one has been pending for this long. Otherwise a partitioned node would
-/// acknowledge seconds of work.
+/// If a commit has been pending for this long, further commits do not return before their verdict. Otherwise a
+/// partitioned node would acknowledge seconds of work.
 pub const AGE_MAX: Duration = Duration::from_millis(100);
 
 /// No bundle waits longer than this for more commits.
@@ -41,7 +52,8 @@ const PAUSE_MIN: Duration = Duration::from_millis(1);
 /// The kind of caller that waits for pending commits, which decides how urgently they are sent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Waiter {
-    /// A sync, or a change that must not overtake the commits. It may hold a lock that the next commit needs.
+    /// A system call of the application, such as a sync, or a change that must not overtake the commits. The caller may
+    /// hold a lock that the next commit needs, so waiting for more commits is useless.
     Operation,
     /// The application's response to a client, which is held back until a quorum has the commits before it. The
     /// application goes on meanwhile.
@@ -62,6 +74,7 @@ impl Frames {
         Self { latest: transaction.latest.iter().copied().collect(), tip: transaction.tip }
     }
 
+    /// The size of the changed pages.
     fn bytes(&self) -> u64 {
         self.latest.len() as u64 * u64::from(self.tip.page_size)
     }
@@ -77,7 +90,7 @@ pub struct Bundle {
     since: Duration,
     /// How many commits the bundle has.
     commits: u32,
-    /// The numbers of its first and its last commit.
+    /// The change numbers of its first and its last commit.
     first_commit: u64,
     last_commit: u64,
     /// Once the bundle is sent, it has all changes up to this number, including records.
@@ -85,6 +98,7 @@ pub struct Bundle {
 }
 
 impl Bundle {
+    /// Creates an empty bundle, whose first commit is going to be the change `number`.
     fn new(number: u64, since: Duration) -> Self {
         Self {
             databases: BTreeMap::new(),
@@ -114,16 +128,15 @@ impl Bundle {
 /// How far the log has decided on the changes. Those who wait for a change watch this.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
 pub struct Progress {
-    /// A quorum has all commits up to this number.
+    /// A quorum has all commits up to this change number.
     pub committed: u64,
-    /// A quorum has all commits and all records up to this number.
+    /// A quorum has all changes up to this change number, both commits and changes of files.
     pub settled: u64,
     /// Whether the log has refused a bundle, after which no later commit will be committed.
     pub is_refused: bool,
-    /// Each record up to this one is committed, or set aside as lost. For this, records have a second numbering, which
-    /// comes from the database of the directory tree, and which also rises in the order of the changes.
+    /// Each record up to this record number is *decided*: it is committed, or it has been given up as lost.
     pub decided_record: i64,
-    /// How often records were sent without a commit, and stayed undecided.
+    /// How many attempts to send records without a commit have failed. A waiter gives up when this rises.
     pub record_failures: u64,
 }
 
@@ -131,10 +144,11 @@ pub struct Progress {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct UncommittedRecords {
     pub epoch: u64,
+    /// The record number of the newest one.
     pub last_number: i64,
     pub bytes: usize,
-    /// For how long the oldest record has waited whose call may have returned. `None` means that all of them may wait
-    /// for a later change.
+    /// The age of the oldest record that has to be sent within [`RECORD_DELAY`]. It is `None` if none has to, because
+    /// all of them may wait until a later change takes them along.
     pub age: Option<Duration>,
 }
 
@@ -153,20 +167,21 @@ enum RecordSending {
 /// commits.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
 struct Round {
+    /// When the last bundle was sent, and when the last one was accepted.
     sent_at: Duration,
     accepted_at: Duration,
-    /// The number of commits that were pending at the verdict. That many clients are at work, if each waits for its
-    /// response.
+    /// An estimate of how many clients the application is serving: the number of commits that were pending when the
+    /// last bundle was accepted. A client that waits for its response has only one commit pending.
     clients: u32,
     /// The time from one commit to the next, in the last burst that had several.
     commit_interval: Duration,
 }
 
-/// The times of the first and the last commit since the last verdict.
+/// The commits that were made since the last bundle was accepted, for measuring [`Round::commit_interval`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 struct Burst {
-    since: Duration,
-    until: Duration,
+    first_at: Duration,
+    last_at: Duration,
     /// The number of intervals between those commits.
     gaps: u32,
 }
@@ -179,13 +194,13 @@ struct Burst {
 /// - After a refusal, there is no bundle and there never will be one.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
 pub struct Pending {
-    /// The number of the newest change.
+    /// The change number of the newest change.
     newest_change: u64,
-    /// A [`Waiter::Operation`] waits for the commits up to this number.
+    /// A [`Waiter::Operation`] waits for the commits up to this change number.
     wanted_by_operation: u64,
-    /// A [`Waiter::Answer`] waits for the commits up to this number.
+    /// A [`Waiter::Answer`] waits for the commits up to this change number.
     wanted_by_answer: u64,
-    /// An operation waits for the records up to this one.
+    /// A system call waits for the records up to this record number.
     wanted_record: i64,
     record_sending: RecordSending,
     round: Round,
@@ -198,7 +213,7 @@ pub struct Pending {
 }
 
 impl Pending {
-    /// Continues with the numbers of the previous daemon, after a restart.
+    /// Continues after a restart of the daemon, with its last change number and its last [`Progress::settled`].
     pub fn resume(newest_change: u64, settled: u64) -> Self {
         Self {
             newest_change,
@@ -216,6 +231,7 @@ impl Pending {
         self.progress
     }
 
+    /// Returns the sent bundle and the unsent one, as far as they exist, the older one first.
     fn bundles(&self) -> impl DoubleEndedIterator<Item = &Bundle> {
         self.sent.iter().chain(&self.unsent)
     }
@@ -241,7 +257,7 @@ impl Pending {
             && self.unsent.as_ref().map_or(0, |unsent| unsent.bytes) + bytes <= bytes_max
     }
 
-    /// Gives a change of a file its number. Its content is stored elsewhere.
+    /// Counts a change of a file, which uses up a change number.
     pub fn add_record(&mut self) {
         self.newest_change += 1;
     }
@@ -253,13 +269,15 @@ impl Pending {
         unsent.add(name, frames);
         unsent.last_commit = self.newest_change;
         unsent.commits += 1;
-        let burst = self.burst.get_or_insert(Burst { since: now, until: now, gaps: 0 });
-        burst.gaps += u32::from(now > burst.since);
-        burst.until = now;
+        let burst = self.burst.get_or_insert(Burst { first_at: now, last_at: now, gaps: 0 });
+        // The first commit of a burst has no interval before it.
+        burst.gaps += u32::from(now > burst.first_at);
+        burst.last_at = now;
     }
 
-    /// Adds commits that the previous daemon has sent. Which records went with them is not known. Call this for all
-    /// databases before the first [`Self::add_commit`].
+    /// After a restart, adds commits that the previous daemon has sent, and that have no verdict yet. Which records
+    /// went with them is not known, so the bundle's `last_change` stays 0. Call this for all databases before the first
+    /// [`Self::add_commit`].
     pub fn add_sent_commit(&mut self, name: &DatabaseName, frames: Frames, now: Duration) {
         self.newest_change += 1;
         let sent = self.sent.get_or_insert_with(|| Bundle::new(self.newest_change, now));
@@ -267,8 +285,9 @@ impl Pending {
         sent.last_commit = self.newest_change;
     }
 
-    /// Records that `waiter` is going to wait for the commits up to the change `number`. Returns the commit whose
-    /// verdict decides on them, or `None` if none of them is pending.
+    /// Notes that `waiter` is going to wait for the commits up to the change `number`, so that they are sent sooner.
+    /// Returns the value that [`Progress::committed`] has to reach for that, which is the last commit of their bundle.
+    /// Returns `None` if none of them is pending.
     pub fn want(&mut self, number: u64, waiter: Waiter) -> Option<u64> {
         let commit = self.bundles().rfind(|bundle| bundle.first_commit <= number)?.last_commit;
         let wanted = match waiter {
@@ -281,35 +300,41 @@ impl Pending {
 
     /// Returns when the unsent bundle should be sent, or `None` if there is none or the sent one has no verdict yet.
     ///
-    /// The bundle leaves at once if an operation waits for it or it is half full, and after [`SEND_DELAY`] if nobody
+    /// The bundle leaves at once if a system call waits for it or it is half full, and after [`SEND_DELAY`] if nobody
     /// waits.
     ///
-    /// If only responses wait, it may pay to collect more commits. A bundle that leaves with the first response splits
-    /// the clients into two groups that take turns, so each waits for two round trips. That is the best order if the
-    /// application needs more than a round trip to serve all clients. Otherwise the bundle waits for the other clients'
-    /// commits, for at most a round trip, and only until the commits pause for a quarter of one.
+    /// If only responses to clients wait, it may pay to collect more commits. Say that ten clients each send a request,
+    /// and wait for the response. If the bundle left with the first commit, the other nine would have to wait for that
+    /// round trip, and then for their own. So the bundle waits for the commits of the other clients, provided that the
+    /// application can make all of them within one round trip. It waits for at most a round trip, and leaves earlier if
+    /// no commit comes for a quarter of one.
     pub fn due(&self, bytes_max: u64) -> Option<Duration> {
         if self.sent.is_some() {
             return None;
         }
         let unsent = self.unsent.as_ref()?;
         let Round { sent_at, accepted_at, clients, commit_interval } = self.round;
-        let start = unsent.since.max(accepted_at);
-        if unsent.first_commit <= self.wanted_by_operation
-            || self.is_record_wanted()
-            || unsent.bytes > bytes_max / 2
-        {
-            return Some(start);
+        // The bundle could not leave before it existed, or before the previous one was accepted.
+        let earliest = unsent.since.max(accepted_at);
+        let is_call_waiting =
+            unsent.first_commit <= self.wanted_by_operation || self.is_record_wanted();
+        if is_call_waiting || unsent.bytes > bytes_max / 2 {
+            return Some(earliest);
         }
-        if unsent.first_commit > self.wanted_by_answer {
-            return Some(start + SEND_DELAY);
+        let is_answer_waiting = unsent.first_commit <= self.wanted_by_answer;
+        if !is_answer_waiting {
+            return Some(earliest + SEND_DELAY);
         }
+
+        // Only responses wait. Send at once if every client has committed, if their commits would take longer than a
+        // round trip, or if the pause is too short for the timer.
         let wait_max = accepted_at.saturating_sub(sent_at).min(SEND_DELAY);
         let pause = wait_max / 4;
         if unsent.commits >= clients || commit_interval * clients > wait_max || pause < PAUSE_MIN {
-            return Some(start);
+            return Some(earliest);
         }
-        Some((self.burst.map_or(start, |burst| burst.until) + pause).min(start + wait_max))
+        let last_commit_at = self.burst.map_or(earliest, |burst| burst.last_at);
+        Some((last_commit_at + pause).min(earliest + wait_max))
     }
 
     /// Marks the unsent bundle as sent and returns it, unless another one is on its way. The caller has to collect the
@@ -327,13 +352,13 @@ impl Pending {
         self.sent.as_ref()
     }
 
-    /// Records that the log has accepted the sent bundle.
+    /// Notes that the log has accepted the sent bundle, and updates the measurements that [`Self::due`] uses.
     pub fn accept(&mut self, now: Duration) {
         if let Some(sent) = self.sent.take() {
-            let interval = self
-                .burst
-                .take()
-                .and_then(|burst| burst.until.saturating_sub(burst.since).checked_div(burst.gaps));
+            // A burst of one commit has no interval, and then the earlier measurement stays.
+            let interval = self.burst.take().and_then(|burst| {
+                burst.last_at.saturating_sub(burst.first_at).checked_div(burst.gaps)
+            });
             self.round.commit_interval = interval.unwrap_or(self.round.commit_interval);
             self.round.accepted_at = now;
             self.round.clients =
@@ -343,8 +368,9 @@ impl Pending {
         }
     }
 
-    /// Records that the sent bundle will never be in the log. Its commits are sent again, together with the later ones,
-    /// because the records that are collected then may follow those.
+    /// Notes that the sent bundle has not reached the log, and never will. Its commits become unsent again, and the
+    /// later commits are merged into it. Sending the old bundle alone would be wrong: the next attempt takes all
+    /// records up to that moment along, and some of those may have been made after the later commits.
     pub fn abandon(&mut self) {
         let Some(mut bundle) = self.sent.take() else { return };
         if let Some(later) = self.unsent.take() {
@@ -355,28 +381,30 @@ impl Pending {
         self.unsent = Some(bundle);
     }
 
-    /// Records that the log has refused the sent bundle. The later commits are built on it, so they are lost too.
+    /// Notes that the log has refused the sent bundle. The later commits are built on it, so they are lost too.
     pub fn refuse(&mut self) {
         self.progress.is_refused = true;
         self.sent = None;
         self.unsent = None;
     }
 
-    /// Records that a quorum has all changes up to this number.
+    /// Notes that a quorum has all changes up to this change number, which advances [`Progress::settled`].
     pub fn settle(&mut self, number: u64) {
         self.progress.settled = self.progress.settled.max(number);
     }
 
-    /// Notes that an operation is going to wait for the records up to this one, which exists already.
+    /// Notes that a system call is going to wait for the records up to this record number, which exists already.
     pub fn want_record(&mut self, number: i64) {
         self.wanted_record = self.wanted_record.max(number);
     }
 
+    /// Whether a system call waits for a record that is not decided yet.
     fn is_record_wanted(&self) -> bool {
         self.wanted_record > self.progress.decided_record
     }
 
-    /// Whether records may be sent without a commit now. They must not overtake one.
+    /// Whether records may be sent without a commit now. While a commit is pending they may not, because they could
+    /// reach the log before it.
     pub fn may_send_records(&self) -> bool {
         !self.has_commits() && self.record_sending != RecordSending::UnderWay
     }
@@ -390,7 +418,8 @@ impl Pending {
         if records.last_number <= self.progress.decided_record {
             return None;
         }
-        let due = now + RECORD_DELAY.saturating_sub(records.age?);
+        let age = records.age?;
+        let due = now + RECORD_DELAY.saturating_sub(age);
         match self.record_sending {
             RecordSending::Failed { retry_at } => Some(due.max(retry_at)),
             RecordSending::Idle | RecordSending::UnderWay => Some(due),
@@ -402,26 +431,27 @@ impl Pending {
         self.record_sending = RecordSending::UnderWay;
     }
 
-    /// Notes that the records which were sent without a commit are decided.
+    /// Notes that the records which were sent without a commit are decided, up to the record number `last_number`.
     pub fn finish_records(&mut self, last_number: i64) {
         self.record_sending = RecordSending::Idle;
         self.decide_records(last_number);
     }
 
-    /// Notes that the records which were sent without a commit are still undecided. That ends the wait of all
-    /// operations.
+    /// Notes that the attempt to send records without a commit has failed. The system calls that wait for them give up,
+    /// so no record counts as wanted any more.
     pub fn fail_records(&mut self, now: Duration) {
         self.record_sending = RecordSending::Failed { retry_at: now + RECORD_RETRY_DELAY };
         self.wanted_record = self.progress.decided_record;
         self.progress.record_failures += 1;
     }
 
-    /// Notes that each record up to this one is committed or set aside.
+    /// Notes that each record up to this record number is committed or lost.
     pub fn decide_records(&mut self, last_number: i64) {
         self.progress.decided_record = self.progress.decided_record.max(last_number);
     }
 
-    /// Notes that no record is uncommitted any more, because a transaction has taken them along.
+    /// Notes that no uncommitted record is left, for example because a transaction has taken them along. Their numbers
+    /// are not known here, so this advances to the highest one that a system call waits for.
     pub fn decide_all_records(&mut self) {
         self.decide_records(self.wanted_record);
     }

@@ -1,10 +1,14 @@
 //! Carries out operators' requests about members, join tokens and the cluster's CA, such as `litefs-py member remove`.
 //!
-//! The API of any node passes a [`MemberRequest`] to [`MembershipManager::ask`], which forwards it to the leader. The
-//! leader refuses a change that would cost the cluster its quorum. Otherwise it writes the change into the *registry*,
-//! which is the list of intended members and of tokens in the replicated state. `settle` then adjusts Raft's membership
-//! as far as that is safe at the moment, and the rest continues in the background. A member's [`Part`] is its role in
-//! the registry.
+//! 1. The API of any node passes a [`MemberRequest`] to [`MembershipManager::ask`], which forwards it to the leader.
+//! 2. The leader checks it in `decide`, and refuses a change that would cost the cluster its quorum.
+//! 3. `change_registry` writes the change into the *registry*, which is the list of intended members and of tokens in
+//!    the replicated state. A member's field `part` there is its [`IntendedRole`].
+//! 4. `reconcile_and_wait` adjusts Raft's membership to the registry, as far as that is safe at the moment. The rest
+//!    continues in the background.
+//!
+//! The operator's answer is a [`Told`]: `Done` if the change is complete, and `Accepted` if it is still going on. The
+//! *roster* is this node's copy of Raft's list of members, and the *mesh* is its set of connections to them.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -29,7 +33,7 @@ const REMOVAL_TIMEOUT: Duration = Duration::from_secs(5);
 /// The longest that a token may be valid: a month.
 const TOKEN_SECONDS_MAX: u64 = 31 * 24 * 3600;
 
-/// Whether a request changes the members, so that it is carried out with `busy` held, one at a time.
+/// Whether a request changes the members. The leader carries such requests out one at a time, under its mutex `busy`.
 fn changes_a_member(request: &MemberRequest) -> bool {
     use MemberRequest::{Add, AddWitness, Demote, Promote, Remove, RemoveWitness, SetAddress};
     matches!(
@@ -46,14 +50,17 @@ impl MembershipManager {
     pub async fn ask(&self, request: MemberRequest, time: Duration) -> Result<Told, MemberRefusal> {
         let deadline = Instant::now() + time;
         let name = self.roster.now().name_of(self.own_id);
-        let leaves =
+        let removes_this_node =
             matches!(&request, MemberRequest::Remove { name: removed } if *removed == name);
         loop {
             let left = deadline.saturating_duration_since(Instant::now());
             match self.ask_once(&request, left).await {
                 Err(MemberRefusal::NoLeader(_)) if left > RETRY_DELAY => sleep(RETRY_DELAY).await,
-                // The leader closes its connection to a node that it removed, possibly before it has answered.
-                Err(MemberRefusal::Unavailable(_)) if leaves && self.hears_of_removal().await => {
+                // The leader closes its connection to a node that it has removed, possibly before it has answered. So
+                // the lost answer counts as a success if this node is told of its removal soon afterwards.
+                Err(MemberRefusal::Unavailable(_))
+                    if removes_this_node && self.wait_for_removal_notice().await =>
+                {
                     return Ok(Told::Done { name, id: self.own_id });
                 }
                 outcome => return outcome,
@@ -62,7 +69,7 @@ impl MembershipManager {
     }
 
     /// Waits a few seconds for a member to tell this node that it was removed, and returns whether one did.
-    async fn hears_of_removal(&self) -> bool {
+    async fn wait_for_removal_notice(&self) -> bool {
         let mut removed = self.removed.subscribe();
         timeout(REMOVAL_TIMEOUT, removed.wait_for(Option::is_some)).await.is_ok()
     }
@@ -93,17 +100,18 @@ impl MembershipManager {
         request: MemberRequest,
         time: Duration,
     ) -> Result<Told, MemberRefusal> {
+        // A node that was just elected may decide only after it has applied the first entry of its term.
         self.until_leading().await;
         if !self.leads() {
             return Err(MemberRefusal::NoLeader("the leader has just changed; try again".into()));
         }
         let deadline = Instant::now() + time;
-        // A request that never got its turn must not be reported as accepted.
-        let turn =
+        // Waiting for the mutex has its own timeout error: a request that has not even begun is not "accepted".
+        let take_turn =
             async { if changes_a_member(&request) { Some(self.busy.lock().await) } else { None } };
-        let late =
+        let too_busy =
             |_| unavailable("the leader is busy with another change of the members; try again");
-        let _one_change = timeout_at(deadline, turn).await.map_err(late)?;
+        let _one_change = timeout_at(deadline, take_turn).await.map_err(too_busy)?;
         let decided = timeout_at(deadline, self.decide(request)).await;
         decided.unwrap_or_else(|_| {
             Ok(Told::Accepted {
@@ -112,6 +120,7 @@ impl MembershipManager {
         })
     }
 
+    /// On the leader: passes each kind of request to its handler.
     async fn decide(&self, request: MemberRequest) -> Result<Told, MemberRefusal> {
         match request {
             MemberRequest::ListTokens => Ok(Told::Tokens { tokens: self.tokens() }),
@@ -163,7 +172,8 @@ impl MembershipManager {
             let hours = TOKEN_SECONDS_MAX / 3600;
             return Err(MemberRefusal::Refused(format!("a token is valid for 1s to {hours}h")));
         }
-        let authority = self.authority().await?;
+        let authority = self.ensure_authority().await?;
+        // The token includes the hash of the signing CA's certificate, by which the new node recognises the cluster.
         let token = JoinToken::create(&authority.signs.certificate_pem).map_err(unavailable)?;
         let now = unix_seconds();
         let expires = now + ttl_seconds;
@@ -189,6 +199,7 @@ impl MembershipManager {
                 "there is a member named {name:?} already"
             )));
         }
+        // `None` says that the address is for a new member, and not for one that moves.
         address::check(&known, None, &address)?;
         let id = self.next_number(&known);
         let part = if learner { IntendedRole::Learner } else { IntendedRole::Voter };
@@ -198,26 +209,29 @@ impl MembershipManager {
         Ok(Told::Done { name, id })
     }
 
-    /// Makes a member a voter or a learner, or removes it. Asking for its present role cancels a change that waits.
+    /// Makes a member a voter or a learner, or removes it. If an earlier change of this member is accepted but still
+    /// waits, asking for the role that the member has now cancels that change.
     async fn set_role(&self, name: &str, part: IntendedRole) -> Result<Told, MemberRefusal> {
         let known = self.current_members().await;
         let id = known.by_name(name);
         let id =
             id.ok_or_else(|| MemberRefusal::Unknown(format!("there is no member named {name:?}")))?;
         let votes = known.voters.contains(&id);
-        let waits = self.waiting_change(id).is_some();
+        let has_waiting_change = self.waiting_change(id).is_some();
         let is_removed =
             self.raft.state().registry().intended_role(id) == Some(IntendedRole::Removed);
+
+        // Refuse a request that comes too late, that changes nothing, or that would cost the quorum.
         match part {
             IntendedRole::Voter | IntendedRole::Learner if is_removed => {
                 return Err(MemberRefusal::Conflict(format!(
                     "the removal of {name} is final already; it can join again afterwards"
                 )));
             }
-            IntendedRole::Voter if votes && !waits => {
+            IntendedRole::Voter if votes && !has_waiting_change => {
                 return Err(MemberRefusal::Conflict(format!("{name} votes already")));
             }
-            IntendedRole::Learner if !votes && !waits => {
+            IntendedRole::Learner if !votes && !has_waiting_change => {
                 return Err(MemberRefusal::Conflict(format!("{name} is a learner already")));
             }
             IntendedRole::Voter if !votes => self.check_quorum_with(&known, id, name)?,
@@ -226,14 +240,18 @@ impl MembershipManager {
             }
             _ => {}
         }
+
         if id == self.own_id && part != IntendedRole::Voter {
-            // Another node has to lead first. The caller then asks that one.
+            // A leader cannot take its own vote away, so another node has to lead first. `NoLeader` makes `ask` retry
+            // with the new leader.
             let to = self.hand_over(&known.voters).await.map_err(unavailable)?;
             tracing::info!(to = known.name_of(to), "handed over before leaving");
             return Err(MemberRefusal::NoLeader(
                 "the leadership was handed over to another node; try again".into(),
             ));
         }
+
+        // Write the intended role into the registry, and let Raft follow as far as it can now.
         let member = known.members.get(&id);
         let address = member.map_or_default(|member| member.address.clone());
         // A voter is first marked as leaving. It stays a full member until its removal is safe.
@@ -244,7 +262,10 @@ impl MembershipManager {
         };
         self.change(Change::Register { node: id, record }).await?;
         self.settle().await?;
-        let what = match (part, self.raft.membership().borrow().voters.contains(&id)) {
+        // Tell the operator if Raft has not followed yet. Large files are replicated outside the log, so a voter can go
+        // only when enough of the others have copies.
+        let votes_now = self.raft.membership().borrow().voters.contains(&id);
+        let what = match (part, votes_now) {
             (IntendedRole::Voter, false) => Some(format!("{name} votes once it has caught up")),
             (IntendedRole::Learner | IntendedRole::Removed, true) => Some(format!(
                 "{name} stops voting once a quorum of the other voters has all large files"

@@ -1,9 +1,11 @@
 //! Admits new nodes to the cluster, and renews the certificates of members.
 //!
-//! `litefs-py join` connects to any member, with a single-use *token* that an operator has created and a certificate
-//! signing request. The member forwards that to the leader. The leader checks the token, signs the certificate with the
-//! cluster's CA, and adds the node to the *registry*, which is the list of intended members and of tokens in the
-//! replicated state.
+//! 1. `litefs-py join` connects to any member, with a single-use *token* that an operator has created and a certificate
+//!    signing request. The member forwards that to the leader ([`MembershipManager::join`]).
+//! 2. The leader checks the token, and signs the certificate with the cluster's CA (`try_admit`).
+//! 3. It adds the node to the *registry*, which is the list of intended members and of tokens in the replicated state,
+//!    and then to Raft's membership.
+//! 4. The answer has the node's id, its certificate and the list of members.
 
 use std::time::Duration;
 
@@ -62,6 +64,7 @@ impl MembershipManager {
 
     /// Checks the request, signs the certificate, and adds the node as a member.
     async fn try_admit(&self, request: &JoinRequest) -> Result<JoinAnswer, MemberRefusal> {
+        // The leader makes one change of the members at a time.
         let _one_change = self.busy.lock().await;
         let refused = |why: &dyn std::fmt::Display| MemberRefusal::Refused(why.to_string());
         let state = self.raft.state();
@@ -71,31 +74,41 @@ impl MembershipManager {
             return Err(MemberRefusal::Refused("the token's secret is wrong".into()));
         }
         check_member(&request.name, &request.address)?;
-        // The new node must first confirm that it will run the cluster's replication engine, the built-in one or LiteFS.
+        // The new node must confirm that it will run the cluster's replication engine, the built-in one or LiteFS.
+        // Until it does, the answer only names the engine, and the node asks again.
         let engine = self.engine_to_confirm()?;
         if request.engine != Some(engine) {
             return Ok(JoinAnswer::Engine(engine));
         }
-        let authority = self.authority().await?;
+
+        // Sign the certificate. It is sent only if all later steps succeed.
+        let authority = self.ensure_authority().await?;
         let ca = ca_of(&authority)?;
         let validity = self.certificates.validity();
         let (chain_pem, key_sha256) =
             ca.sign(&request.name, &request.request_pem, validity).map_err(|e| refused(&e))?;
+
+        // Add the node to the registry, unless an earlier attempt has done so.
         let known = self.roster.now();
         let node = match token.state {
-            // The first answer was lost: the node gets the same answer again, and nothing else.
-            TokenState::Used { node, key_sha256: before }
-                if before == key_sha256 && is_still_member(&state, node, &request.name) =>
+            // The same key has used this token under the same name, so the first answer was lost. The node keeps its
+            // id.
+            TokenState::Used { node, key_sha256: admitted_key }
+                if admitted_key == key_sha256 && is_still_member(&state, node, &request.name) =>
             {
                 node
             }
             _ => {
                 if let Some(other) = known.by_name(&request.name) {
-                    let leaves =
-                        state.registry().nodes().get(&other).is_some_and(|one| !one.stays());
-                    let advice = if leaves { STILL_LEAVING } else { "" };
+                    let is_leaving = state
+                        .registry()
+                        .nodes()
+                        .get(&other)
+                        .is_some_and(|namesake| !namesake.stays());
+                    let advice = if is_leaving { STILL_LEAVING } else { "" };
                     return Err(refused(&format!("{}{advice}", Refused::NameTaken)));
                 }
+                // `None` says that the address is for a new member, and not for one that moves.
                 address::check(&known, None, &request.address)?;
                 let node = self.next_number(&known);
                 let change = Change::Admit {
@@ -106,11 +119,14 @@ impl MembershipManager {
                     address: request.address.clone(),
                     now: unix_seconds(),
                 };
+                // The state machine refuses this change if the token is used, revoked or expired.
                 self.change(change).await?;
                 node
             }
         };
         check_clock(&request.name, request.unix_ms);
+
+        // Let Raft's membership follow the registry. That adds no member if this node has stopped leading meanwhile.
         self.settle().await?;
         let members = self.raft.membership().borrow().members.clone();
         if !members.contains_key(&node) {

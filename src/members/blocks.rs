@@ -1,11 +1,17 @@
 //! Makes sure that a change of the voters loses no large files.
 //!
-//! The content of a large file is not in the Raft log. It is stored as *blocks*, which the nodes copy to a quorum
-//! themselves. The *tree*, the internal database of all files, names the blocks, and numbers their *publications* in
-//! order. A node's *progress* is the number up to which it has all blocks.
+//! The content of a large file is not in the Raft log. It is stored as *blocks*, which the writing node copies to a
+//! quorum itself. If the voters changed without regard to that, all nodes that have a block could leave the cluster.
 //!
-//! So before the leader changes the voters, it waits here until a quorum of the new ones has every block. Otherwise the
-//! cluster could outlive its large files. The leader's part in `litefs-py files upgrade` is here too.
+//! The *tree*, the internal database of all files, lists the blocks, and numbers them in the order in which they were
+//! *published*, that is, committed. A node's *progress* is the number up to which it has all blocks. Nodes fetch the
+//! blocks that they lack in the background. The leader changes the voters in these steps:
+//!
+//! 1. `first_with_blocks` picks a set of new voters in which a quorum has all blocks so far.
+//! 2. `prepare_voters` announces that set in the tree, so that later blocks go to a quorum of it too, and checks again.
+//! 3. The caller changes the voters in Raft. If it does not, `withdraw_announced_voters` takes the announcement back.
+//!
+//! The leader's part in `litefs-py files upgrade` is here too.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -34,16 +40,19 @@ pub(super) enum Shortage {
 }
 
 impl MembershipManager {
-    /// Returns the index of the first set of voters in which a quorum has all blocks so far. Writers notice nothing of
-    /// this check, so a node that cannot store blocks does not hold them up.
+    /// `choices` are the possible sets of new voters, the best first. Returns the index of the first one in which a
+    /// quorum has all blocks so far. This announces nothing to writers, so a candidate that cannot store blocks does
+    /// not hold them up.
     pub(super) async fn first_with_blocks(&self, choices: &[Voters]) -> Result<usize, Shortage> {
         let Some(files) = self.files.get() else {
+            // `files` is unset while this node starts, and in a cluster without files. Without a tree there are no
+            // blocks, so the first choice will do.
             let has_tree =
                 self.config.has_files() && self.databases.find(&DatabaseName::tree()).is_some();
             return if has_tree { Err(Shortage::Starting) } else { Ok(0) };
         };
-        self.wait_for_blocks(choices, files.retention.last_published().map_err(Shortage::Tree)?)
-            .await
+        let needed = files.retention.last_published().map_err(Shortage::Tree)?;
+        self.wait_for_blocks(choices, needed).await
     }
 
     /// Announces the new voters in the tree, so that writers send every later block to a quorum of them too. Succeeds
@@ -63,20 +72,23 @@ impl MembershipManager {
     ) -> Result<usize, Shortage> {
         let Some(needed) = needed else { return Ok(0) };
         let present = self.raft.membership().borrow().voters.clone();
-        // If nothing was published, only the new voters have to answer.
+        // If there are no blocks (`needed` is 0), only the nodes that would begin to vote are asked.
         let asked = choices.iter().flatten().filter(|id| needed > 0 || !present.contains(id));
+        // The nodes that are not known to have all blocks, each with its progress, or `None` if it has not answered.
         let mut lacking: BTreeMap<_, _> = asked.map(|id| (*id, None)).collect();
         let deadline = Instant::now() + FETCH_TIMEOUT;
         loop {
-            let ask = async |id: NodeId| {
+            let ask_progress = async |id: NodeId| {
                 (id, timeout(FETCH_TIMEOUT, self.blocks.progress_of(id)).await.ok().flatten())
             };
-            let questions: Vec<_> = lacking.into_keys().map(ask).collect();
+            let questions: Vec<_> = lacking.into_keys().map(ask_progress).collect();
             lacking = join_all(questions).await.into_iter().collect();
             lacking.retain(|_, progress| progress.is_none_or(|progress| progress < needed));
             let is_ready = |voters: &Voters| {
-                // A release that knows no blocks never answers, and such a node must not begin to vote.
-                voters.difference(&present).all(|id| lacking.get(id) != Some(&None))
+                // A node whose program is too old for blocks never answers, and must not begin to vote.
+                let all_new_voters_answer =
+                    voters.difference(&present).all(|id| lacking.get(id) != Some(&None));
+                all_new_voters_answer
                     && QuorumSet::from_voters(voters.iter().copied())
                         .is_met(|id| !lacking.contains_key(&id))
             };
@@ -91,7 +103,7 @@ impl MembershipManager {
     }
 
     /// Tells the operator why the change to these voters has to wait.
-    pub(super) fn explain(&self, shortage: &Shortage, voters: &Voters) -> String {
+    pub(super) fn explain_shortage(&self, shortage: &Shortage, voters: &Voters) -> String {
         let lacking = match shortage {
             Shortage::On(lacking) => lacking,
             Shortage::Starting => return "the leader is starting".into(),
@@ -116,8 +128,9 @@ impl MembershipManager {
         self.blocks.set_leaving(leaving.map(|(id, _)| *id).collect());
     }
 
-    /// Tells the tree that these are the voters and that no change is under way, which withdraws an earlier announcement.
-    pub(super) async fn settle_voters(&self, voters: &BTreeSet<NodeId>) {
+    /// Withdraws the announcement of [`Self::prepare_voters`], if the tree names other voters than the present
+    /// `voters`. Call this only while no change of the voters is under way.
+    pub(super) async fn withdraw_announced_voters(&self, voters: &BTreeSet<NodeId>) {
         if let Some(files) = self.files.get()
             && let Err(error) = files.retention.settle_voters(voters).await
         {

@@ -1,12 +1,16 @@
-//! The background tasks that keep a node's membership in the cluster in order. The node starts each public one once.
+//! The background tasks that keep a node's membership in the cluster in order. The node starts each of them once.
 //!
-//! Every node follows the Raft log's list of members, renews its certificate, announces its address, and notices when
-//! it was removed. The leader also finishes changes of the members, continues a rotation of the cluster's CA, and
-//! compares clocks.
+//! | Task | What it does |
+//! |---|---|
+//! | [`follow_members`] | Follows the Raft log's list of members, and connects or disconnects nodes accordingly |
+//! | [`listen_for_removal`] | Stops this node when another member says that it was removed |
+//! | [`keep_certificate`] | Renews this node's certificate |
+//! | [`maintain_membership`] | Announces this node's address. On the leader, it also finishes changes of the members, continues a rotation of the cluster's CA, and compares clocks. |
 //!
-//! The *roster* is this node's own list of the members, and the *mesh* is its set of TLS connections to them. The
-//! *registry* in the replicated state has the intended members, the removed ones and the CA. The [`Arbiter`] hands out
-//! the databases' write locks on the leader.
+//! The *roster* is this node's own copy of the list of members. Its `index` is the log entry that it comes from, or
+//! `None` while it comes from the configuration. The *mesh* is the set of TLS connections to the members on the roster.
+//! The *registry* in the replicated state has the intended members, the removed ones and the CA (the `authority`). The
+//! [`Arbiter`] hands out the databases' write locks on the leader.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -39,8 +43,9 @@ const LEAVE_TIMEOUT: Duration = Duration::from_secs(1);
 const CERTIFICATE_INTERVAL: Duration = Duration::from_secs(5);
 /// How often the leader compares the nodes' clocks.
 const CLOCK_INTERVAL: Duration = Duration::from_mins(5);
-/// How long the leader may take to change this node's address, and another node to note it.
+/// How long the leader may take to change this node's address in the log.
 const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long another node may take to note this node's new address (`HereCall`).
 const HERE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The file in the data directory with the address that this node has announced.
@@ -50,17 +55,22 @@ const ANNOUNCED_FILE: &str = "address";
 pub async fn follow_members(membership: Arc<MembershipManager>, arbiter: Arc<Arbiter>) {
     let mut changes = membership.raft.membership();
     let known = membership.roster.now();
+    // `remember` writes the members into a file beside the certificate. If the data directory is ever lost, that file
+    // lets the node find them, and keeps it from founding a second cluster.
     if known.index.is_some() && membership.raft.applied().borrow().is_some() {
         founding::remember(&membership.config, &known);
     }
+    // This remembers since when an unknown node is being refused, so that the error is logged only once.
     let mut refusal = StrangerRefusal::default();
     loop {
         changes.mark_unchanged();
         let before = membership.roster.now();
+        // A node that was away refuses the members that have joined meanwhile, perhaps even the leader. So if an
+        // unknown node connects, it asks the members that it knows for a newer list.
         if membership.learn_of_new_members(&mut refusal).await {
             act_on_roster(&membership, &arbiter, &before).await;
         }
-        follow_once(&membership, &arbiter).await;
+        follow_log_once(&membership, &arbiter).await;
         tokio::select! {
             changed = changes.changed() => if changed.is_err() { return },
             () = sleep(POLL_INTERVAL) => {}
@@ -69,21 +79,24 @@ pub async fn follow_members(membership: Arc<MembershipManager>, arbiter: Arc<Arb
 }
 
 /// Updates the roster if Raft's members or the registry's removed nodes differ from it.
-async fn follow_once(membership: &MembershipManager, arbiter: &Arbiter) {
+async fn follow_log_once(membership: &MembershipManager, arbiter: &Arbiter) {
     let before = membership.roster.now();
     let same_members = membership.raft.membership().borrow().index == before.index;
-    if same_members && removed(membership).keys().all(|id| before.removed.contains_key(id)) {
+    if same_members && removed_members(membership).keys().all(|id| before.removed.contains_key(id))
+    {
         return;
     }
-    let current = is_current(membership).await;
-    let now = membership.raft.membership().borrow().clone();
-    let removed = removed(membership);
-    if membership.roster.follow(&now, removed, current) {
+    // The roster drops members only if this node is up to date, because a node that catches up passes old lists.
+    let is_up_to_date = is_current(membership).await;
+    let in_log = membership.raft.membership().borrow().clone();
+    let removed = removed_members(membership);
+    let has_changed = membership.roster.follow(&in_log, removed, is_up_to_date);
+    if has_changed {
         act_on_roster(membership, arbiter, &before).await;
     }
 }
 
-/// Connects to the members that the roster has gained, and disconnects those that it has lost.
+/// Connects to the members that the roster has gained since it was `before`, and disconnects those that it has lost.
 async fn act_on_roster(membership: &MembershipManager, arbiter: &Arbiter, before: &MemberList) {
     let known = membership.roster.now();
     if known.index.is_some() {
@@ -93,7 +106,7 @@ async fn act_on_roster(membership: &MembershipManager, arbiter: &Arbiter, before
     let gone = before.members.keys().filter(|id| !known.members.contains_key(id));
     let gone: Vec<NodeId> = gone.copied().filter(|id| *id != membership.own_id).collect();
     if membership.leads() {
-        // Every member refuses their connections from now on, so this is their last chance to hear of it.
+        // Tell the removed nodes of their removal now, before `set_peers` closes the connections to them.
         let calls =
             gone.iter().map(|id| LeaveCall::call(&membership.mesh, *id, &(), LEAVE_TIMEOUT));
         futures::future::join_all(calls).await;
@@ -102,13 +115,13 @@ async fn act_on_roster(membership: &MembershipManager, arbiter: &Arbiter, before
         tracing::error!(%error, "cannot connect to the members that the log lists");
     }
     for id in gone {
-        // It can no longer return its write locks, so they are free.
+        // The removed node can no longer return its write locks, so the arbiter frees them.
         arbiter.node_lost(id);
     }
 }
 
 /// The former members, as far as this node has applied the log.
-fn removed(membership: &MembershipManager) -> BTreeMap<NodeId, String> {
+fn removed_members(membership: &MembershipManager) -> BTreeMap<NodeId, String> {
     let state = membership.raft.state();
     let nodes = state.registry().nodes().iter();
     let removed = nodes.filter(|(_, node)| node.part == IntendedRole::Removed);
@@ -120,7 +133,8 @@ fn removed(membership: &MembershipManager) -> BTreeMap<NodeId, String> {
 pub fn tell_mesh(membership: &MembershipManager) {
     let known = membership.roster.now();
     let applied = membership.raft.applied().borrow().map(|entry| entry.index);
-    // An entry that is not applied yet may never be committed.
+    // Other nodes take the index as proof of membership, so it is passed on only once its entry is applied. Before
+    // that, the entry may never be committed.
     let index = known.index.filter(|index| applied.is_some_and(|applied| applied >= *index));
     let version = membership.raft.cluster_version();
     membership.mesh.set_log_members(LogMembers { index, removed: known.removed.clone(), version });
@@ -137,9 +151,8 @@ pub async fn listen_for_removal(membership: Arc<MembershipManager>) {
     }
 }
 
-/// Whether this node has applied everything that the leader has committed by now. Its own idea of what is
-/// committed does not show that: while it catches up, it knows only of entries that it was sent, and would take an
-/// old list of members for the present one.
+/// Whether this node has applied everything that the leader has committed by now. This asks the leader. The node's own
+/// commit index would not do: while the node catches up, that covers only the entries that it was sent so far.
 async fn is_current(membership: &MembershipManager) -> bool {
     let Ok(committed) = membership.raft.read_index(POLL_INTERVAL).await else { return false };
     membership.raft.status().applied.is_some_and(|applied| applied.index >= committed.index)
@@ -174,11 +187,14 @@ pub async fn maintain_membership(membership: Arc<MembershipManager>) {
             });
         }
         if !membership.leads() {
+            // A follower only fetches the reasons why changes of the members wait, for its status.
             membership.ask_wait_reasons().await;
             continue;
         }
         adopt_configured_ca(&membership).await;
+        // `busy` allows one change of the members at a time. If an operator's request holds it, this round is skipped.
         if let Ok(_one_change) = membership.busy.try_lock() {
+            // `reconcile` brings Raft's membership into line with the registry.
             if let Err(error) = membership.reconcile().await {
                 tracing::debug!(%error, "the change of the members is not finished yet");
             }
@@ -206,6 +222,8 @@ fn update_trusted_cas(membership: &MembershipManager) {
     }
 }
 
+/// Renews the certificate if it expires soon, or is not from the CA that signs now. Without a CA in the log, the
+/// certificates come from elsewhere, and nothing is done.
 async fn renew_certificate_if_due(membership: &MembershipManager) -> Result<(), MemberRefusal> {
     let state = membership.raft.state();
     let Some(authority) = state.registry().authority() else { return Ok(()) };
@@ -227,7 +245,7 @@ async fn renew(membership: &MembershipManager) -> Result<(), MemberRefusal> {
         answer.await.map_err(unavailable)?
     };
     let identity = Identity { chain_pem, key_pem };
-    membership.certificates.show(&membership.mesh, identity).map_err(unavailable)
+    membership.certificates.install_identity(&membership.mesh, identity).map_err(unavailable)
 }
 
 /// Logs a warning for each member whose clock is far from this node's. The answer about its certificates includes its
@@ -247,30 +265,32 @@ async fn compare_clocks(membership: &MembershipManager) {
 /// operator has made in the log since.
 async fn announce_address(membership: &MembershipManager) -> Result<bool, MemberRefusal> {
     let MembershipManager { own_id, config, mesh, roster, .. } = membership;
-    let own = config.members.iter().find(|member| member.id == config.node.id);
+    let configured = config.members.iter().find(|member| member.id == config.node.id);
     let known = roster.now();
-    let Some(own) = own else { return Ok(false) };
+    let Some(configured) = configured else { return Ok(false) };
     let Some(listed) = known.members.get(own_id) else { return Ok(false) };
     if known.index.is_none() {
         return Ok(false);
     }
     let path = config.data_dir.join(ANNOUNCED_FILE);
+    // `off_worker` runs blocking I/O without holding up the other tasks of this thread.
     if off_worker(|| std::fs::read_to_string(&path))
-        .is_ok_and(|before| before.trim() == own.address)
+        .is_ok_and(|announced| announced.trim() == configured.address)
     {
         return Ok(true);
     }
-    if listed.address != own.address {
-        // The log can change only with a majority, and there may be none until the others find this node.
+    if listed.address != configured.address {
+        // Changing the address in the log needs a majority, and there may be none until the others find this node. So
+        // they are told directly first.
         let others = roster.others(*own_id).into_iter().filter(|id| membership.mesh.is_up(*id));
-        let calls = others.map(|id| HereCall::call(mesh, id, &own.address, HERE_TIMEOUT));
+        let calls = others.map(|id| HereCall::call(mesh, id, &configured.address, HERE_TIMEOUT));
         futures::future::join_all(calls).await;
         let name = listed.name.clone();
-        let address = own.address.clone();
+        let address = configured.address.clone();
         membership.ask(MemberRequest::SetAddress { name, address }, ANNOUNCE_TIMEOUT).await?;
-        tracing::info!(before = listed.address, now = own.address, "this node has moved");
+        tracing::info!(before = listed.address, now = configured.address, "this node has moved");
     }
-    let written = off_worker(|| durable::write(&path, own.address.as_bytes()));
+    let written = off_worker(|| durable::write(&path, configured.address.as_bytes()));
     written.map_err(|error| unavailable(format!("cannot write {}: {error}", path.display())))?;
     Ok(true)
 }
@@ -281,7 +301,7 @@ async fn adopt_configured_ca(membership: &MembershipManager) {
     if held || membership.certificates.configured_ca().is_none() {
         return;
     }
-    if let Err(error) = membership.authority().await {
+    if let Err(error) = membership.ensure_authority().await {
         tracing::debug!(%error, "the cluster does not hold its CA's key yet");
     }
 }

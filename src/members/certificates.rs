@@ -5,11 +5,14 @@
 //! then uses the new ones at once, and their files are rewritten. The CA's key is normally part of the replicated
 //! state, so each node has it.
 //!
-//! # Rules
-//! - **An interim certificate bridges an expiry.** A node whose certificate has expired signs an interim one with the
-//!   CA's key in its state. It keeps that in memory, and stores only what the leader signs for a member. Without it, a
-//!   node that was off for three months cannot ask for a renewal, and a cluster that was off has no leader to ask. If
-//!   it were stored, a clock that was once far ahead would decide how long the node's certificate lasts.
+//! # Interim certificates
+//! A node needs a valid certificate to connect to the leader, which renews certificates. So a node that was off until
+//! its certificate expired could never ask for a new one, and a cluster that was off could not even elect a leader.
+//! Such a node therefore signs an *interim* certificate for itself, with the CA's key from its replicated state
+//! ([`Certificates::bridge_expiry`]).
+//!
+//! The interim certificate stays in memory, and only what the leader signs is written to the files. Otherwise a clock
+//! that was once far ahead would decide how long the node's certificate lasts.
 
 use std::ops::Range;
 use std::path::Path;
@@ -41,18 +44,20 @@ pub struct CertificateReport {
 /// The certificate, key and trusted CAs of this node.
 pub struct Certificates {
     settings: TlsSettings,
+    /// The names of this node and of its cluster, which its certificate has to contain.
     name: String,
     cluster: String,
     current: Mutex<Credentials>,
-    /// The PEM texts of a certificate and of the CA that is known to have signed it, as a cache.
+    /// The last certificate whose signature was verified, and the CA that has signed it, both as PEM.
     verified: Mutex<Option<[String; 2]>>,
 }
 
 /// The credentials in use.
 #[derive(Clone)]
 struct Credentials {
-    /// The lasting certificate and its key, even while an interim one is presented.
+    /// The certificate and key from the files. They stay here even while the mesh presents an interim certificate.
     identity: Identity,
+    /// The certificates of all trusted CAs. There are two during a rotation.
     ca_pem: String,
     interim: Interim,
 }
@@ -107,9 +112,9 @@ impl Certificates {
 
     /// Describes this node's certificates for the leader.
     pub fn report(&self) -> CertificateReport {
-        let now = self.current();
-        let cas = split(&now.ca_pem);
-        let signer = cas.iter().find(|ca| self.is_signed_by(&now, ca));
+        let credentials = self.current();
+        let cas = split(&credentials.ca_pem);
+        let signer = cas.iter().find(|ca| self.is_signed_by(&credentials, ca));
         CertificateReport {
             trusted: cas.iter().filter_map(|ca| ca_sha256(ca).ok()).collect(),
             signed_by: signer.and_then(|ca| ca_sha256(ca).ok()),
@@ -120,12 +125,12 @@ impl Certificates {
     /// Whether the certificate has to be renewed: it is not valid now, less than a third of its time is left, or
     /// another CA than `signing_ca` signed it.
     pub fn is_due(&self, signing_ca: &str) -> bool {
-        let now = self.current();
-        let Ok(dates) = certificate_dates(&now.identity.chain_pem) else { return true };
-        let time = SystemTime::now();
-        !dates.contains(&time)
-            || dates.end < time + self.settings.validity / 3
-            || !self.is_known_to_be_signed_by(&now, signing_ca)
+        let credentials = self.current();
+        let Ok(dates) = certificate_dates(&credentials.identity.chain_pem) else { return true };
+        let now = SystemTime::now();
+        !dates.contains(&now)
+            || dates.end < now + self.settings.validity / 3
+            || !self.is_known_to_be_signed_by(&credentials, signing_ca)
     }
 
     /// Like [`Self::is_signed_by`], but remembers a success. Verifying each time would be a tenth of the work of an
@@ -149,7 +154,7 @@ impl Certificates {
     /// The text holds no CA, or none that signed this node's certificate. Nothing changed.
     pub fn trust(&self, mesh: &Mesh, ca_pem: &str) -> Result<(), MeshError> {
         let identity = self.identity();
-        self.change(
+        self.replace_credentials(
             mesh,
             &Credentials { identity, ca_pem: ca_pem.to_owned(), interim: Interim::Unused },
         )
@@ -159,9 +164,9 @@ impl Certificates {
     ///
     /// # Errors
     /// No trusted CA signed it, or it is not for this node. Nothing changed.
-    pub fn show(&self, mesh: &Mesh, identity: Identity) -> Result<(), MeshError> {
+    pub fn install_identity(&self, mesh: &Mesh, identity: Identity) -> Result<(), MeshError> {
         let ca_pem = self.ca_pem();
-        self.change(mesh, &Credentials { identity, ca_pem, interim: Interim::Unused })
+        self.replace_credentials(mesh, &Credentials { identity, ca_pem, interim: Interim::Unused })
     }
 
     /// Presents an interim certificate for as long as the stored one is not valid by its dates. `own_cas` returns the
@@ -172,11 +177,13 @@ impl Certificates {
         let dates = certificate_dates(&loaded.identity.chain_pem);
         let is_out_of_date = dates.is_ok_and(|dates| !dates.contains(&now));
         let next = match &loaded.interim {
+            // The usual case: the stored certificate is valid, and is presented.
             Interim::Unused if !is_out_of_date => return,
-            // The stored certificate is valid again, so the clock was wrong.
+            // The stored certificate is valid again, so the clock was wrong. Go back to presenting it.
             _ if !is_out_of_date => {
                 mesh.set_identity(&loaded.identity, &loaded.ca_pem).map(|()| Interim::Unused)
             }
+            // From here on the stored certificate is out of date. An interim one that is still valid stays.
             Interim::Presented(dates) if dates.contains(&now) => return,
             _ => self.present_interim(mesh, &loaded, &own_cas()),
         };
@@ -193,7 +200,8 @@ impl Certificates {
         loaded: &Credentials,
         cas: &[RootCertificate],
     ) -> Result<Interim, MeshError> {
-        // The others may have finished a rotation, in which this node has got a certificate of the next CA.
+        // Prefer the CA that has signed the stored certificate. If that is the new CA of a rotation, the other nodes
+        // may have finished the rotation meanwhile, and no longer trust the old CA.
         let last_signer = cas.iter().find(|ca| self.is_signed_by(loaded, &ca.certificate_pem));
         let Some(root) = last_signer.or(cas.first()) else {
             if !matches!(loaded.interim, Interim::Impossible) {
@@ -207,6 +215,7 @@ impl Certificates {
             }
             return Ok(Interim::Impossible);
         };
+        // `place` only says in error messages where the certificate and the key come from.
         let place = "the cluster's CA";
         let ca = Ca::from_pem(root.certificate_pem.clone(), &root.key_pem, place, place)?;
         let (key_pem, request) = request_certificate()?;
@@ -220,24 +229,26 @@ impl Certificates {
     }
 
     /// Gives the mesh new credentials, and rewrites those files whose content has changed.
-    fn change(&self, mesh: &Mesh, next: &Credentials) -> Result<(), MeshError> {
+    fn replace_credentials(&self, mesh: &Mesh, next: &Credentials) -> Result<(), MeshError> {
         mesh.set_identity(&next.identity, &next.ca_pem)?;
         let before = std::mem::replace(&mut *self.current.lock(), next.clone());
-        let write = |path: &Path, old: &str, new: &str, private: bool| {
+        let rewrite = |path: &Path,
+                       old: &str,
+                       new: &str,
+                       write: fn(&Path, &str) -> std::io::Result<()>| {
             if old == new {
                 return;
             }
-            let written = if private { write_private(path, new) } else { write_public(path, new) };
-            if let Err(error) = written {
+            if let Err(error) = write(path, new) {
                 // The node uses the new content, but its next start would read the old file.
                 tracing::error!(path = %path.display(), %error, "cannot write the renewed file; see mesh.tls");
             }
         };
         let tls = &self.settings;
-        write(&tls.ca, &before.ca_pem, &next.ca_pem, false);
+        rewrite(&tls.ca, &before.ca_pem, &next.ca_pem, write_public);
         // The key first: if only one of the two is written, the next start reports that they do not match.
-        write(&tls.key, &before.identity.key_pem, &next.identity.key_pem, true);
-        write(&tls.cert, &before.identity.chain_pem, &next.identity.chain_pem, false);
+        rewrite(&tls.key, &before.identity.key_pem, &next.identity.key_pem, write_private);
+        rewrite(&tls.cert, &before.identity.chain_pem, &next.identity.chain_pem, write_public);
         Ok(())
     }
 }

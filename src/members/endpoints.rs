@@ -1,7 +1,8 @@
 //! The calls that the nodes make to each other about members and leaders, and the handler that answers them.
 //!
-//! Each call has a fixed number, and an encoding for its request and its answer. The *mesh*, which is the set of TLS
-//! connections between the nodes, passes each call with one of these numbers to [`MembershipManager::answer`].
+//! Each line of `calls!` reads `Name = number: Encoding<Request> => Encoding<Answer>`. The number and the encodings are
+//! the wire format. The *mesh*, which is the set of TLS connections between the nodes, passes each call with one of
+//! these numbers to [`MembershipManager::answer`].
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -23,9 +24,11 @@ use litefs_py_logic::cluster::{Change, WitnessRegistration};
 use litefs_py_mesh::{Call, HandlerError, JoinAnswer, JoinRequest, calls};
 
 calls! {
-    /// Asks the leader to hand over to this node or to any, and returns the new leader. The text says who asked.
+    /// Asks the leader to hand over to the given node, or to any if it is `None`. The text says who has asked. The
+    /// answer is the new leader.
     pub SwitchoverCall = 65: Postcard<(Option<NodeId>, String)> => Postcard<NodeId>;
-    /// Asks the leader to carry out an operator's request about the members, within this many milliseconds.
+    /// Asks the leader to carry out an operator's request about the members, within this many milliseconds. [`Told`] is
+    /// the result to show to the operator.
     pub AdministerCall = 67: Json<(MemberRequest, u64)> => Json<Result<Told, MemberRefusal>>;
     /// Asks which CA has signed the node's certificate, and which CAs it trusts.
     pub IdentityCall = 68: Postcard<()> => Json<CertificateReport>;
@@ -37,9 +40,10 @@ calls! {
     pub JoinCall = 71: Json<JoinRequest> => Json<JoinAnswer>;
     /// Tells a node the new address at which the caller can be reached.
     pub HereCall = 73: Raw<String> => Postcard<()>;
-    /// Asks the leader why changes of the members wait, for each member.
+    /// Asks the leader for each member whose promotion, demotion or removal is not done yet, what that waits for.
     pub WaitingCall = 74: Postcard<()> => Postcard<BTreeMap<NodeId, String>>;
-    /// Asks a node to try this witness, the third voter of a two-node cluster. The answer is the error, if there is one.
+    /// Asks a node to test whether it can use this witness, the third voter of a two-node cluster. The answer is the
+    /// error, if there is one.
     pub WitnessCall = 75: Json<WitnessRegistration> => Json<Option<String>>;
     /// Asks a node for its list of the members, if it knows that list to be committed.
     pub MembersCall = 76: Postcard<()> => Json<Option<MemberList>>;
@@ -71,7 +75,7 @@ pub struct LeaderReport {
 }
 
 impl MembershipManager {
-    /// The numbers of the calls that [`Membership::answer`] answers.
+    /// The numbers of the calls that [`Self::answer`] answers.
     pub const METHODS: [u8; 14] = [
         SwitchoverCall::NUMBER,
         AdministerCall::NUMBER,
@@ -123,6 +127,7 @@ impl MembershipManager {
                 let address = HereCall::read_request(request)?;
                 let name = self.roster.now().name_of(from);
                 check_member(&name, &address).map_err(HandlerError::failed)?;
+                // The mesh tries this address too, whenever the one in the log does not answer.
                 self.mesh.look_for(from, address);
                 HereCall::write_answer(&())
             }

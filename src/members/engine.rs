@@ -1,11 +1,15 @@
 //! Keeps all members on the same replication *engine*, which is either the built-in one or LiteFS.
 //!
 //! Each node has an engine in its configuration, and each engine has its own data. The Raft log decides which is the
-//! cluster's ([`ClusterEngine`]): it is *open* at first, *observed* when the entries show that one engine has written,
-//! and *recorded* once an entry names it. A node with another engine stops, and never becomes a voter.
+//! cluster's. That [`ClusterEngine`] has these states:
 //!
-//! If both engines have written, the engine is *disputed*, and no node can know whose data count. So nobody writes
-//! until the operator has given all members the same engine.
+//! - `Open`: nothing has been written yet, and either engine may begin.
+//! - `Observed`: the entries show that one engine has written, but no entry names it.
+//! - `Recorded`: an entry names the engine. [`MembershipManager::follow_engine`] proposes that entry.
+//! - `Disputed`: both engines have written, and no node can know whose data count. So nobody writes until the operator
+//!   has given all members the same engine.
+//!
+//! A node whose engine differs from the observed or recorded one stops, and never becomes a voter.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -40,6 +44,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 impl MembershipManager {
     /// Fails if the log, as far as it is applied, shows another engine than this node's. It also suspends or resumes
     /// the writes to this node's mount, which is read-only during a dispute.
+    // RENAME check_engine -> enforce_engine
     pub fn check_engine(&self) -> Result<(), OtherEngine> {
         let (engine, own) = (self.raft.state().engine(), self.config.engine);
         if engine.admits(own) {
@@ -47,16 +52,18 @@ impl MembershipManager {
         } else {
             self.databases.shared().suspend_writes();
         }
-        let other = engine.known().filter(|cluster| *cluster != own);
-        other.map_or(Ok(()), |cluster| Err(OtherEngine { cluster, own }))
+        match engine.known() {
+            Some(cluster) if cluster != own => Err(OtherEngine { cluster, own }),
+            _ => Ok(()),
+        }
     }
 
-    /// Waits until the cluster turns out to have another engine.
+    /// Waits until [`Self::follow_engine`] finds that the cluster has another engine, which may be never.
     pub async fn until_other_engine(&self) -> OtherEngine {
-        let mut found = self.other_engine.subscribe();
-        let found = found.wait_for(Option::is_some).await.ok().and_then(|found| found.clone());
-        match found {
-            Some(found) => found,
+        let mut receiver = self.other_engine.subscribe();
+        let error = receiver.wait_for(Option::is_some).await.ok().and_then(|error| error.clone());
+        match error {
+            Some(error) => error,
             None => std::future::pending().await,
         }
     }
@@ -75,7 +82,7 @@ impl MembershipManager {
     /// The task that gets the engine recorded. It runs until the log has done so, or shows another engine than this
     /// node's.
     pub async fn follow_engine(self: Arc<Self>) {
-        // A part of the log can show one engine although the whole shows both.
+        // Apply the whole log first. Its beginning may show only one engine, although later entries show a dispute.
         self.raft.catch_up().await;
         if let Some(problem) = self.engine_dispute() {
             tracing::error!("{problem}");
@@ -97,6 +104,7 @@ impl MembershipManager {
                     tracing::debug!(%error, "the cluster's engine is not recorded yet");
                 }
             }
+            // Wait for a change of the state, or for the next poll. The channel fails when Raft has stopped.
             if let Ok(Err(_stopped)) = timeout(POLL_INTERVAL, changes.changed()).await {
                 return;
             }
@@ -107,6 +115,7 @@ impl MembershipManager {
     /// otherwise the leader. A dispute ends only when all members run the leader's engine.
     async fn may_record(&self, engine: ClusterEngine) -> bool {
         match engine {
+            // The founder is the node whose configuration has `bootstrap: true`.
             ClusterEngine::Open => self.config.bootstrap,
             ClusterEngine::Observed(_) => self.leads(),
             ClusterEngine::Disputed if self.leads() => {

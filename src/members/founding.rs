@@ -2,17 +2,17 @@
 //!
 //! What a node finds at its start decides whether it may found a cluster ([`first_step`]):
 //!
-//! | log | `bootstrap` | founded before | other members | what the node does |
+//! | Has a Raft log | `bootstrap` is set | Has a founding file | Knows other voters | What the node does |
 //! |---|---|---|---|---|
-//! | yes | | | | continues |
-//! | no | true | no | | founds the cluster; if others are configured, once they say that they are new, too |
-//! | no | | yes | known | gets the data from them |
-//! | no | | yes | none | does not start: only an operator knows where its data is |
-//! | no | false | no | | waits for the others |
+//! | yes | any | any | any | Continues |
+//! | no | any | yes | yes | Gets the data from the others |
+//! | no | any | yes | no | Does not start: only an operator knows where its data is |
+//! | no | yes | no | any | Founds the cluster. If others are configured, they first have to say that they are new too. |
+//! | no | no | no | any | Waits for the others |
 //!
-//! A file beside the node's certificate remembers that the cluster was founded. So a node with these certificates
-//! never founds another cluster, even without its data directory. The file also lists the members, for a node that
-//! has lost its data and has to find them.
+//! The *founding file* lies beside the node's certificate, and says that the cluster exists ([`remember`] writes it,
+//! and [`remembered`] reads it). So a node with these certificates never founds another cluster, even without its data
+//! directory. The file also lists the members, for a node that has lost its data and has to find them.
 //!
 //! A machine that was restored from a backup, with all its files, passes this check. `stale_copy.rs` deals with that.
 
@@ -49,6 +49,7 @@ pub fn remembered(config: &Config) -> Option<MemberList> {
         Ok(founded) if founded.cluster == config.cluster && founded.node == config.node.id => {
             Some(founded.known)
         }
+        // The file belongs to another cluster or another node.
         Ok(_) => None,
         Err(error) => {
             tracing::warn!(path = %path.display(), %error, "cannot read which cluster this node belongs to");
@@ -66,7 +67,7 @@ pub fn remember(config: &Config, known: &MemberList) {
     let written = serde_json::to_vec_pretty(&founded).map_err(std::io::Error::from);
     let written = written.and_then(|bytes| {
         off_worker(|| match std::fs::read(&path) {
-            Ok(there) if there == bytes => Ok(()),
+            Ok(stored) if stored == bytes => Ok(()),
             _ => durable::write(&path, &bytes),
         })
     });
@@ -84,6 +85,7 @@ pub fn remember(config: &Config, known: &MemberList) {
 pub struct StartupState {
     pub has_log: bool,
     /// Whether the configuration says `bootstrap: true`.
+    // RENAME is_configured -> may_bootstrap
     pub is_configured: bool,
     /// Whether the founding file exists.
     pub was_founded: bool,
@@ -109,6 +111,7 @@ pub enum FirstStep {
 /// Names and addresses of the members, for commands that run while the node is stopped.
 #[must_use]
 pub fn known_members(config: &Config) -> Vec<(String, String)> {
+    // The roster is the stored list of members. Without one, it uses the founding file, and then the configuration.
     let roster = Roster::open(config, config.data_dir.join(MEMBERS_FILE), remembered(config));
     let known = roster.now();
     known.members.values().map(|member| (member.name.clone(), member.address.clone())).collect()
@@ -116,8 +119,8 @@ pub fn known_members(config: &Config) -> Vec<(String, String)> {
 
 /// Decides what a starting node does, by the table at the top of this file.
 #[must_use]
-pub fn first_step(found: StartupState) -> FirstStep {
-    match found {
+pub fn first_step(state: StartupState) -> FirstStep {
+    match state {
         StartupState { has_log: true, .. } => FirstStep::Continue,
         StartupState { was_founded: true, others: 1.., .. } => FirstStep::Fetch,
         StartupState { was_founded: true, .. } => FirstStep::Stop,

@@ -2,8 +2,14 @@
 //! trait.
 //!
 //! [`NodeGroup`] forwards proposals and calls to Raft and to the *mesh*, which is the set of TLS connections between
-//! the nodes. It also measures three things in the background: who leads, whether this node is in touch with a quorum,
-//! and how far it lags behind its leader. Writers and health checks use those.
+//! the nodes. [`NodeGroup::follow`] also starts two background tasks, which keep track of the leader and take three
+//! measurements for writers and health checks:
+//!
+//! | Measurement | On the leader | On a follower | Read by |
+//! |---|---|---|---|
+//! | Last contact | A majority has answered a heartbeat | The connection to the leader is open | `in_touch`, `quorum_age` |
+//! | Last sign of a majority | The same | An election has ended, or a heartbeat has arrived | `silence` |
+//! | Lag ([`LagMeter`]) | 0 while a majority answers | How old the applied state is | `lag` |
 //!
 //! A *staged* file has the pages of a transaction that is too large for a log entry. The *tree* is the internal
 //! database that stores the ordinary files.
@@ -37,7 +43,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// A leader is up to date if a majority has answered it within this time, which is a few heartbeats.
 const QUORUM_FRESH: Duration = Duration::from_millis(300);
 
-/// The most that is allowed for a round trip. An answer that took longer was held up by an outage, not by distance.
+/// The upper limit of the measured `round_trip`. An answer that took longer was held up by an outage, not by distance.
 const ROUND_TRIP_MAX: Duration = Duration::from_secs(1);
 
 /// The time at which a heartbeat was sent is computed from its age, so it varies by up to this much.
@@ -53,6 +59,7 @@ pub struct NodeGroup {
     /// This node's list of the members.
     roster: Arc<Roster>,
     mesh: Mesh,
+    /// The handle of Raft. It is empty until [`Self::follow`], and its calls fail meanwhile.
     raft: RaftPort,
     leadership: watch::Sender<Leadership>,
     /// The interval of the leader's heartbeats.
@@ -60,12 +67,13 @@ pub struct NodeGroup {
     election_timeout_min: Duration,
     lag_meter: Mutex<LagMeter>,
     /// When this node last had a connection to a leader, or led a majority.
-    in_touch: Mutex<Option<Instant>>,
+    last_contact: Mutex<Option<Instant>>,
     /// When a majority last answered this node, or elected a leader.
     last_majority: Mutex<Option<Instant>>,
     /// On a leader, the time that a majority took to answer the last heartbeat.
     round_trip: Mutex<Duration>,
-    /// Lets the backup hold back the leader's proposals for a moment.
+    /// Lets the backup hold back the leader's proposals for a moment, so that it can read several databases at one
+    /// entry.
     pub pause: CommitPause,
 }
 
@@ -86,7 +94,7 @@ impl NodeGroup {
             heartbeat: config.raft.heartbeat,
             election_timeout_min: config.raft.election_timeout_min,
             lag_meter: Mutex::default(),
-            in_touch: Mutex::new(None),
+            last_contact: Mutex::new(None),
             last_majority: Mutex::new(None),
             round_trip: Mutex::default(),
             pause: CommitPause::default(),
@@ -96,21 +104,21 @@ impl NodeGroup {
     /// How far this node's log lags behind, or `None` if it was never up to date. It is 0 on a leader with a quorum,
     /// and on a node that has applied everything that its leader has committed.
     pub fn lag(&self) -> Option<Duration> {
-        let last = self.lag_meter.lock().up_to_date();
-        // Even a follower that is up to date needs this long to find that out.
-        let delay = POLL_INTERVAL * 3 + self.heartbeat * 2;
-        last.map(|at| at.elapsed().checked_sub(delay).unwrap_or_default())
+        let up_to_date_at = self.lag_meter.lock().up_to_date();
+        // Even a follower that is up to date learns that only from a heartbeat, at a later poll. That time is no lag.
+        let measuring_delay = POLL_INTERVAL * 3 + self.heartbeat * 2;
+        up_to_date_at.map(|at| at.elapsed().checked_sub(measuring_delay).unwrap_or_default())
     }
 
-    /// How long ago a majority last answered, or `None` if none has. A follower counts its connection to the leader as
-    /// that.
+    /// On the leader, how long ago a majority last answered. On a follower, how long ago it was last connected to the
+    /// leader. It is `None` if that has never happened.
     pub fn quorum_age(&self) -> Option<Duration> {
         let raft = self.raft.get()?;
         if raft.leadership().borrow().is_leader {
-            // Raft counts from the moment when the heartbeat was sent.
+            // Raft counts from when the heartbeat was sent. Subtracting the round trip counts from the answer instead.
             Some(raft.quorum_age()?.saturating_sub(*self.round_trip.lock()))
         } else {
-            self.in_touch.lock().map(|at| at.elapsed())
+            self.last_contact.lock().map(|at| at.elapsed())
         }
     }
 
@@ -121,9 +129,10 @@ impl NodeGroup {
     }
 
     fn note_contact(&self) {
-        *self.in_touch.lock() = Some(Instant::now());
+        *self.last_contact.lock() = Some(Instant::now());
     }
 
+    /// Notes a sign of a majority, which is also a contact.
     fn note_majority(&self) {
         self.note_contact();
         *self.last_majority.lock() = Some(Instant::now());
@@ -138,12 +147,16 @@ impl NodeGroup {
             let now = Instant::now();
             match status.leader {
                 Some(leader) if leader == self.own_id => {
-                    let age = raft.quorum_age();
-                    let sent = age.and_then(|age| now.checked_sub(age));
-                    // A new answer counts however old its heartbeat is.
-                    if sent > acknowledged.map(|last: Instant| last + CLOCK_NOISE) {
+                    let heartbeat_age = raft.quorum_age();
+                    let sent = heartbeat_age.and_then(|age| now.checked_sub(age));
+                    // Has a majority answered a later heartbeat than at the last poll? That counts as a sign of a
+                    // majority now, even if the answer was slow. (`None` compares as less than any time.)
+                    let is_new_answer = sent > acknowledged.map(|last: Instant| last + CLOCK_NOISE);
+                    if is_new_answer {
                         acknowledged = sent;
-                        let round_trip = age.unwrap_or_default().saturating_sub(POLL_INTERVAL);
+                        // The answer may have arrived up to one poll ago, which is not part of the round trip.
+                        let round_trip =
+                            heartbeat_age.unwrap_or_default().saturating_sub(POLL_INTERVAL);
                         *self.round_trip.lock() = round_trip.min(ROUND_TRIP_MAX);
                         self.note_majority();
                     }
@@ -161,6 +174,7 @@ impl NodeGroup {
                     }
                     acknowledged = None;
                 }
+                // There is no leader, or no connection to it.
                 _ => {
                     acknowledged = None;
                     self.lag_meter.lock().forget_reports();
@@ -174,20 +188,22 @@ impl NodeGroup {
     pub fn follow(self: &Arc<Self>, raft: Arc<RaftNode>, tasks: &Tasks) {
         let mut leadership = raft.leadership();
         if !self.raft.connect(&raft) {
+            // Raft was connected before, so the tasks are running already.
             return;
         }
         tasks.spawn(Arc::clone(self).measure_contact(raft));
         let group = Arc::clone(self);
         tasks.spawn(async move {
             loop {
-                let mapped = leadership_of(*leadership.borrow_and_update());
-                // A majority has just elected the leader, so this node is in touch with one.
-                if mapped.ready || mapped.leader.is_some_and(|leader| leader != group.own_id) {
+                let latest = leadership_of(*leadership.borrow_and_update());
+                // A leader exists only if a majority has elected it. This node counts itself as one only when it is
+                // `ready`, that is, when a majority has also committed the first entry of its term.
+                if latest.ready || latest.leader.is_some_and(|leader| leader != group.own_id) {
                     group.note_majority();
                 }
-                group.leadership.send_if_modified(|known| {
-                    let changed = *known != mapped;
-                    *known = mapped;
+                group.leadership.send_if_modified(|published| {
+                    let changed = *published != latest;
+                    *published = latest;
                     changed
                 });
                 if leadership.changed().await.is_err() {
@@ -211,6 +227,7 @@ impl Group for NodeGroup {
         self.roster.now().quorum_set()
     }
 
+    /// Whether this node is one of two, and is a quorum by itself because it has borrowed their witness's vote.
     fn works_alone(&self) -> bool {
         self.raft.get().is_some_and(|raft| raft.works_alone())
     }
@@ -220,20 +237,23 @@ impl Group for NodeGroup {
     }
 
     fn in_touch(&self) -> bool {
-        self.in_touch.lock().is_some_and(|at| at.elapsed() < CONTACT_TIMEOUT)
+        self.last_contact.lock().is_some_and(|at| at.elapsed() < CONTACT_TIMEOUT)
     }
 
     /// The time by which the next sign of a quorum is overdue, or the maximum if this node is out of touch. Unlike
     /// `in_touch`, this goes by the leader's heartbeats, and not by an open connection.
     fn silence(&self) -> Duration {
-        let heartbeat = self.raft.get().and_then(|raft| raft.leader_committed()).map(|(at, _)| at);
-        let last_majority = self.last_majority.lock().max(heartbeat);
+        let last_heartbeat =
+            self.raft.get().and_then(|raft| raft.leader_committed()).map(|(at, _)| at);
+        // This is the later of the two times.
+        let last_majority = self.last_majority.lock().max(last_heartbeat);
         match last_majority {
             Some(at) if self.in_touch() => at.elapsed().saturating_sub(self.heartbeat),
             _ => Duration::MAX,
         }
     }
 
+    /// How long a sync of the Raft log to the disk takes at present.
     fn sync_latency(&self) -> Duration {
         self.raft.get().map_or(Duration::ZERO, |raft| raft.sync_timer().latency())
     }
@@ -242,12 +262,14 @@ impl Group for NodeGroup {
         self.leadership.subscribe()
     }
 
+    /// Tells Raft that a program on `node` waits for the log, so that no message to that node is delayed for batching.
     fn expedite(&self, node: NodeId) {
         if let Ok(raft) = self.raft.running() {
             raft.expedite(node);
         }
     }
 
+    /// Queues a command for the log, if this node leads `term`.
     fn propose_here(&self, term: u64, command: Command) -> BoxFuture<'_, Result<(), GroupError>> {
         Box::pin(async move {
             let raft = self.raft.running()?;
@@ -256,7 +278,8 @@ impl Group for NodeGroup {
             }
             let is_own_tree =
                 command.id().node == self.own_id && command.databases().any(DatabaseName::is_tree);
-            // A pause holds back only commands that change data: transactions, and batches of file changes.
+            // The backup's pause holds back only commands that change data: transactions, and batches of file changes.
+            // The backup may need this node to commit to the tree during the pause, so `pass` can exempt that.
             if !command.commits().is_empty() || command.batch().is_some() {
                 self.pause.pass(is_own_tree).await;
             }
@@ -303,6 +326,7 @@ impl Group for NodeGroup {
         Box::pin(self.raft.read_index(timeout))
     }
 
+    /// The lag in milliseconds. A node that was never up to date reports `i32::MAX`.
     fn lag_ms(&self) -> i64 {
         self.lag()
             .map_or(i64::from(i32::MAX), |lag| i64::try_from(lag.as_millis()).unwrap_or(i64::MAX))
@@ -313,7 +337,7 @@ impl Group for NodeGroup {
     }
 }
 
-/// How long the leader waits until it has applied the transaction's base.
+/// How long the leader waits to apply the entries that a transaction with another page size builds on.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl NodeGroup {
@@ -326,28 +350,33 @@ impl NodeGroup {
         raft: &RaftNode,
         commit: &Commit,
     ) -> Result<(), GroupError> {
-        // This is `None` if the page size stays, and otherwise says whether the database is at the transaction's base.
-        let is_due = |raft: &RaftNode| {
+        // `commit.base` is the position of the database on which the transaction builds. This closure returns `None` if
+        // no resize is needed, `Some(true)` if the applied database is at that position, and `Some(false)` if it is
+        // not.
+        let is_at_base = |raft: &RaftNode| {
             let state = raft.state();
             let present = state.database(&commit.database)?;
             let is_resized = present.page_size != commit.page_size;
             is_resized.then_some(present.position == commit.base)
         };
+        // The previous transaction may still be on its way through the log, so wait briefly for it.
         let mut applied = raft.applied();
-        let reached =
-            async { while is_due(raft) == Some(false) && applied.changed().await.is_ok() {} };
-        // After the timeout, the log refuses a transaction whose base does not match.
-        let _ = timeout(APPLY_TIMEOUT, reached).await;
-        if is_due(raft) != Some(true) {
+        let base_reached =
+            async { while is_at_base(raft) == Some(false) && applied.changed().await.is_ok() {} };
+        // A timeout needs no handling, because the log refuses a transaction whose base does not match.
+        let _ = timeout(APPLY_TIMEOUT, base_reached).await;
+        if is_at_base(raft) != Some(true) {
             return Ok(());
         }
+        // A database without an incarnation is only created by this transaction, so there is nothing to resize.
         let Some(incarnation) = commit.incarnation else { return Ok(()) };
         let database = commit.database.clone();
         let base = commit.base;
         let page_size = commit.page_size;
         let resize = Resize { database, incarnation, base, page_size };
         let changed = raft.change_registry(Change::Resize(resize)).await;
-        // If the database has changed since, the log refuses the transaction.
+        // `drop` ignores a refusal of the resize. The database has changed then, and the log refuses the transaction
+        // too.
         Ok(changed.map(drop)?)
     }
 }
@@ -355,8 +384,11 @@ impl NodeGroup {
 /// When this many reports of the leader are stored, every second one is dropped.
 const REPORTS_MAX: usize = 4096;
 
-/// Measures how far a node lags, as the last moment at which the leader had committed no more than the node has applied
-/// by now.
+/// Measures how far a node lags, in time.
+///
+/// Each heartbeat of the leader is a *report*: "at this time, my commit index was N". When the node has applied entry
+/// N, it is up to date as of that time. For example, the leader reports index 8 at 12:00:01 and index 9 at 12:00:05.
+/// A node that has applied entry 8 is up to date as of 12:00:01.
 #[derive(Debug, Default)]
 pub struct LagMeter {
     /// The leader's commit indexes that this node has not applied yet, each with the time when the leader last reported
@@ -373,17 +405,19 @@ impl LagMeter {
 
     /// On a follower: notes the leader's last report, which is a time and a commit index, and this node's applied index.
     pub fn note_report(&mut self, committed: (Instant, u64), applied: Option<u64>) {
-        // While the leader commits nothing, only the time of its last report moves on.
+        // While the leader commits nothing, each report replaces the previous one, which has the same index.
         self.reports.pop_back_if(|last| last.1 == committed.1);
         if self.reports.len() >= REPORTS_MAX {
             self.reports = self.reports.iter().step_by(2).copied().collect();
         }
         self.reports.push_back(committed);
+        // Remove the reports whose entry is applied by now. The newest of them says as of when the node is up to date.
         let is_applied = |index| applied.is_some_and(|applied| applied >= index);
         let reached =
             std::iter::from_fn(|| self.reports.pop_front_if(|report| is_applied(report.1)));
-        // The last report of a deposed leader is from before its own term.
-        self.up_to_date = self.up_to_date.max(reached.last().map(|(at, _)| at));
+        let newest_reached = reached.last().map(|(at, _)| at);
+        // The time must not go back. A leader that was just deposed still has a report from before it was elected.
+        self.up_to_date = self.up_to_date.max(newest_reached);
     }
 
     /// On a leader: notes that a quorum answers it, which means that it is up to date.

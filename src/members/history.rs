@@ -23,7 +23,8 @@ use litefs_py_events::incidents::planned::PlannedWork;
 /// How many changes of the leader are kept, which makes about 100 KB.
 const CHANGES_MAX: usize = 500;
 
-/// How much earlier than the election a node may have noticed that the quorum is back.
+/// How long after the end of a quorum's outage an election may come, and still count as the one that ended it. A node
+/// can notice that the quorum is back before a leader is elected.
 const ELECTION_MS_MAX: i64 = 2000;
 
 /// The history in memory. Changes reach the file only with [`Self::save`].
@@ -33,6 +34,7 @@ pub struct History {
     changes: Mutex<Vec<LeaderChange>>,
     /// All other incidents.
     incidents: Mutex<IncidentList>,
+    /// Notifies the receivers of [`Self::news`].
     news: watch::Sender<()>,
     /// A lock that is held while the file is written.
     saving: tokio::sync::Mutex<()>,
@@ -52,6 +54,7 @@ impl History {
         };
         let (changes, incidents, news, saving) = Default::default();
         let history = Self { path, changes, incidents, news, saving };
+        // The lines have no tag. So the text is parsed twice, and each pass skips the lines of the other type.
         history.merge_changes(text.lines().filter_map(|line| serde_json::from_str(line).ok()));
         history.update(|list| {
             list.merge(text.lines().filter_map(|line| serde_json::from_str(line).ok()));
@@ -59,20 +62,23 @@ impl History {
         history
     }
 
-    /// The changes of the leader, oldest first. A leader that has lost its quorum goes on calling itself the leader,
-    /// which makes the recorded time without a leader too short. So for the election that ends such an outage, this
-    /// counts that time from the beginning of the outage's incident.
+    /// The changes of the leader, oldest first, with a correction of their `without_leader_ms`.
+    ///
+    /// A leader that has lost its quorum goes on calling itself the leader, so the recorded time without a leader is
+    /// too short. For the election that ends such an outage, the time is counted from the start of the outage instead.
     pub fn changes(&self) -> Vec<LeaderChange> {
         let mut changes = self.changes.lock().clone();
         let list = self.incidents.lock();
-        for outage in
-            list.incidents().filter(|one| one.kind == IncidentKind::Problem(ProblemKind::NoQuorum))
-        {
+        let is_outage =
+            |incident: &&Incident| incident.kind == IncidentKind::Problem(ProblemKind::NoQuorum);
+        for outage in list.incidents().filter(is_outage) {
             let end_ms = outage.until_ms.unwrap_or(i64::MAX).saturating_add(ELECTION_MS_MAX);
-            let mut during = changes
+            let first_election = changes
                 .iter_mut()
-                .filter(|change| (outage.since_ms..=end_ms).contains(&change.since_ms));
-            if let Some(change) = during.next().filter(|change| change.cause == Cause::NoQuorum) {
+                .find(|change| (outage.since_ms..=end_ms).contains(&change.since_ms));
+            if let Some(change) = first_election
+                && change.cause == Cause::NoQuorum
+            {
                 let outage_ms = change.since_ms.abs_diff(outage.since_ms);
                 change.without_leader_ms = change.without_leader_ms.max(Some(outage_ms));
             }
@@ -84,7 +90,7 @@ impl History {
         self.changes.lock().last().cloned()
     }
 
-    /// The whole history, oldest first.
+    /// The history as it is shown, oldest first: the changes of the leader, and all other incidents except brief ones.
     pub fn incidents(&self) -> Vec<Incident> {
         let mut all: Vec<_> = self.changes().iter().map(LeaderChange::incident).collect();
         all.extend(self.incidents.lock().shown().cloned());
@@ -92,8 +98,8 @@ impl History {
         all
     }
 
-    /// Adds changes that this node saw, or that another node reported. A report of the leader itself replaces any
-    /// other, so that all nodes end up with the same history. Returns whether anything is new.
+    /// Adds changes that this node saw, or that another node reported. Each term has one change. If several nodes
+    /// report it, `is_better` picks the same report on every node. Returns whether anything is new.
     pub fn merge_changes(&self, reported: impl IntoIterator<Item = LeaderChange>) -> bool {
         let mut changes = self.changes.lock();
         let before = changes.clone();
@@ -107,6 +113,7 @@ impl History {
         changes.sort_by_key(|change| change.term);
         let excess = changes.len().saturating_sub(CHANGES_MAX);
         changes.drain(..excess);
+        // This notifies only if something has changed, and returns whether it has.
         self.news.send_if_modified(|()| *changes != before)
     }
 
@@ -119,7 +126,9 @@ impl History {
         result
     }
 
-    /// Marks those problems of a status that follow from planned or ordinary work, such as a requested handover.
+    /// Takes the `problems` that a node's status lists, and marks those that follow from planned or ordinary work, such
+    /// as a requested handover.
+    // RENAME explain -> mark_planned_problems
     pub fn explain(&self, status: &Status, problems: Vec<SafetyProblem>) -> Vec<SafetyProblem> {
         let last_change = self.last_change();
         let list = &*self.incidents.lock();
@@ -149,6 +158,7 @@ impl History {
         }
     }
 
+    /// Returns the content of the file.
     fn lines(&self) -> io::Result<Vec<u8>> {
         let mut lines: Vec<_> = self.changes.lock().iter().map(serde_json::to_string).collect();
         lines.extend(self.incidents.lock().entries().iter().map(serde_json::to_string));
@@ -161,6 +171,7 @@ impl History {
 /// Compares two reports of the same term. The leader's own is preferred. Of two others, every node picks the same one,
 /// by the name of the node that has reported it.
 fn is_better(change: &LeaderChange, than: &LeaderChange) -> bool {
+    // The lower rank wins. A first-hand report, which is the leader's own, has `false` in the first place.
     let rank = |change: &LeaderChange| (!change.is_first_hand(), change.told_by.clone());
     rank(change) < rank(than)
 }

@@ -1,8 +1,11 @@
 //! Follows who leads the Raft group, and finds out why the leader changed: for the node's log, for the [`History`] that
 //! operators see, and for other nodes that ask. It also starts planned handovers, so that it can announce their cause.
 //!
-//! The new leader knows the cause best, because it saw the old leader disappear or was told of the handover. The other
-//! nodes ask it, and use their own observations until it answers.
+//! 1. [`LeaderTracker::follow`] watches Raft's leader, and the connections to the other nodes (the *mesh*).
+//! 2. When a new leader appears, `infer_change` works out the cause from what this node has seen: a handover was
+//!    announced, the old leader's process has died, it has fallen silent, and so on.
+//! 3. The new leader knows the cause best, so its own report is the *first-hand* one. The other nodes fetch that report
+//!    (`ask_why`), and it replaces theirs in the history.
 //!
 //! This decides nothing. A mistake here gives a wrong explanation, never a wrong leader.
 
@@ -38,14 +41,16 @@ const HANDOVER_VALID: Duration = Duration::from_secs(30);
 /// Watches the leadership and the connections to the other nodes, and records each change of the leader with its cause.
 pub struct LeaderTracker {
     own_id: NodeId,
+    /// This node's list of the members, for their names.
     roster: Arc<Roster>,
     /// How long a leader is silent before another node asks for votes.
     election_timeout: Duration,
     /// Whether the node started with an empty log.
-    new_log: bool,
+    started_with_empty_log: bool,
     /// The term that the node knew when it started. The leader of that term may have been gone for a long time.
     term_at_start: u64,
-    /// The last term whose leader has told this process that it leads.
+    /// The last term in which a node has answered this process that it leads. That shows the leader of `term_at_start`
+    /// to be alive.
     confirmed_term: AtomicU64,
     raft: Arc<RaftNode>,
     mesh: Mesh,
@@ -53,7 +58,7 @@ pub struct LeaderTracker {
     /// The last handover that a leader has announced.
     handover: Mutex<Option<Announcement>>,
     /// The number of leaders that this process has seen.
-    changes: AtomicU64,
+    leaders_seen: AtomicU64,
     tasks: Tasks,
 }
 
@@ -91,28 +96,28 @@ impl LeaderTracker {
         mesh: Mesh,
         tasks: Tasks,
     ) -> Arc<Self> {
-        // A new log has at most the entry of the members, and that of the first leader.
+        // An empty log may already have the two entries that founding writes: the members, and the first leader's.
         let status = raft.status();
-        let new_log = status.last_log.is_none_or(|index| index <= 1);
+        let started_with_empty_log = status.last_log.is_none_or(|index| index <= 1);
         Arc::new(Self {
             own_id,
             roster,
             election_timeout,
-            new_log,
+            started_with_empty_log,
             term_at_start: status.term,
             confirmed_term: AtomicU64::new(0),
             raft,
             mesh,
             history: Arc::new(history),
             handover: Mutex::default(),
-            changes: AtomicU64::new(0),
+            leaders_seen: AtomicU64::new(0),
             tasks,
         })
     }
 
     /// How many leaders this process has seen.
     pub fn changes(&self) -> u64 {
-        self.changes.load(Ordering::Relaxed)
+        self.leaders_seen.load(Ordering::Relaxed)
     }
 
     fn name(&self, id: NodeId) -> String {
@@ -120,8 +125,8 @@ impl LeaderTracker {
     }
 
     /// On the leader: hands the leadership over to the given node, or to the voter whose log is furthest, and returns
-    /// the new leader. The others are told the cause and who has `asked` beforehand, and it does not matter if that
-    /// does not arrive.
+    /// the new leader. It first tells the other voters the `cause` and who has `asked`. That is only for the history,
+    /// so the handover goes on if the message does not arrive.
     ///
     /// # Errors
     /// The handover failed, and this node still leads.
@@ -137,6 +142,9 @@ impl LeaderTracker {
             voters.max_by_key(|(_, progress)| progress.matched).map(|(id, _)| *id)
         };
         let to = to.or_else(furthest).ok_or(RaftError::NoLeader)?;
+
+        // Announce the handover. Only the call to the next leader is awaited, because its report is the one that
+        // counts.
         let handover = Handover { term: status.term, cause, asked };
         self.handover_announced(self.own_id, handover.clone());
         for other in status.voters.into_iter().filter(|id| *id != self.own_id && *id != to) {
@@ -149,8 +157,9 @@ impl LeaderTracker {
         if let Err(error) = HandOverCall::call(&self.mesh, to, &handover, CALL_TIMEOUT).await {
             tracing::debug!(%error, "cannot tell the next leader why it leads");
         }
+
         self.raft.transfer_leadership(to).await?;
-        // The leadership follows Raft's metrics a moment later, and may still name this node.
+        // The `leadership` channel is updated a moment after the transfer, so wait until it stops naming this node.
         let mut leadership = self.raft.leadership();
         let followed =
             leadership.wait_for(|now| to == self.own_id || now.leader != Some(self.own_id));
@@ -174,15 +183,17 @@ impl LeaderTracker {
     pub async fn follow(self: Arc<Self>) {
         let mut leadership = self.raft.leadership();
         let mut events = self.mesh.peer_events();
+        // Fetch the histories of the nodes that are connected already. The others are asked when they connect.
         for node in self.roster.others(self.own_id) {
             if self.mesh.peer_state(node) == Some(PeerEventKind::Up) {
-                self.tasks.spawn(Arc::clone(&self).catch_up(node));
+                self.tasks.spawn(Arc::clone(&self).merge_history_of(node));
             }
         }
         let mut observed =
             Observed { no_leader_since: Some(Instant::now()), ..Observed::default() };
         loop {
-            // A lost connection has to be noted before the election that it led to.
+            // Take in all waiting events of the connections first. If the old leader has died, that has to be known
+            // before the new leader is explained.
             while let Ok(event) = events.try_recv() {
                 self.connection_changed(event.node, event.kind, &mut observed);
             }
@@ -193,7 +204,9 @@ impl LeaderTracker {
                     observed.leader = Some((leader, now.term));
                     observed.no_leader_since = None;
                 }
-                None => _ = observed.no_leader_since.get_or_insert_with(Instant::now),
+                None => {
+                    observed.no_leader_since.get_or_insert_with(Instant::now);
+                }
                 Some(_) => {}
             }
             tokio::select! {
@@ -214,12 +227,12 @@ impl LeaderTracker {
         kind: PeerEventKind,
         observed: &mut Observed,
     ) {
-        let led = observed.leader.is_some_and(|(leader, _)| leader == node);
+        let is_leader = observed.leader.is_some_and(|(leader, _)| leader == node);
         let name = self.name(node);
-        let name = if led { format!("{name}, the leader,") } else { name };
+        let name = if is_leader { format!("{name}, the leader,") } else { name };
         match kind {
             PeerEventKind::Up => {
-                self.tasks.spawn(Arc::clone(self).catch_up(node));
+                self.tasks.spawn(Arc::clone(self).merge_history_of(node));
                 if let Some(Disconnection { since, .. }) = observed.disconnected.remove(&node) {
                     let seconds = since.elapsed().as_secs_f64();
                     tracing::info!("connected to {name} again, after {seconds:.1} s");
@@ -230,12 +243,13 @@ impl LeaderTracker {
                 let broken = || Disconnection { since: Instant::now(), is_dead: false };
                 observed.disconnected.entry(node).or_insert_with(broken);
             }
-            // A node that was not started yet refuses connections, too: that is not worth a message.
+            // The node's port is closed. That is logged only if a connection broke before, because a node that was not
+            // started yet refuses connections too.
             PeerEventKind::Refused => {
                 if let Some(Disconnection { is_dead, .. }) = observed.disconnected.get_mut(&node) {
                     tracing::warn!("{name} is lost: its process has ended");
                     *is_dead = true;
-                } else if led {
+                } else if is_leader {
                     let died = Disconnection { since: Instant::now(), is_dead: true };
                     observed.disconnected.insert(node, died);
                 }
@@ -245,10 +259,12 @@ impl LeaderTracker {
 
     /// Records and logs a new leader. `observed` still describes the time before it.
     async fn leader_changed(self: &Arc<Self>, leader: NodeId, term: u64, observed: &Observed) {
-        self.changes.fetch_add(1, Ordering::Relaxed);
+        self.leaders_seen.fetch_add(1, Ordering::Relaxed);
+        // The history may have this term already, from before this process started or from another node.
         let known = self.history.last_change().filter(|last| last.term >= term);
         match known {
-            // The leader's own report is in the history: it led before this process started, or the report came first.
+            // It has the leader's own report, so there is nothing to find out. The first leader that this process sees
+            // is logged without a cause, because that change may be long past.
             Some(known) if known.is_first_hand() => {
                 if observed.leader.is_none() {
                     tracing::info!(term, "{} leads", self.name(leader));
@@ -257,13 +273,15 @@ impl LeaderTracker {
                 }
                 return;
             }
+            // It has only a bystander's report, so the leader is asked for its own.
             Some(known) if leader != self.own_id => {
                 self.tasks.spawn(Arc::clone(self).ask_why(leader, term, known));
                 return;
             }
             _ => {}
         }
-        let change = self.explain(leader, term, observed);
+        // There is no report yet, or this node leads and owes the first-hand one.
+        let change = self.infer_change(leader, term, observed);
         if self.history.merge_changes([change.clone()]) {
             self.history.save().await;
         }
@@ -275,40 +293,53 @@ impl LeaderTracker {
     }
 
     /// Works out why the leader changed and how long there was none, from what this node has observed.
-    fn explain(&self, leader: NodeId, term: u64, observed: &Observed) -> LeaderChange {
+    fn infer_change(&self, leader: NodeId, term: u64, observed: &Observed) -> LeaderChange {
+        // An announcement is used up here. It counts only if the previous leader has made it, in its term, and
+        // recently.
         let handover = self.handover.lock().take().filter(|Announcement { from, handover, at }| {
             observed.leader == Some((*from, handover.term)) && at.elapsed() < HANDOVER_VALID
         });
-        // A leader that this process knows only from its stored vote does not count as the predecessor.
+        // After a restart, Raft names the leader of its stored vote, who may be long gone. A leader counts as the
+        // predecessor only if it was elected since the start, or has told this process that it leads.
         let is_confirmed = |term: u64| {
             term > self.term_at_start || term == self.confirmed_term.load(Ordering::Relaxed)
         };
         let predecessor = observed.leader.filter(|(_, term)| is_confirmed(*term));
-        let gone = predecessor.and_then(|(id, _)| observed.disconnected.get(&id).copied());
+        let disconnection = predecessor.and_then(|(id, _)| observed.disconnected.get(&id).copied());
+
+        // Find the cause. The first arm that matches wins.
         let asked = handover.as_ref().and_then(|announced| announced.handover.asked.clone());
-        let cause = match (handover, predecessor, gone) {
+        let cause = match (handover, predecessor, disconnection) {
             (Some(announced), ..) => announced.handover.cause,
-            // A leader that did not hand over is replaced only once it has lost its majority.
-            (None, Some((before, _)), _) if before == self.own_id => Cause::NoQuorum,
+            // This node was the leader and did not hand over, so it must have lost its majority.
+            (None, Some((previous, _)), _) if previous == self.own_id => Cause::NoQuorum,
             (None, Some(_), Some(Disconnection { is_dead: true, .. })) => Cause::Died,
             (None, Some(_), _) => Cause::Silent,
+            // From here on, this process has seen no earlier leader. It cannot say why another node leads.
             (None, None, _) if leader != self.own_id => Cause::Unseen,
-            (None, None, _) if self.new_log && self.history.last_change().is_none() => Cause::First,
+            (None, None, _)
+                if self.started_with_empty_log && self.history.last_change().is_none() =>
+            {
+                Cause::First
+            }
+            // This node was elected after a restart, so the cluster had no working leader until then.
             (None, None, _) => Cause::NoQuorum,
         };
-        let known = self.history.last_change().map(|last| last.leader);
-        let before = predecessor.map(|(id, _)| self.name(id)).or(known);
-        // The others notice a silent leader only after an election timeout.
-        let silence = if cause == Cause::Silent { self.election_timeout } else { Duration::ZERO };
-        let since = match (gone, observed.no_leader_since) {
-            (Some(gone), _) => Some(gone.since.elapsed()),
-            (None, Some(at)) => Some(at.elapsed() + silence),
-            (None, None) if cause == Cause::Silent => Some(silence),
+        let last_in_history = self.history.last_change().map(|last| last.leader);
+        let before = predecessor.map(|(id, _)| self.name(id)).or(last_in_history);
+
+        // Estimate the time without a leader. It begins when the connection to the old leader broke, or else when Raft
+        // noticed. Raft notices a silent leader only after an election timeout, which is added.
+        let unnoticed = if cause == Cause::Silent { self.election_timeout } else { Duration::ZERO };
+        let without_leader = match (disconnection, observed.no_leader_since) {
+            (Some(disconnection), _) => Some(disconnection.since.elapsed()),
+            (None, Some(noticed_at)) => Some(noticed_at.elapsed() + unnoticed),
+            (None, None) if cause == Cause::Silent => Some(unnoticed),
             (None, None) => None,
         };
         // A process that has seen no leader does not know how long there had been none before its start.
         let is_measured = predecessor.is_some() && !matches!(cause, Cause::First | Cause::Unseen);
-        let since = if is_measured { since } else { None };
+        let without_leader = if is_measured { without_leader } else { None };
         LeaderChange {
             term,
             leader: self.name(leader),
@@ -316,8 +347,8 @@ impl LeaderTracker {
             before,
             cause,
             asked,
-            without_leader_ms: since
-                .map(|since| u64::try_from(since.as_millis()).unwrap_or(u64::MAX)),
+            without_leader_ms: without_leader
+                .map(|time| u64::try_from(time.as_millis()).unwrap_or(u64::MAX)),
             told_by: self.name(self.own_id),
         }
     }
@@ -329,7 +360,7 @@ impl LeaderTracker {
             if self.raft.leadership().borrow().leader != Some(leader) {
                 break;
             }
-            // It may not know the answer yet.
+            // The leader may not have recorded this term yet, and is then asked again.
             let reported = self.fetch_history(leader).await;
             if let Some(first_hand) = reported.into_iter().find(|change| change.term == term) {
                 change = first_hand;
@@ -341,12 +372,12 @@ impl LeaderTracker {
     }
 
     /// Merges the history of a node that is reachable again.
-    async fn catch_up(self: Arc<Self>, node: NodeId) {
+    async fn merge_history_of(self: Arc<Self>, node: NodeId) {
         self.fetch_history(node).await;
     }
 
     /// Fetches the changes that another node knows of, merges them into the history, and returns them. There are none
-    /// if the node does not answer.
+    /// if the node does not answer. If the node says that it leads, that sets `confirmed_term`.
     async fn fetch_history(&self, node: NodeId) -> Vec<LeaderChange> {
         let report = HistoryCall::call(&self.mesh, node, &(), CALL_TIMEOUT).await;
         let LeaderReport { leading, changes } = report.unwrap_or_default();

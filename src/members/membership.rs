@@ -1,10 +1,11 @@
-//! Defines the [`MembershipManager`], which changes the members of the cluster, and the steps that all changes have in
-//! common. The other files of this crate add its methods for each kind of change.
+//! Defines the [`MembershipManager`], which changes the members of the cluster, and the helpers that all changes share.
+//! The other files of this crate add its methods for each kind of change.
 //!
 //! There are three lists of members:
 //! - The *registry* in the replicated state says who should be one. It also has the join tokens and the cluster's CA.
 //! - Raft's membership says who is one.
-//! - The *roster* is this node's own copy of that, by which the *mesh* keeps TLS connections to the other nodes.
+//! - The *roster* is this node's own copy of Raft's membership. The *mesh*, the set of TLS connections between the
+//!   nodes, connects to the members on the roster.
 //!
 //! The leader makes every change. It first writes the intended members into the registry, with a log entry. Then it
 //! adjusts Raft's membership step by step ([`MembershipManager::reconcile`]). After a failover, the next leader
@@ -37,15 +38,16 @@ use litefs_py_raft::{ProposeError, RaftError, RaftNode};
 /// How long another node, or this node's own log, may take to answer.
 pub(super) const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The service for the ordinary files of the mount. It is set some time after the start, once the node serves them.
+/// The service for the ordinary files of the mount. It is "late" because it is set some time after the start, once the
+/// node serves files.
 pub type LateFiles = Arc<OnceLock<Arc<Files>>>;
 
 /// Changes who belongs to the cluster. It carries out operators' requests, admits new nodes, renews certificates and
 /// hands the leadership over. Each node has one, which passes on to the leader what it cannot decide.
 ///
 /// # Life cycle
-/// 1. The node creates it when Raft has replayed its log. [`Self::bridge_expiry`] and [`crate::tell_mesh`] prepare the
-///    mesh, and then [`Self::answer`] and [`Self::join`] serve other nodes.
+/// 1. The node creates it when Raft has replayed its log. [`Self::bridge_expiry`] replaces an expired certificate, and
+///    [`crate::tell_mesh`] gives the mesh the members. Then [`Self::answer`] and [`Self::join`] serve other nodes.
 /// 2. [`crate::follow_members`] keeps the roster up to date with the log. [`crate::maintain_membership`] continues
 ///    unfinished changes whenever this node leads.
 /// 3. A mount with files sets [`Self::files`] once it serves them.
@@ -64,20 +66,25 @@ pub struct MembershipManager {
     pub(super) own_id: NodeId,
     /// The configuration that this node was started with.
     pub(super) config: Config,
+    /// Proposes changes of the replicated state from any node, by way of the leader.
     pub(super) peers: Peers,
     pub(super) mesh: Mesh,
     pub(super) raft: Arc<RaftNode>,
+    /// Carries out handovers of the leadership, and records them in the history.
     pub(super) leaders: Arc<LeaderTracker>,
     pub(super) roster: Arc<Roster>,
     pub certificates: Arc<Certificates>,
+    /// All databases of this node.
     pub(super) databases: Arc<AllDatabases>,
+    /// The store of the blocks of large files, which a change of the voters must not lose.
     pub(super) blocks: Arc<Blocks>,
     pub(super) files: LateFiles,
     /// The lock that the leader holds while it changes the members, so that it makes one change at a time.
     pub(super) busy: Mutex<()>,
     /// For each member whose change waits, the reason that the leader found last.
     pub(super) wait_reasons: parking_lot::Mutex<BTreeMap<NodeId, String>>,
-    /// The reason why this node has to stop, once it is removed from the cluster or found to be a stale copy.
+    /// The reason why this node has to stop, once it is removed from the cluster. It is also set if the node's data
+    /// turn out to be an old copy, as after a restore of the machine.
     pub(super) removed: watch::Sender<Option<String>>,
     /// The error with which this node has to stop, if the cluster turns out to have another replication engine.
     pub(super) other_engine: watch::Sender<Option<OtherEngine>>,
@@ -92,6 +99,7 @@ pub fn unavailable(why: impl ToString) -> MemberRefusal {
 /// Loads the CA that signs the cluster's certificates at present.
 pub fn ca_of(authority: &Authority) -> Result<Ca, MemberRefusal> {
     let root = &authority.signs;
+    // `place` only says in error messages where the certificate and the key come from.
     let place = "the cluster's CA";
     Ca::from_pem(root.certificate_pem.clone(), &root.key_pem, place, place).map_err(unavailable)
 }
@@ -163,13 +171,13 @@ impl MembershipManager {
     /// Waits briefly if this node was just elected, until it has applied the first entry of its term and [`Self::leads`].
     pub async fn until_leading(&self) {
         let mut leadership = self.raft.leadership();
-        let settled = leadership.wait_for(|now| !now.is_leader || now.first_entry_applied);
+        let ready_or_deposed = leadership.wait_for(|now| !now.is_leader || now.first_entry_applied);
         // The caller checks again whether this node leads.
-        let _ = timeout(ANSWER_TIMEOUT, settled).await;
+        let _ = timeout(ANSWER_TIMEOUT, ready_or_deposed).await;
     }
 
-    /// Returns the roster once it has caught up with Raft's membership, which it follows a moment later. An operator
-    /// who makes two changes in a row must not meet the old list.
+    /// Returns the roster, after waiting briefly for it to catch up with Raft's membership, which it follows a moment
+    /// later. Otherwise the second of two quick requests of an operator would be checked against the old list.
     pub(super) async fn current_members(&self) -> Arc<MemberList> {
         let mut list = self.roster.changes();
         let index = self.raft.membership().borrow().index;
@@ -183,8 +191,11 @@ impl MembershipManager {
         self.raft.state().registry().next_number(&present)
     }
 
-    /// Writes a change into the registry, by an entry of the log.
+    /// On the leader: writes a change into the registry by an entry of the log, and waits until that is applied.
+    // RENAME change -> change_registry
     pub(super) async fn change(&self, change: Change) -> Result<(), MemberRefusal> {
+        // The outer result says whether the entry was committed, and the inner one whether the state machine accepted
+        // it.
         let refused = match self.raft.change_registry(change).await {
             Ok(Ok(())) => return Ok(()),
             Ok(Err(refused)) => refused,
@@ -213,9 +224,9 @@ impl MembershipManager {
         IdentityCall::call(&self.mesh, node, &(), ANSWER_TIMEOUT).await
     }
 
-    /// The CA that signs certificates. If the cluster does not hold its key yet, it is taken from the files that
-    /// the configuration names.
-    pub(super) async fn authority(&self) -> Result<Authority, MemberRefusal> {
+    /// On the leader: returns the cluster's CA from the replicated state. If the state has none yet, this reads the
+    /// CA's certificate and key from the files that the configuration names, and writes them into the log.
+    pub(super) async fn ensure_authority(&self) -> Result<Authority, MemberRefusal> {
         if let Some(authority) = self.raft.state().registry().authority() {
             return Ok(authority.clone());
         }
@@ -228,6 +239,7 @@ impl MembershipManager {
         };
         let refused = |error: &dyn std::fmt::Display| MemberRefusal::Refused(error.to_string());
         let (certificate, key) = configured.map_err(|error| refused(&error))?;
+        // This only checks that the certificate and the key are readable and belong together.
         Ca::from_pem(certificate.clone(), &key, "mesh.tls.ca", "mesh.tls.ca_key")
             .map_err(|error| refused(&error))?;
         let signs = RootCertificate { certificate_pem: certificate, key_pem: key };

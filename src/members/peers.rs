@@ -1,9 +1,12 @@
 //! The cluster as the other parts of the node use it, through one handle, [`Peers`].
 //!
-//! It says who the members are and which of them are connected, and makes calls to them over the *mesh*, the set of TLS
-//! connections between the nodes. From any node, it puts a [`Change`] of the cluster's metadata into the Raft log. It
-//! also checks the *cluster version*, which is raised once all members run a new release, and which new features have
-//! to wait for.
+//! It offers three things:
+//! - The members, which of them are connected, and calls to them over the *mesh*, the set of TLS connections between
+//!   the nodes.
+//! - [`Peers::propose`], which puts a [`Change`] of the cluster's metadata into the Raft log, from any node.
+//! - [`Peers::require`], which checks the *cluster version*. That is a number in the log which says what features may
+//!   be used. Each *release* of the program knows the versions up to some newest one. During a rolling upgrade, the
+//!   cluster version is raised only when all members run the new release.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -30,8 +33,10 @@ use litefs_py_raft::{ProposeError, RaftNode};
 #[derive(Clone)]
 pub struct Peers {
     pub(super) mesh: Mesh,
+    /// This node's list of the members.
     pub(super) roster: Arc<Roster>,
     pub(super) raft: Arc<RaftNode>,
+    /// The cluster as the code that commits transactions sees it. Only [`Self::quorum`] needs it.
     group: Arc<NodeGroup>,
 }
 
@@ -139,14 +144,17 @@ impl From<ChangeFailure> for ApplicationError {
     }
 }
 
-/// On the leader: proposes a change, and returns an index at which it is applied.
+/// On the leader: proposes a change. Returns the applied index afterwards, which is that of the change's entry or a
+/// later one. So a node that has applied that index sees the change.
 pub(super) async fn propose_here(raft: &RaftNode, change: Change) -> Result<u64, ChangeFailure> {
-    // A new leader may not have applied the entry that raised the version.
+    // A new leader first has to apply the entries of earlier terms. One of them may have raised the cluster version,
+    // and without it the change would be refused as too new. If Raft stops meanwhile, the proposal below fails.
     let mut leadership = raft.leadership();
     let _stopped =
         leadership.wait_for(|now| !now.is_leader || now.first_entry_applied).await.is_err();
     match raft.change_registry(change).await {
-        Ok(verdict) => Ok(verdict.map(|()| raft.state().applied().index)?),
+        Ok(Ok(())) => Ok(raft.state().applied().index),
+        Ok(Err(refused)) => Err(refused.into()),
         Err(ProposeError::NotLeader { .. }) => Err(ChangeFailure::NoLeader),
         Err(ProposeError::UpgradeUnfinished(why)) => Err(why.into()),
         Err(error) => Err(ChangeFailure::Unconfirmed(error.to_string())),
@@ -164,16 +172,19 @@ impl Peers {
     ) -> Result<u64, ChangeFailure> {
         self.require(change.needed_version(), feature).await?;
         let deadline = Instant::now() + timeout;
-        let late = |_| ChangeFailure::Unconfirmed(format!("no answer within {timeout:?}"));
+        let timed_out = |_| ChangeFailure::Unconfirmed(format!("no answer within {timeout:?}"));
         let index = loop {
-            match timeout_at(deadline, self.propose_once(&change, timeout)).await.map_err(late)? {
+            let attempt = timeout_at(deadline, self.propose_once(&change, timeout)).await;
+            match attempt.map_err(timed_out)? {
+                // Retry only while there is time for the delay and another attempt. Otherwise the caller would get
+                // `Unconfirmed`, although nothing was changed.
                 Err(ChangeFailure::NoLeader) if Instant::now() + 2 * RETRY_DELAY < deadline => {
                     sleep(RETRY_DELAY).await;
                 }
                 outcome => break outcome?,
             }
         };
-        timeout_at(deadline, self.raft.until_applied(index)).await.map_err(late)?;
+        timeout_at(deadline, self.raft.until_applied(index)).await.map_err(timed_out)?;
         Ok(index)
     }
 
@@ -212,21 +223,25 @@ impl Peers {
             return Ok(());
         }
         let mut changes = self.raft.changes();
+        // `release_of` gives the newest cluster version that a connected member knows.
         let is_older = |node| match self.mesh.release_of(node) {
             Some(Ok(newest)) => newest < needed,
-            // The member's release is refused.
+            // The member's release is so old that this node refuses to connect to it.
             Some(Err(_)) => true,
+            // The member is not connected, so its release is unknown.
             None => false,
         };
         if !self.others().into_iter().any(is_older) {
             let raised = changes.wait_for(|()| self.cluster_version() >= needed);
+            // A timeout needs no handling, because the version is checked again below.
             let _late = timeout(RAISE_TIMEOUT, raised).await.is_err();
         }
         self.cluster_version().require(needed, feature)
     }
 
-    /// Returns a sentence for each member that keeps the version from being raised, or whose release is refused. A
-    /// member that does not answer is in the way too, because it may have gone back to the release before.
+    /// Returns a sentence for each member that keeps the cluster version from being raised, or whose release is too old
+    /// to connect. Until the version is raised, a member that does not answer is in the way too, because it may have
+    /// gone back to the previous release.
     pub fn upgrade_obstacles(&self) -> Vec<String> {
         let is_raised = self.cluster_version() >= ClusterVersion::NEWEST;
         let obstacle = |(node, name): (NodeId, String)| match self.mesh.release_of(node) {
@@ -236,7 +251,8 @@ impl Peers {
             None if is_raised => None,
             None => Some(format!("{name} does not answer; start it, or remove it")),
         };
-        // The roster follows Raft's list a moment later, and a new node has only the roster.
+        // Check the members of both Raft's list and the roster. The roster may lack a member that was just added, and
+        // on a new node Raft's list is still empty.
         let members = self.raft.membership().borrow().members.clone();
         let mut all: std::collections::BTreeMap<_, _> =
             members.into_iter().map(|(node, member)| (node, member.name)).collect();

@@ -1,11 +1,16 @@
 //! On the leader: brings Raft's membership into line with the *registry*, the list of intended members in the
 //! replicated state.
 //!
-//! [`MembershipManager::reconcile`] runs after each operator's request, and once a second. [`steps`] computes what
-//! could be done next, and this file checks what is safe and does it. A change of the voters waits until the new voters
-//! have caught up, a quorum of them is reachable, and that quorum has all *blocks* of the large files, which are
-//! replicated outside the log. The leader notes for each member why its change waits, and the other nodes fetch those
-//! reasons for `litefs-py status`.
+//! [`MembershipManager::reconcile`] runs after each operator's request, and once a second. It makes one change after
+//! the other, of the first kind that is possible:
+//!
+//! 1. A step that is always safe, such as adding a learner or changing an address. [`steps::next`] computes it.
+//! 2. A change of the voters (`change_voters`). That waits until the new voters have caught up, a quorum of them is
+//!    reachable, and that quorum has all *blocks* of the large files, which are replicated outside the log.
+//! 3. Giving or taking the vote of the *witness*, the third voter without data in a cluster of two nodes.
+//!
+//! The leader notes for each member why its change has to wait, and the other nodes fetch those reasons for
+//! `litefs-py status`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -36,17 +41,19 @@ async fn with_step_timeout(
 }
 
 /// Notes `why` for each member that differs between the two sets of voters, unless it has a reason already.
-fn note(reasons: &mut Reasons, present: &Voters, next: &Voters, why: &str) {
+fn note_reason(reasons: &mut Reasons, present: &Voters, next: &Voters, why: &str) {
     for id in present.symmetric_difference(next) {
         reasons.entry(*id).or_insert_with(|| why.to_owned());
     }
 }
 
 impl MembershipManager {
-    /// Applies a change of the registry to Raft's membership, and waits until `GET /members` on this node shows it.
+    /// Reconciles after a change of the registry. Then it waits until this node's own list of members has followed, so
+    /// that `GET /members` shows the result.
+    // RENAME settle -> reconcile_and_wait
     pub(super) async fn settle(&self) -> Result<(), MemberRefusal> {
         self.reconcile().await?;
-        let _shown = self.current_members().await;
+        let _updated_list = self.current_members().await;
         Ok(())
     }
 
@@ -57,9 +64,9 @@ impl MembershipManager {
             let present = self.raft.membership().borrow().clone();
             let mut reasons = Reasons::new();
             let step = steps::next(self.raft.state().registry().nodes(), &present);
-            // Steps that never wait come first, then the voters, and last the vote of a two-node cluster's witness.
+            // `changed` says whether something was changed, after which the next change may be possible.
             let changed = match step {
-                Some(step) => self.take(step).await.map(|()| true),
+                Some(step) => self.take_step(step).await.map(|()| true),
                 None => match self.change_voters(&present, &mut reasons).await {
                     Ok(false) => Ok(self.adjust_witness().await),
                     changed => changed,
@@ -69,6 +76,7 @@ impl MembershipManager {
                 Ok(true) => continue,
                 Ok(false) => {}
                 Err(error) => {
+                    // The error is the reason for every member that has a waiting change.
                     reasons.extend(present.members.keys().map(|id| (*id, error.to_string())));
                 }
             }
@@ -79,7 +87,7 @@ impl MembershipManager {
     }
 
     /// Carries out one step in Raft.
-    async fn take(&self, step: Step) -> Result<(), MemberRefusal> {
+    async fn take_step(&self, step: Step) -> Result<(), MemberRefusal> {
         tracing::info!(?step, "changing the members");
         match step {
             Step::AddLearner(id, member) => {
@@ -106,35 +114,42 @@ impl MembershipManager {
     ) -> Result<bool, MemberRefusal> {
         let mut choices = self.choices_with_quorum(present, reasons).await;
         while !choices.is_empty() {
+            // Take the best remaining choice in which a quorum has all blocks. If there is none, all changes wait.
             let voters = match self.first_with_blocks(&choices).await {
                 Ok(index) => choices.remove(index),
                 Err(shortage) => {
                     for voters in &choices {
-                        note(reasons, &present.voters, voters, &self.explain(&shortage, voters));
+                        let why = self.explain_shortage(&shortage, voters);
+                        note_reason(reasons, &present.voters, voters, &why);
                     }
                     break;
                 }
             };
+            // Carry that choice out and return, or find the reason why it has to wait, and try the next one.
             let why = if !voters.contains(&self.own_id) {
-                match self.hand_over(&(&voters & &present.voters)).await {
+                let staying_voters = &voters & &present.voters;
+                match self.hand_over(&staying_voters).await {
                     Ok(_) => return Ok(false),
                     Err(error) => format!("another node has to lead first: {error}"),
                 }
             } else if let Err(shortage) = self.prepare_voters(&voters).await {
-                self.explain(&shortage, &voters)
+                // `prepare_voters` tells writers to send new blocks to these voters too, and checks the blocks again.
+                self.explain_shortage(&shortage, &voters)
             } else {
-                // The former voters stay as learners, unless all of them are being removed.
+                // Raft keeps either all former voters as learners, or none. They are kept unless all of them are being
+                // removed. If a removed one is kept, a later step removes it as a learner.
                 let mut keep = voters.is_superset(&present.voters);
                 for id in &present.voters - &voters {
                     self.make_removal_final(id).await?;
                     keep |= self.raft.state().registry().intended_role(id)
                         != Some(IntendedRole::Removed);
                 }
-                return self.take(Step::Voters { voters, keep }).await.map(|()| true);
+                return self.take_step(Step::Voters { voters, keep }).await.map(|()| true);
             };
-            note(reasons, &present.voters, &voters, &why);
+            note_reason(reasons, &present.voters, &voters, &why);
         }
-        self.settle_voters(&present.voters).await;
+        // No change is made now, so writers need not send blocks to any other set of voters.
+        self.withdraw_announced_voters(&present.voters).await;
         Ok(false)
     }
 
@@ -147,6 +162,7 @@ impl MembershipManager {
         reasons: &mut Reasons,
     ) -> Vec<Voters> {
         let progress = self.raft.status();
+        // These members are to gain or lose their vote. Those that are to gain it have to be ready.
         let mut changing = steps::changing(self.raft.state().registry().nodes(), present);
         for id in changing.iter().filter(|id| !present.voters.contains(id)) {
             if !self.mesh.is_up(*id) {
@@ -158,18 +174,21 @@ impl MembershipManager {
             }
         }
         changing.retain(|id| !reasons.contains_key(id));
+
+        // Each choice differs from the present voters by one, two or all of these members.
         let mut choices = steps::choices(&present.voters, &changing);
         choices.retain(|voters| self.mesh.reaches_majority(voters));
-        let possible: BTreeSet<_> =
+        // The symmetric difference gives the members that a choice changes.
+        let changed_by_a_choice: BTreeSet<_> =
             choices.iter().flat_map(|next| next ^ &present.voters).collect();
-        for id in changing.into_iter().filter(|id| !possible.contains(id)) {
+        for id in changing.into_iter().filter(|id| !changed_by_a_choice.contains(id)) {
             reasons.insert(id, "the cluster would be left without a reachable quorum".into());
         }
         choices
     }
 
-    /// Marks a leaving node as removed in the registry. The members refuse it from then on, and it sets its data aside
-    /// when it hears of that.
+    /// Changes a node's role in the registry from `Leaving`, which can still be cancelled, to `Removed`. The members
+    /// refuse the node from then on, and it moves its data out of use when it hears of that. Any other role stays.
     async fn make_removal_final(&self, node: NodeId) -> Result<(), MemberRefusal> {
         let record = self.raft.state().registry().nodes().get(&node).cloned();
         let Some(record) = record.filter(|record| record.part == IntendedRole::Leaving) else {
@@ -193,12 +212,13 @@ impl MembershipManager {
 
     /// On a follower: asks the leader why changes wait, if any do.
     pub(super) async fn ask_wait_reasons(&self) {
-        let ask = async {
+        let ask_leader = async {
+            // The `?` skips the call if no member has a waiting change.
             self.roster.now().members.keys().find_map(|id| self.waiting_change(*id))?;
             let leader = self.leader().ok()?;
             WaitingCall::call(&self.mesh, leader, &(), ANSWER_TIMEOUT).await.ok()
         };
-        let reasons: Option<Reasons> = ask.await;
+        let reasons: Option<Reasons> = ask_leader.await;
         *self.wait_reasons.lock() = reasons.unwrap_or_default();
     }
 }

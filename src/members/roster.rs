@@ -85,6 +85,7 @@ pub struct Roster {
     path: PathBuf,
     /// The members that the configuration lists.
     configured: BTreeMap<NodeId, RosterEntry>,
+    /// The present list.
     known: watch::Sender<Arc<MemberList>>,
 }
 
@@ -135,49 +136,52 @@ impl Roster {
         self.known.borrow().voters.iter().copied().filter(|id| *id != own_id).collect()
     }
 
-    /// Adopts the log's list, and returns whether anything changed. `current` is true if this node has applied
-    /// everything that its leader has committed.
+    /// Updates the roster from Raft's `membership` and the log's `removed` members, and returns whether anything
+    /// changed. `is_caught_up` is true if this node has applied everything that its leader has committed.
     pub fn follow(
         &self,
         membership: &Membership,
         removed: BTreeMap<NodeId, String>,
-        current: bool,
+        is_caught_up: bool,
     ) -> bool {
         let Some(index) = membership.index else { return false };
-        let named = |member: &Member| RosterEntry {
+        let to_entry = |member: &Member| RosterEntry {
             name: member.name.clone(),
             address: member.address.clone(),
         };
-        let members = membership.members.iter().map(|(id, member)| (*id, named(member)));
-        let before = self.now();
-        // A number that was removed never comes back.
-        let removed = before.removed.clone().into_iter().chain(removed).collect();
-        let mut known = MemberList {
+        let members = membership.members.iter().map(|(id, member)| (*id, to_entry(member)));
+        let old = self.now();
+        // The id of a removed member is never used again, so the removed members only accumulate.
+        let removed = old.removed.clone().into_iter().chain(removed).collect();
+        let mut new = MemberList {
             members: members.collect(),
             voters: membership.voters.clone(),
             index: Some(index),
             removed,
         };
-        match before.index {
-            Some(newer) if index < newer && !current => return false,
+        match old.index {
+            // The node is passing an entry that is older than the list it has.
+            Some(old_index) if index < old_index && !is_caught_up => return false,
             // The node knows only its configuration, and the log's list may be old. So it uses the union of both.
-            None if !current => {
-                // A node that was removed and let in again has two numbers. Only one can be reached by the name.
-                known.members.retain(|id, member| {
-                    before.members.contains_key(id) || before.by_name(&member.name).is_none()
+            None if !is_caught_up => {
+                // A node that was removed and joined again has had two ids, but names must be unique. So a member of
+                // the log's list is left out if the roster has its name under another id.
+                new.members.retain(|id, member| {
+                    old.members.contains_key(id) || old.by_name(&member.name).is_none()
                 });
-                known.voters.retain(|id| known.members.contains_key(id));
-                let more = before.members.iter().map(|(id, member)| (*id, member.clone()));
-                known.members = more.chain(known.members).collect();
-                known.voters = before.voters.union(&known.voters).copied().collect();
-                known.index = None;
+                new.voters.retain(|id| new.members.contains_key(id));
+                // For an id that is in both lists, the log's entry comes later in the chain, and wins.
+                let old_members = old.members.iter().map(|(id, member)| (*id, member.clone()));
+                new.members = old_members.chain(new.members).collect();
+                new.voters = old.voters.union(&new.voters).copied().collect();
+                new.index = None;
             }
             _ => {}
         }
-        if *before == known {
+        if *old == new {
             return false;
         }
-        self.replace(known);
+        self.replace(new);
         true
     }
 
@@ -196,14 +200,14 @@ impl Roster {
     /// Publishes a new list, and stores it if it is from the log.
     fn replace(&self, known: MemberList) {
         if known.index.is_some()
-            && let Err(error) = self.keep(&known)
+            && let Err(error) = self.write_file(&known)
         {
             tracing::warn!(path = %self.path.display(), %error, "cannot write the list of members");
         }
         self.known.send_replace(Arc::new(known));
     }
 
-    fn keep(&self, known: &MemberList) -> std::io::Result<()> {
+    fn write_file(&self, known: &MemberList) -> std::io::Result<()> {
         off_worker(|| durable::write(&self.path, &serde_json::to_vec_pretty(known)?))
     }
 }

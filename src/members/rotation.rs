@@ -1,7 +1,7 @@
 //! On the leader: replaces the CA that signs the nodes' certificates, while the cluster runs (`litefs-py ca rotate`).
 //!
-//! The CA and the step of its rotation are in the replicated state ([`Authority`]), so a new leader continues the
-//! rotation.
+//! The CA and the step of its rotation are in the replicated state, so a new leader continues the rotation. That state
+//! is an [`Authority`], whose field `signs` is the CA that signs at present. [`Change::Certify`] replaces it.
 //! 1. *Spreading*: all members get the new CA, and trust it beside the old one.
 //! 2. *Renewing*: the new CA signs, and all members renew their certificates.
 //! 3. The old CA is removed.
@@ -24,7 +24,9 @@ const DELAY_REPORTED_AFTER: Duration = Duration::from_secs(10);
 /// Remembers which members delay a rotation, so that a warning names each set of them only once.
 #[derive(Debug, Default)]
 pub struct RotationDelay {
+    /// Since when the rotation has been waiting without a break.
     since: Option<Instant>,
+    /// The names in the last warning.
     reported: Vec<String>,
 }
 
@@ -36,7 +38,7 @@ impl RotationDelay {
             return false;
         }
         let since = *self.since.get_or_insert(now);
-        let names: Vec<String> = waits_for.iter().map(|one| one.name.clone()).collect();
+        let names: Vec<String> = waits_for.iter().map(|member| member.name.clone()).collect();
         let is_news =
             now.saturating_duration_since(since) >= DELAY_REPORTED_AFTER && names != self.reported;
         if is_news {
@@ -49,8 +51,9 @@ impl RotationDelay {
 impl MembershipManager {
     /// Creates the new CA, and begins the first step.
     pub(super) async fn start_rotation(&self) -> Result<Told, MemberRefusal> {
+        // `busy` makes the leader do one change of the members or of the CA at a time.
         let _one_change = self.busy.lock().await;
-        let mut authority = self.authority().await?;
+        let mut authority = self.ensure_authority().await?;
         if authority.rotation.is_some() {
             let why =
                 "a rotation of the CA is under way already: litefs-py ca status shows its progress";
@@ -75,33 +78,33 @@ impl MembershipManager {
 
     /// How far the rotation is, and which members it waits for.
     pub(super) async fn ca_status(&self) -> Result<Told, MemberRefusal> {
-        let held = self.raft.state().registry().authority().is_some();
-        if !held && self.certificates.configured_ca().is_none() {
+        let is_ca_in_log = self.raft.state().registry().authority().is_some();
+        if !is_ca_in_log && self.certificates.configured_ca().is_none() {
             let why =
                 "the cluster does not hold its CA's key: its certificates come from elsewhere";
             return Err(MemberRefusal::Unknown(why.into()));
         }
-        let authority = &self.authority().await?;
+        let authority = &self.ensure_authority().await?;
         let sha256 = ca_sha256(&authority.signs.certificate_pem).map_err(unavailable)?;
         let step = match &authority.rotation {
             None => CaStep::Done,
             Some(Rotation::Spreading { .. }) => CaStep::Spreading,
             Some(Rotation::Renewing { .. }) => CaStep::Renewing,
         };
-        let waits_for = self.not_ready(authority).await;
+        let waits_for = self.unready_members(authority).await;
         Ok(Told::Ca { sha256: hex(&sha256), step, waits_for })
     }
 
     /// Asks all members about their certificates, and returns those that are not ready for the next step, with the
     /// reasons.
-    async fn not_ready(&self, authority: &Authority) -> Vec<WaitsFor> {
+    async fn unready_members(&self, authority: &Authority) -> Vec<WaitsFor> {
         let Some(rotation) = &authority.rotation else { return Vec::new() };
-        let next = match rotation {
+        let new_ca = match rotation {
             Rotation::Spreading { next } => next,
             Rotation::Renewing { .. } => &authority.signs,
         };
-        let Ok(hash) = ca_sha256(&next.certificate_pem) else { return Vec::new() };
-        let lacks = |report: &CertificateReport| match rotation {
+        let Ok(hash) = ca_sha256(&new_ca.certificate_pem) else { return Vec::new() };
+        let why_not_ready = |report: &CertificateReport| match rotation {
             Rotation::Spreading { .. } if !report.trusted.contains(&hash) => {
                 Some("it does not trust the new CA yet")
             }
@@ -113,7 +116,8 @@ impl MembershipManager {
         let known = self.roster.now();
         let asked = known.members.iter().map(async |(id, member)| {
             let why = match self.ask_certificates(*id).await {
-                Ok(report) => lacks(&report)?.to_owned(),
+                // For a member that is ready, the `?` yields `None`.
+                Ok(report) => why_not_ready(&report)?.to_owned(),
                 Err(error) => error.to_string(),
             };
             Some(WaitsFor { name: member.name.clone(), why })
@@ -126,7 +130,7 @@ impl MembershipManager {
         let state = self.raft.state();
         let Some(authority) = state.registry().authority() else { return };
         let Some(rotation) = &authority.rotation else { return };
-        let waits_for = self.not_ready(authority).await;
+        let waits_for = self.unready_members(authority).await;
         if delay.update(&waits_for, Instant::now()) {
             for WaitsFor { name, why } in &waits_for {
                 tracing::warn!(

@@ -1,11 +1,15 @@
 //! Stops a node whose machine is a copy: one that was cloned, or restored from an old backup.
 //!
-//! According to its files, such a node is a member. Two things give it away:
-//! - If the original is running, it answers at this node's own address ([`MembershipManager::check_for_duplicate`]).
-//! - If the copy is from a time when the node was the only voter, it would form a quorum alone. But the members that
-//!   have joined since still connect to it. To the copy they are *strangers*, nodes of its cluster that are not on its
-//!   list, and each names the log entry by which it is a member. So a node that would decide alone first waits for such
-//!   connections, and a leader stops when it hears of a newer log of its cluster ([`has_stale_log`]).
+//! According to its files, such a node is a member. If it took part, it could split the cluster's history. There are
+//! two cases:
+//!
+//! - **The original is still running.** It then answers at this node's own address, which
+//!   [`MembershipManager::check_for_duplicate`] detects.
+//! - **The copy is old.** Say that n1 was backed up while it was the only voter, and n2 and n3 have joined since. The
+//!   restored n1 would form a quorum alone. But n2 and n3 keep connecting to it. To n1 they are *strangers*: they have
+//!   certificates of its cluster, but are not on its list of members. Each names the log entry by which it is a member.
+//!   So a node that would decide alone first waits briefly for strangers (`begin`), and a leader stops when a stranger
+//!   names an entry that it lacks ([`MembershipManager::watch_for_newer_logs`]).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,7 +22,7 @@ use litefs_py_base::NodeId;
 use litefs_py_mesh::Stranger;
 use litefs_py_raft::RaftError;
 
-/// How long a node that would decide alone waits for others to connect: longer than they wait between two tries.
+/// How long a node that would decide alone waits for others to connect. It is longer than their delay between attempts.
 const STRANGERS_TIMEOUT: Duration = Duration::from_millis(700);
 
 /// How often the node looks for another process with its identity, and how long that one may take to answer.
@@ -38,13 +42,18 @@ pub struct DuplicateNode {
 
 /// Whether this node leads by a log that the cluster has left behind.
 ///
-/// A stranger connects and names a committed entry that lists it and this node as members. A node that merely lags
-/// does not have that entry yet. But a leader has everything that is committed (Raft, section 5.4.3). So a leader
-/// that a majority still acknowledges after it heard of the entry, and that lacks it, has an old copy of the log.
-/// `heard` is how long ago this node heard of the entry, and `acknowledged` is how long ago a majority answered it.
+/// A stranger has named a committed entry that lists it and this node as members. If this node lacks that entry, it may
+/// merely lag, or be a deposed leader that does not know it yet. But a true leader has everything that is committed
+/// (Raft, section 5.4.3). So if a majority has acknowledged this node as its leader *after* it heard of the entry, its
+/// log must be an old copy. The two durations say how long ago each of those happened.
 #[must_use]
-fn has_stale_log(leads: bool, lacks_entry: bool, heard: Duration, acknowledged: Duration) -> bool {
-    leads && lacks_entry && acknowledged <= heard
+fn has_stale_log(
+    leads: bool,
+    lacks_entry: bool,
+    since_heard: Duration,
+    since_acknowledged: Duration,
+) -> bool {
+    leads && lacks_entry && since_acknowledged <= since_heard
 }
 
 impl MembershipManager {
@@ -76,9 +85,11 @@ impl MembershipManager {
         }
     }
 
-    /// Lets Raft found a cluster, vote for itself and lead, once it is clear that this node is no stale copy. `failure`
-    /// gets an error of Raft. If `is_resuming`, applications have had databases open since the previous daemon, so the
-    /// data directory cannot be an old copy.
+    /// Raft neither founds a cluster nor stands for election before this is called. This first checks that the node is
+    /// no stale copy, and then lets Raft begin. If Raft fails, `failure` gets the reason to stop the node.
+    ///
+    /// `is_resuming` says that only the daemon was restarted, while applications kept their databases open. The data
+    /// directory cannot be an old copy then, and the check is skipped.
     pub async fn begin_or_fail(
         self: Arc<Self>,
         is_resuming: bool,
@@ -89,6 +100,7 @@ impl MembershipManager {
         }
     }
 
+    /// Lets Raft begin, unless this node would be a quorum alone and a stranger shows that its log is old.
     async fn begin(&self, is_resuming: bool) -> Result<(), RaftError> {
         if !is_resuming && self.raft.is_alone().await? {
             tokio::time::sleep(STRANGERS_TIMEOUT).await;
@@ -104,21 +116,28 @@ impl MembershipManager {
     /// Stops this node when a stranger shows that its log is an old copy. Runs until then.
     pub async fn watch_for_newer_logs(self: Arc<Self>) {
         let mut strangers = self.mesh.strangers();
-        let mut heard: BTreeMap<NodeId, Instant> = BTreeMap::new();
-        // A stranger that is refused keeps coming back.
+        let mut first_heard: BTreeMap<NodeId, Instant> = BTreeMap::new();
+        // A stranger that is refused keeps reconnecting, so the check is repeated without a timer.
         while strangers.changed().await.is_ok() {
             let Some(stranger) = strangers.borrow_and_update().clone() else { continue };
-            let since = heard.entry(stranger.node).or_insert_with(Instant::now).elapsed();
-            let acknowledged = self.raft.quorum_age().unwrap_or(Duration::MAX);
-            if has_stale_log(self.leads(), self.lacks_entry_of(&stranger), since, acknowledged) {
+            let since_heard =
+                first_heard.entry(stranger.node).or_insert_with(Instant::now).elapsed();
+            let since_acknowledged = self.raft.quorum_age().unwrap_or(Duration::MAX);
+            if has_stale_log(
+                self.leads(),
+                self.lacks_entry_of(&stranger),
+                since_heard,
+                since_acknowledged,
+            ) {
                 self.stop_as_stale(&stranger);
                 return;
             }
         }
     }
 
-    /// Whether this node's log lacks the entry that made the stranger a member: its last list of members is older,
-    /// and it never gave that number to a node. A node that was just removed names an older entry.
+    /// Whether this node's log lacks the entry that made the stranger a member. That is so if its own last list of
+    /// members is older than that entry, and it has never heard of the stranger's id, neither in Raft's membership nor
+    /// in the registry of present and former members. So a node that was just removed does not count.
     fn lacks_entry_of(&self, stranger: &Stranger) -> bool {
         let membership = self.raft.membership().borrow().clone();
         membership.index.is_none_or(|index| stranger.index > index)

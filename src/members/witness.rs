@@ -1,9 +1,11 @@
 //! On the leader: adds, replaces and removes the *witness* at an operator's request.
 //!
-//! The witness is a third machine without data. It keeps a *record* of which of two nodes has borrowed its Raft vote,
-//! so that this node can commit while the other is down. This file only checks the witness and writes its
-//! [`Registration`], which has its address and access token, into the replicated state. The `raft` crate then gives it
-//! a vote while exactly two nodes vote.
+//! The witness is a third machine without data, which breaks the tie in a cluster of two nodes. When one node is down,
+//! the other borrows the witness's Raft vote, and can then commit alone. The witness keeps a *record* on its disk of
+//! which node has borrowed the vote, and of the cluster that it serves.
+//!
+//! This file only checks the witness and writes its [`WitnessRegistration`], which has its address and access token,
+//! into the replicated state. The `raft` crate then gives it a vote while exactly two nodes vote.
 
 use std::time::Duration;
 
@@ -31,14 +33,20 @@ fn refused(why: &impl ToString) -> MemberRefusal {
 
 /// Checks that this node could use the witness, and leaves its record as it is.
 pub async fn probe(witness: &WitnessRegistration) -> Result<(), WitnessError> {
+    // `must_write` makes the witness rewrite its unchanged record, which tests its disk.
     let question = Question { must_write: true, ..Question::default() };
     Client::new(&witness.address, &witness.token).ask(question).await?.check_usable(witness.id)
 }
 
 impl MembershipManager {
-    /// Registers a witness, once all members have reached it. With the token of the present witness, this changes its
-    /// address. With another one, it replaces a witness that has failed and cannot be removed. The caller holds `busy`,
-    /// the lock that allows one change of the members at a time.
+    /// Registers a witness, once all members have reached it. There are three cases:
+    ///
+    /// - The cluster has no witness, and gets this one.
+    /// - The token is that of the present witness, which has *moved* to a new address.
+    /// - The token is another one. This witness then *replaces* the present one, which has failed and cannot be
+    ///   removed.
+    ///
+    /// The caller holds `busy`, the lock that allows one change of the members at a time.
     pub(super) async fn add_witness(
         &self,
         address: String,
@@ -49,34 +57,44 @@ impl MembershipManager {
                 &"a witness needs engine: embedded; with LiteFS, add a third node",
             ));
         }
+        // An address without a port gets the default one. Appending a second port would make it invalid.
         let with_port = format!("{address}:{PORT_DEFAULT}");
         let address = if check_address(&with_port).is_ok() { with_port } else { address };
         check_address(&address)?;
         let token = token.parse::<Token>().map_err(|why| refused(&why))?.to_string();
+
+        // Find out which of the three cases this is.
         let present = self.raft.state().witness().cloned();
         let replaced = present.as_ref().filter(|present| present.token != token);
         if let Some(replaced) = replaced {
             self.check_replaceable(replaced).await?;
         }
-        // A witness that has only moved keeps the id by which it recognises this cluster.
+        // The witness recognises its cluster by this random id. A witness that has only moved keeps it.
         let id = match &present {
             Some(moved) if replaced.is_none() => moved.id,
             _ => rand::random(),
         };
         let witness = WitnessRegistration { id, address: address.clone(), token };
+
+        // Check that this node and the other members can use the witness.
         probe(&witness).await.map_err(|why| refused(&why))?;
         let mut others = self.roster.others(self.own_id);
-        // A witness may move or be replaced while a node is down.
+        // The first witness needs all members. A move or a replacement must also work while a node is down.
         others.retain(|node| present.is_none() || self.mesh.is_up(*node));
         let probes = join_all(others.into_iter().map(|node| self.probe_from(node, &witness)));
         probes.await.into_iter().collect::<Result<(), _>>()?;
+
+        // Register it, fetch its present state, and let Raft's membership follow, which gives the witness its vote.
         if present.as_ref() != Some(&witness) {
             self.change(Change::Witness(Some(witness))).await?;
         }
         self.raft.refresh_witness().await;
         self.settle().await?;
-        // A replacement is usable only once the node that holds the vote has written that into the new record.
+        // A replacement starts with an empty record. It is usable only once the node that has borrowed the old
+        // witness's vote has written that fact into the new record.
         let is_recorded = replaced.is_none() || self.wait_until_usable().await;
+
+        // Tell the operator what is still missing, if anything.
         let membership = self.raft.membership().borrow().clone();
         let note = match membership.voters.len() {
             2 if !is_recorded => {
@@ -89,7 +107,7 @@ impl MembershipManager {
         Ok(Told::Witness { address, note })
     }
 
-    /// Whether the cluster has a quorum only with the witness's vote.
+    /// Whether the cluster has a quorum only with the witness's vote, because the other node is disconnected or behind.
     fn depends_on_witness(&self) -> bool {
         self.raft.membership().borrow().witness.is_some() && !self.raft.has_partner()
     }
@@ -127,11 +145,13 @@ impl MembershipManager {
         witness: &WitnessRegistration,
     ) -> Result<(), MemberRefusal> {
         let name = self.roster.now().name_of(node);
-        Err(refused(&match WitnessCall::call(&self.mesh, node, witness, PROBE_TIMEOUT).await {
-            Ok(None) => return Ok(()),
-            Ok(Some(why)) => format!("{name}: {why}"),
-            Err(_) => format!("{name} does not answer; start it or remove it, and try again"),
-        }))
+        match WitnessCall::call(&self.mesh, node, witness, PROBE_TIMEOUT).await {
+            Ok(None) => Ok(()),
+            Ok(Some(why)) => Err(refused(&format!("{name}: {why}"))),
+            Err(_) => Err(refused(&format!(
+                "{name} does not answer; start it or remove it, and try again"
+            ))),
+        }
     }
 
     /// Unregisters the witness and empties its record, unless the quorum depends on it. The caller holds `busy`.
@@ -148,7 +168,9 @@ impl MembershipManager {
         }
         self.change(Change::Witness(None)).await?;
         self.settle().await?;
-        // The record is not emptied while the witness still votes, because that would stop a node that holds the vote.
+        // `release` empties the record, so that another cluster can use the witness. That must not happen while the
+        // witness still votes, because it would stop a node that has borrowed the vote. `pair` is empty once it has no
+        // vote.
         let has_vote = !self.raft.membership().borrow().pair.is_empty();
         let is_released = !has_vote && Client::new(&address, &token).release(id).await.is_ok();
         let note = (!is_released).then(|| {

@@ -3,7 +3,7 @@
 //! On the wire, a call is a method number and bytes. A crate declares each of its calls once with
 //! [`calls!`](crate::calls), which implements [`Call`]. The caller then uses [`Call::call`], and the handler
 //! [`Call::read_request`] and [`Call::write_answer`], so that both sides agree on the types. Several calls can share a
-//! number, and then differ in a *tag*.
+//! number. Each of them then has a *tag*, a name or a byte at the start of its messages, like the variant of an enum.
 //!
 //! A [`Codec`] ([`Json`], [`Postcard`], [`Versioned`] or [`Raw`]) turns the values into bytes. A [`Transport`] carries
 //! those: normally the [`Mesh`], the TLS connections between the nodes.
@@ -24,14 +24,14 @@ use litefs_py_base::binary::{DecodeError, EncodeError};
 ///
 /// ```text
 /// calls! {
-///     /// How are you?
+///     /// Call 92 sends a `Question` and gets a `Health`, both as JSON.
 ///     pub HealthCall = 92: Json<Question> => Json<Health>;
-///     /// The calls of one number differ in the tag of their request.
+///     /// Call 82 is shared with other calls, so its request has the tag "Drill".
 ///     pub DrillCall = 82: Json<DrillOrder> as "Drill" => Json<Stage>;
 /// }
 /// ```
 ///
-/// All of that is the wire format, so a number never gets another meaning. A new call gets a number of its own, and JSON.
+/// All of that is the wire format, so a number never gets another meaning. For a new call, use a new number and JSON.
 #[macro_export]
 macro_rules! calls {
     ($(
@@ -41,6 +41,7 @@ macro_rules! calls {
             => $answer_codec:ident<$answer:ty> $(as $answer_tag:literal)?;
     )*) => {$(
         $(#[$attribute])*
+        // A call is only a type to implement `Call` on, and has no values.
         $visibility enum $name {}
 
         impl $crate::Call for $name {
@@ -68,6 +69,7 @@ pub trait Call: 'static {
 
     /// The method number on the wire.
     const NUMBER: u8;
+    /// The tags of the request and of the answer. They are `None` unless the declaration has an `as`.
     const TAG: Tag<Self::RequestCodec, Self::Request> = None;
     const ANSWER_TAG: Tag<Self::AnswerCodec, Self::Answer> = None;
 
@@ -160,6 +162,7 @@ pub enum CodecError {
     Empty,
     #[error("the message is of version {0}, and this program knows version {VERSION}")]
     Version(u8),
+    /// The message has another tag than expected, or its raw bytes do not fit the type.
     #[error("the message is of another kind")]
     Kind,
     #[error("the message has {0} bytes too many")]
@@ -175,7 +178,7 @@ pub enum CodecError {
 /// Turns a value into bytes, and back.
 pub trait Codec<T> {
     /// The type of the tags that tell apart calls with the same number. A tag is written as serde writes an enum's
-    /// variant.
+    /// variant. A codec that has no tags uses [`Infallible`], so its tag is always `None`.
     type Tag;
 
     fn encode(tag: Option<Self::Tag>, value: &T) -> Result<Bytes, CodecError>;
@@ -205,6 +208,7 @@ impl<T: Serialize + DeserializeOwned> Codec<T> for Json {
     }
 
     fn decode(tag: Option<&str>, bytes: &[u8]) -> Result<T, CodecError> {
+        // Strip the tag, to get the JSON of the value. That is `None` if the message has another tag.
         let value = match tag {
             None => Some(bytes),
             Some(tag) if bytes == format!("\"{tag}\"").as_bytes() => Some(&b"null"[..]),
@@ -240,11 +244,14 @@ impl Versioned {
         bytes.get(1).copied()
     }
 
+    /// Encodes a value. Unlike [`Codec::encode`], it also takes a type that cannot be deserialized.
     pub fn write(tag: Option<u8>, value: &impl Serialize) -> Result<Bytes, CodecError> {
         let head: Vec<u8> = [VERSION].into_iter().chain(tag).collect();
+        // Postcard appends the value to `head`.
         Ok(postcard::serialize_with_flavor(value, head)?.into())
     }
 
+    /// Decodes a value, and checks the version and the tag.
     pub fn read<T: DeserializeOwned>(tag: Option<u8>, bytes: &[u8]) -> Result<T, CodecError> {
         let body = match bytes.split_first().ok_or(CodecError::Empty)? {
             (&VERSION, rest) => rest.strip_prefix(tag.as_slice()).ok_or(CodecError::Kind)?,

@@ -5,8 +5,9 @@
 //! without a password. So only a client that really comes from localhost may look like it. For any other client,
 //! [`connect_for`] tries these sources in order:
 //!
-//! 1. The client's own address, through `IP_TRANSPARENT`, if the machine routes that port's answers back to the proxy.
-//! 2. An address of this machine other than localhost.
+//! 1. The client's own address (`Source::Foreign`), through `IP_TRANSPARENT`. This works only for a port whose answers
+//!    the machine routes back to the proxy, which [`ClientSources::routed_back`] lists.
+//! 2. An address of this machine other than localhost (`Source::Own`), from [`ClientSources::own`].
 //!
 //! Some firewalls drop the first kind on the loopback interface. [`DroppedClients`] remembers that, so that later clients
 //! from the same network do not wait for the timeout.
@@ -35,7 +36,8 @@ const FOREIGN_TIMEOUT: Duration = Duration::from_millis(500);
 /// normally completes a connection within the call of `connect`.
 const DROPPED_TIMEOUT: Duration = Duration::from_millis(1);
 
-/// A firewall is blamed only if the next source connects within this time. Otherwise the instance itself was slow.
+/// After the client's address has failed, a firewall is blamed only if the next source connects within this time.
+/// Otherwise the instance itself was slow.
 const PROMPT_TIME: Duration = Duration::from_millis(250);
 
 /// For how long after a drop the user is told of it.
@@ -61,18 +63,17 @@ fn network_of(client: IpAddr) -> IpAddr {
 }
 
 impl DroppedClients {
+    /// How long a connection from this client's address may take.
     fn timeout_for(&self, client: IpAddr) -> Duration {
         let is_known = self.0.lock().contains_key(&network_of(client));
         if is_known { DROPPED_TIMEOUT } else { FOREIGN_TIMEOUT }
     }
 
+    /// Remembers that this client's address was dropped. Only the first drop in a network is logged.
     fn record_drop(&self, client: IpAddr) {
-        if self
-            .0
-            .lock()
-            .insert(network_of(client), LastDrop { client, at: Instant::now() })
-            .is_none()
-        {
+        let previous =
+            self.0.lock().insert(network_of(client), LastDrop { client, at: Instant::now() });
+        if previous.is_none() {
             tracing::warn!(
                 "a firewall drops packets from {client} on the loopback interface, so the application sees this machine's address"
             );
@@ -109,7 +110,8 @@ enum Source {
     Own(IpAddr),
 }
 
-/// Returns the sources to try, in order. There are none if only localhost could reach `to`, and the client is not there.
+/// Returns the sources to try for reaching the instance at `to`, in order. The list is empty if the client is remote
+/// and this machine has no suitable address but localhost. The connection then fails.
 fn choose_sources(
     client: Option<IpAddr>,
     to: SocketAddr,
@@ -119,6 +121,7 @@ fn choose_sources(
     let would_be_loopback = to.ip().is_loopback() || to.ip().is_unspecified();
     let is_local_client = client.is_some_and(|ip| ip.is_loopback());
     let Some(sources) = sources else { return vec![Source::Usual] };
+    // The kernel's choice is harmless if it is not localhost, or if the client really is on localhost.
     if !would_be_loopback || is_local_client {
         return vec![Source::Usual];
     }
@@ -151,6 +154,7 @@ pub fn allow_any_source(socket: BorrowedFd<'_>) -> io::Result<()> {
     enable_option(socket, libc::IP_TRANSPARENT)
 }
 
+/// Makes one attempt to connect from this source.
 async fn connect_from(source: Source, to: SocketAddr) -> io::Result<TcpStream> {
     let socket = if to.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
     let bind = |ip| {
@@ -177,9 +181,11 @@ pub async fn connect_for(
     sources: Option<&ClientSources>,
     dropped: &DroppedClients,
 ) -> io::Result<TcpStream> {
+    // This is the error if there is no source to try. Each failed attempt replaces it.
     let mut failure = io::Error::other(format!(
         "this machine has no address but localhost from which to reach {to}"
     ));
+    // The client's address, once the attempt from it has failed.
     let mut failed_foreign = None;
     for source in choose_sources(client, to, sources) {
         let began = Instant::now();
@@ -197,6 +203,7 @@ pub async fn connect_for(
         };
         match connected {
             Ok(instance) => {
+                // The instance answers this source promptly, so a firewall must have dropped the client's address.
                 if let Some(ip) = failed_foreign
                     && began.elapsed() < PROMPT_TIME
                 {

@@ -10,8 +10,8 @@
 //! # Rules
 //!
 //! - **Outdated releases are refused.** A node refuses a release that does not know the cluster's version, or that is
-//!   older than the one before its own. It also ends the connections that it has with one. Without it, a machine that
-//!   was started from an old image would vote, although it cannot read the log.
+//!   more than one release behind its own. It also closes any connection that it already has to such a release.
+//!   Otherwise a machine that was started from an old image would vote, although it cannot read the log.
 
 use std::collections::BTreeMap;
 
@@ -67,7 +67,8 @@ pub struct Stranger {
 /// The process at one end of a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Process {
-    /// A random number that identifies the process. A machine and its clone have everything else in common.
+    /// A random number that identifies the process. It is all that tells a machine from a clone of it, which has the
+    /// same id and certificate.
     pub number: u64,
     /// The newest cluster version that its release knows.
     pub newest: ClusterVersion,
@@ -98,7 +99,8 @@ impl Process {
 pub struct Hello {
     pub from: NodeId,
     pub to: NodeId,
-    /// The sender's [`LogMembers::index`]. It is sent plus one, with 0 for `None`.
+    /// The index of the log entry that has the sender's list of members ([`LogMembers::index`]). On the wire it is one
+    /// higher, and 0 stands for `None`.
     pub listed: Option<u64>,
     pub process: Process,
 }
@@ -144,10 +146,16 @@ const VERDICTS: [(Result<(), Rejection>, [u8; 2]); 6] = [
 
 impl Answer {
     pub fn encode(self) -> Bytes {
-        let code = VERDICTS.into_iter().filter(|(verdict, _)| *verdict == self.verdict);
-        self.process.encode([FORMAT].into_iter().chain(code.flat_map(|(_, code)| code)).collect())
+        let mut bytes = vec![FORMAT];
+        for (verdict, code) in VERDICTS {
+            if verdict == self.verdict {
+                bytes.extend(code);
+            }
+        }
+        self.process.encode(bytes)
     }
 
+    /// Returns `None` if the answer is too short, as that of an old release is, or has an unknown format or verdict.
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         let (code, rest) = bytes.strip_prefix(&[FORMAT])?.split_first_chunk()?;
         let (verdict, _) = VERDICTS.into_iter().find(|(_, known)| known == code)?;

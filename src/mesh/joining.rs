@@ -47,6 +47,7 @@ pub enum JoinError {
     #[error(
         "{address} is not a node of the cluster that the token is for: {why}; nothing was sent to it"
     )]
+    /// The other side has not proved that it belongs to the token's cluster.
     Stranger { address: String, why: String },
     #[error("the node at {address} did not answer: {why}; run the same command again")]
     Broken { address: String, why: String },
@@ -68,15 +69,19 @@ pub async fn ask_to_join(
         Ok(Err(error)) => return Err(unreachable(error.to_string())),
         Err(_) => return Err(unreachable("no answer".into())),
     };
+
+    // Make the TLS handshake, which checks that the other side belongs to the token's cluster.
     let stranger = |why: String| JoinError::Stranger { address: address.into(), why };
     let settings = client(token.ca_sha256).map_err(|error| stranger(error.to_string()))?;
-    // The name of the other node is not known yet. `VerifyByHash` takes it from the certificate.
+    // rustls needs a server name, but the member's is not known yet. So this is a placeholder, which `VerifyByHash`
+    // ignores.
     let name = ServerName::try_from("joining.litefs.internal")
         .map_err(|error| stranger(error.to_string()))?;
     let handshake = TlsConnector::from(settings).connect(name, stream);
     let stream = match timeout(CONNECT_TIMEOUT, handshake).await {
         Ok(Ok(stream)) => stream,
         Ok(Err(error)) => {
+            // A certificate that fails only by its dates points to a wrong clock, and not to another cluster.
             return Err(match tls::wrong_clock(&error) {
                 Some(why) => unreachable(why.to_owned()),
                 None => stranger(message_of(&error)),
@@ -87,6 +92,8 @@ pub async fn ask_to_join(
     if stream.get_ref().1.alpn_protocol() != Some(JOIN_ALPN) {
         return Err(stranger("it does not know this protocol".into()));
     }
+
+    // Only now is the request with the secret sent.
     let broken = |why: String| JoinError::Broken { address: address.into(), why };
     let answer = async {
         let mut connection = Connection::new(TlsStream::Client(stream), MESSAGE_MAX);
@@ -168,6 +175,8 @@ struct VerifyByHash {
 }
 
 impl VerifyByHash {
+    /// Finds the token's CA among the `others` that the server has sent, and verifies the server's own certificate, the
+    /// `leaf`, with that CA as the only root.
     fn check(
         &self,
         leaf: &CertificateDer<'_>,
@@ -187,8 +196,10 @@ impl VerifyByHash {
         );
         let verifier = verifier.build().map_err(|error| error.to_string())?;
         let (_, parsed) = X509Certificate::from_der(leaf).map_err(|error| error.to_string())?;
-        let own = names::dns_name_in(&parsed).ok_or("its certificate has no single DNS name")?;
-        let name = tls::server_name(own.to_owned()).map_err(|error| error.to_string())?;
+        // Any member will do, so the certificate is verified for whatever name it has.
+        let dns_name =
+            names::dns_name_in(&parsed).ok_or("its certificate has no single DNS name")?;
+        let name = tls::server_name(dns_name.to_owned()).map_err(|error| error.to_string())?;
         let verified = verifier.verify_server_cert(leaf, &[], &name, &[], now);
         // Pass rustls's error on unchanged: the caller tells a wrong clock from another cluster by it.
         verified.map(drop).map_err(NotTheCluster)
@@ -233,7 +244,7 @@ impl ServerCertVerifier for VerifyByHash {
     }
 }
 
-/// A joining node reports a difference between its clock and the cluster's above this, in milliseconds.
+/// A warning is given if the clocks of two nodes differ by more than this many milliseconds.
 pub const CLOCK_SKEW_WARNING_MS: u64 = 10_000;
 /// The first byte of the request and of the answer.
 const MESSAGE_VERSION: u8 = 1;
@@ -261,13 +272,14 @@ pub struct JoinRequest {
     pub token_id: String,
     pub secret: [u8; 16],
     pub name: String,
-    /// The address at which the other nodes will reach its mesh.
+    /// The `host:port` at which the other nodes will connect to it.
     pub address: String,
     /// A certificate signing request in PEM (RFC 2986). Only its key is used.
     pub request_pem: String,
     /// The new node's clock, in milliseconds since 1970.
     pub unix_ms: u64,
-    /// The replication engine that it will run, once the cluster has named it with [`JoinAnswer::Engine`].
+    /// The replication engine that it will run, the built-in one or LiteFS. It is `None` in the first request, and is
+    /// set when the node asks again after [`JoinAnswer::Engine`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub engine: Option<EngineKind>,
 }

@@ -111,6 +111,7 @@ impl Link {
             state,
             events,
         };
+        // `watch_task` reports a panic of the task, which would otherwise go unnoticed.
         let task = runtime.spawn(panics::watch_task(reconnector.run())).abort_handle();
         Link { peer, resolved, state: receiver, task }
     }
@@ -125,6 +126,7 @@ struct AnsweringProcess<'a> {
 
 impl<'a> AnsweringProcess<'a> {
     fn record(shared: &'a Shared, peer: NodeId, process: u64) -> Self {
+        // `_ =` discards the map's previous value.
         shared.answering.send_modify(|all| _ = all.insert(peer, process));
         Self { shared, peer }
     }
@@ -146,10 +148,12 @@ struct Reconnector {
 }
 
 impl Reconnector {
+    /// Connects, keeps the connection until it breaks, and tries again, for as long as the link exists.
     async fn run(self) {
         let mut backoff = Backoff::new(RETRY_DELAY_MIN, RETRY_DELAY_MAX);
         loop {
-            // Subscribe before the attempt, so that a peer that starts and connects to this node meanwhile is not missed.
+            // `arrivals` announces each peer that connects to this node. Subscribe before the attempt, so that a peer
+            // that starts during the attempt is not missed.
             let mut arrivals = self.shared.arrivals.subscribe();
             match Dialer(&self.shared).dial(&self.peer, &self.resolved, Purpose::Rpc).await {
                 Ok(Dialled { connection, process }) => {
@@ -158,6 +162,8 @@ impl Reconnector {
                     let began = Instant::now();
                     let (caller, driver) = caller::start(self.peer.id, connection);
                     self.set_state(LinkState::Up(caller, process.newest));
+                    // The connection is in use until it breaks, or the cluster's version is raised beyond the peer's
+                    // release.
                     let reason = tokio::select! {
                         reason = driver.run() => reason,
                         () = self.shared.until_outdated(process) => "its release is refused".into(),
@@ -180,16 +186,20 @@ impl Reconnector {
                         _ => LinkState::Broken,
                     };
                     if matches!(state, LinkState::Rejected(Rejection::Removed)) {
+                        // This node was removed from the cluster. Whoever watches `removed_by` stops the node.
                         self.shared.removed_by.send_replace(Some(self.peer.id));
                     }
-                    if self.set_state(state) {
+                    let has_changed = self.set_state(state);
+                    if has_changed {
                         tracing::warn!(%error, "cannot connect to a node");
                     } else {
                         tracing::debug!(%error, "still cannot connect to a node");
                     }
                 }
             }
-            if self.is_at_other_address().await {
+
+            // The attempt has failed, or its connection was short-lived. Retry at once if the peer has moved.
+            if self.try_other_address().await {
                 continue;
             }
             // The delay is shortened at random, so that the nodes do not all connect at the same time.
@@ -205,7 +215,7 @@ impl Reconnector {
     /// Looks for the peer at the address that it has announced or that the configuration has, if that differs from the
     /// one in the Raft log. Returns whether it is there, and then uses that address. This is needed because when all
     /// nodes have moved, there is no quorum that could write the new addresses to the log.
-    async fn is_at_other_address(&self) -> bool {
+    async fn try_other_address(&self) -> bool {
         let elsewhere = self.shared.fallback_addresses.borrow().get(&self.peer.id).cloned();
         let Some(address) = elsewhere.filter(|address| *address != self.peer.address) else {
             return false;
@@ -214,7 +224,7 @@ impl Reconnector {
         let answer = Dialer(&self.shared).probe(&there).await;
         let is_there = answer.is_ok_and(|answer| answer.verdict.is_ok());
         if is_there {
-            self.resolved.found(&there.address);
+            self.resolved.switch_to(&there.address);
         }
         is_there
     }
@@ -241,7 +251,7 @@ async fn wait_for_arrival(arrivals: &mut broadcast::Receiver<NodeId>, peer: Node
         match arrivals.recv().await {
             Ok(node) if node != peer => {}
             Err(broadcast::error::RecvError::Closed) => std::future::pending().await,
-            // Some arrivals were missed, and the peer may be among them.
+            // Either the peer has arrived, or the channel has lagged, and the peer may be among the missed arrivals.
             _ => return,
         }
     }

@@ -60,7 +60,8 @@ impl Drop for Listening {
     }
 }
 
-/// Opens the port at `address`, and starts to accept connections.
+/// Opens the port at `address`, and starts to accept connections. `shared` is the state that all connections of this
+/// node share, such as the members and the TLS settings.
 pub async fn listen(
     shared: Arc<Shared>,
     address: &str,
@@ -95,6 +96,7 @@ async fn accept_until(
     loop {
         let accepted = tokio::select! {
             _ = &mut stopped => break,
+            // This only removes the tasks of finished connections from the set.
             Some(_) = connections.join_next() => continue,
             accepted = listener.accept() => accepted,
         };
@@ -108,6 +110,7 @@ async fn accept_until(
                 connections.spawn(serve_connection(shared, handlers.clone(), stream, from, permit));
             }
             Err(error) => {
+                // `may_log` limits the rate of the message. `others` counts the ones that it has suppressed.
                 if let Some(others) = failures.may_log() {
                     tracing::warn!(%error, others, "cannot accept a connection");
                 }
@@ -119,7 +122,8 @@ async fn accept_until(
     connections.shutdown().await;
 }
 
-/// Serves one connection to its end. `handshaking` is its share of [`HANDSHAKES_MAX`].
+/// Serves one connection to its end. `handshaking` is its share of [`HANDSHAKES_MAX`], and is released after the
+/// handshake.
 async fn serve_connection(
     shared: Arc<Shared>,
     handlers: Handlers,
@@ -137,7 +141,7 @@ async fn serve_connection(
         is_clone: &|peer, process| shared.is_clone(peer, process),
         log: shared.log.borrow().clone(),
     };
-    // `litefs-py doctor` and health checks only connect and close.
+    // `litefs-py doctor` and health checks only connect and close, so that the peek finds the end of the stream.
     if let Ok(Ok(0)) = tokio::time::timeout(FIRST_BYTE_TIMEOUT, stream.peek(&mut [0])).await {
         return;
     }
@@ -146,13 +150,15 @@ async fn serve_connection(
         Ok(Admitted::Member { from, process, purpose, connection }) => {
             (from, process, purpose, connection)
         }
-        // A new node counts as a handshake until it has been answered.
+        // A node that wants to join is not authenticated yet, so it keeps its handshake permit until it is answered.
         Ok(Admitted::Joiner(connection, release)) => {
             return joining::serve(connection, release, handlers.joins).await;
         }
+        // This node probes its own address to detect clones of itself. That is not worth a log message.
         Err(NotAdmitted::Itself) => return,
         Err(reason) => {
-            // It knows of a membership that this node does not, which whoever watches `Mesh::strangers` can catch up on.
+            // The refused node says that it has joined by a log entry that this node lacks. Publish that, so that the
+            // code which watches `Mesh::strangers` can fetch a newer list of members.
             if let NotAdmitted::Rejected { stranger: Some(stranger), .. } = &reason {
                 shared.stranger.send_replace(Some(stranger.clone()));
             }
@@ -172,10 +178,11 @@ async fn serve_connection(
             Purpose::Blocks => handlers.blocks.accept(from, connection).await,
         }
     };
+    // Run the handler until it ends, or until the peer is no longer allowed. Returning drops the connection.
     let mut members = shared.members.subscribe();
     tokio::select! {
         biased;
-        // A clone can get in while this node has no connection to the original, and is noticed when it has one.
+        // A clone is admitted while this node has no connection to the original. It is noticed once there is one.
         () = shared.until_clone(from, process.number) => {}
         () = shared.until_outdated(process) => {}
         () = handled => {}

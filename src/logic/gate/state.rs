@@ -1,15 +1,16 @@
 //! The state of the [`Gate`], which decides who may use one database on this node, and the queries on that state.
 //!
-//! Two kinds of writers compete for the database's files: local applications, whose SQLite locks arrive through the
-//! FUSE mount, and the daemon, which applies the transactions that other nodes have committed to the Raft log. The
-//! gate is a pure state machine, and the sibling modules have its transitions. These terms recur:
+//! Two kinds of writers compete for the database's files:
 //!
-//! - A *hold* is the time for which one application has the local write lock. It is *doomed* if its transaction must
-//!   fail.
-//! - The *cluster lock* is the leader's permission for this node to write the database.
-//! - A *pending* commit has returned to its writer before the log has accepted it (write-behind).
-//! - An *incarnation* is one life of a database name, from its creation to its deletion.
-//! - A *barrier* is a call that waits until readers on this node see everything that was committed before it.
+//! - A local application. Its request for SQLite's write lock arrives through the FUSE mount, and waits in `asking`
+//!   until the node has the *cluster lock*, the leader's permission for one node to write this database. The gate then
+//!   keeps a [`Hold`], which describes that write transaction until it has ended.
+//! - The daemon, which is this program. The transactions that other nodes have committed to the Raft log wait in
+//!   `queue`, and the daemon writes them into the files whenever there is no hold.
+//!
+//! The gate is a pure state machine, and the sibling modules have its transitions. Two more terms recur. A *pending*
+//! commit is already in the WAL, although the Raft log has neither accepted nor refused it yet. An *incarnation* is one
+//! life of a database name, from its creation to its deletion.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
@@ -20,13 +21,14 @@ use super::cluster_lock::{ClusterLock, Turn};
 use super::deferred_transactions::DeferredTransactions;
 use super::fairness::{Fairness, RetryQueue};
 use super::file_locks::FileLocks;
-use super::hold::Hold;
+use super::hold::{Hold, Phase};
 use super::new_readers::NewReaders;
 use super::request::{LockRequest, Owner, RequestId};
 use crate::cluster::{Payload, Ticket};
 use litefs_py_base::{EntryId, Incarnation, Position};
 
-/// The state of the pending commits, whose frames follow the last committed one in the WAL.
+/// The state of the WAL's tail: the frames of the pending commits, which follow the last frame that the log has
+/// accepted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Tail {
     /// There are no pending commits.
@@ -48,8 +50,9 @@ impl Tail {
 /// The stage of a database's life cycle on this node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum LifeStage {
-    /// The log is being replayed into the files, and no application may open them. Once the node wants to serve, only
-    /// the entries up to `until` are replayed. Later ones are applied beneath the applications.
+    /// The node is starting and replays the Raft log into the files, which no application may open yet. `until` is set
+    /// when the node wants to begin serving, to the last entry that belongs to the replay. Later entries are applied
+    /// while applications have the database open.
     Replaying {
         until: Option<u64>,
     },
@@ -74,7 +77,7 @@ pub struct Queued {
     pub page_size: u32,
     /// The changed pages, or a reference to them.
     pub payload: Payload,
-    /// When this node applied the log entry, counted from the node's start.
+    /// When the entry reached this node's Raft state machine, counted from the node's start.
     pub since: Duration,
 }
 
@@ -90,13 +93,13 @@ pub(super) struct WaitingRequest {
 /// The change that the daemon is making to the files.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub(super) enum Applying {
-    /// The entry `index`, which the log applied at `since`, counted from the node's start.
+    /// The queued transaction of the log entry `index`. `since` is its [`Queued::since`].
     Entry { index: u64, since: Duration },
     /// A snapshot, or other work that is not an entry.
     Work,
 }
 
-/// The result of trying to lock the database for a snapshot.
+/// The result of trying to lock the database, so that the daemon can replace its files by a Raft snapshot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SnapshotLock {
     /// The lock is taken. `serving` says that applications may have the database open.
@@ -126,44 +129,56 @@ pub enum SnapshotLock {
 /// - There is at most one hold, and at most one request that waits for the cluster's lock.
 /// - An application gets a hold only while the node has the cluster's lock in the present term, nothing is queued, and
 ///   the files have every entry from before that lock was granted.
-/// - The daemon begins to apply an entry only while there is no hold and no pending commit. An entry that arrives
-///   earlier dooms a writer that has not begun to commit.
-/// - A hold whose transaction is undecided outlives its application. The daemon keeps it until the log has decided.
+/// - The daemon begins to apply an entry only while there is no hold and no pending commit. If an entry arrives during
+///   a hold whose writer has not begun to commit, that writer's transaction must fail.
+/// - If an application goes away after its transaction was proposed to the log, its hold stays. The daemon keeps the
+///   write lock until the log has accepted or refused the transaction.
 /// - The queue is in the order of the log.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Gate {
     pub life: LifeStage,
     /// The incarnation of the last commit. It is `None` while the database is only a file on this node.
     pub incarnation: Option<Incarnation>,
-    /// The index of the last log entry of this database that a new reader sees. Only that counts as applied, so that no
-    /// read after a barrier is stale.
+    /// The index of the last log entry of this database that a new reader sees. An entry counts as applied only from
+    /// then on, so that a program which has waited for the entry never reads older data.
     pub visible: u64,
+    /// The write transaction of the local application that has the write lock, if there is one.
     pub hold: Option<Hold>,
+    /// The state of the pending commits.
     pub tail: Tail,
+    /// Whether this node has the cluster lock.
     pub cluster: ClusterLock,
     /// The transactions that other nodes have committed, and that are not in the files yet.
     pub queue: VecDeque<Queued>,
+    /// The byte-range locks on the database file and on its wal-index, of applications and of the daemon.
     pub(super) locks: FileLocks,
     /// Requests that wait for the daemon to release something, in the order in which they came.
     pub(super) waiting: Vec<WaitingRequest>,
     /// The one request that waits for the cluster lock, or for the files to catch up with the log.
     pub(super) asking: Option<WaitingRequest>,
+    /// Now and then keeps the write lock free for the local program that has waited longest.
     pub(super) fairness: Fairness,
+    /// Limits how often the programs that were refused the write lock can retry.
     pub(super) retry_queue: RetryQueue,
+    /// How long this node may keep the cluster lock while another node waits for it.
     pub(super) turn: Turn,
+    /// The programs that wait to read a database which is just being created.
     pub(super) new_readers: NewReaders,
+    /// Delays readers during a commit, if `BEGIN DEFERRED` transactions have failed with "database is locked".
     pub(super) deferred_transactions: DeferredTransactions,
     /// When an application last asked for the write lock, since the node's start.
     pub(super) wanted: Option<Duration>,
-    /// The ticket of a request for the cluster lock whose recall has arrived before the lock itself.
+    /// Each request for the cluster lock has a [`Ticket`], and the leader *recalls* the lock when another node wants
+    /// it. This is the ticket of a recall that has arrived before the lock itself.
     pub(super) recalled_early: Option<Ticket>,
+    /// What the daemon is writing into the files, or `None` if it is not changing them.
     pub(super) applying: Option<Applying>,
     /// Whether the daemon is switching the database to WAL mode.
     pub(super) converting: bool,
     /// Whether the last transaction was made on this node, which is then the one to switch a new database to WAL mode.
     pub(super) wrote_here: bool,
-    /// Whether the daemon has its permanent lock on the wal-index, with which no application is the last user and
-    /// removes it.
+    /// Whether the daemon has taken its permanent lock on the wal-index. SQLite's last connection removes the WAL when
+    /// it closes, and this lock keeps every application from being the last.
     pub(super) keeps_wal: bool,
 }
 
@@ -238,29 +253,29 @@ impl Gate {
             && !self.hold.as_ref().is_some_and(Hold::is_undecided)
     }
 
-    /// Whether a new reader sees everything up to the entry `index`, so that a barrier may return. That is always true
-    /// of a deleted or lost database, which no new reader can open.
+    /// Whether a new reader sees everything up to the entry `index`, so that a caller who waits for that entry may go
+    /// on. That is always true of a deleted or lost database, which no new reader can open.
     pub fn is_visible_up_to(&self, index: u64) -> bool {
         if matches!(self.life, LifeStage::Deleted | LifeStage::Lost { .. }) {
             return true;
         }
         let is_queued = self.queue.front().is_some_and(|next| next.entry.index <= index);
-        // A commit is invisible until its writer unlocks. That does not matter if the writer has the database to
+        // A local commit is invisible until its writer unlocks. That does not matter if the writer has the database to
         // itself, because nobody else can read it.
-        let is_unpublished = self.hold.as_ref().is_some_and(|hold| {
-            matches!(hold.phase, super::hold::Phase::Committed { index: at } if at <= index)
+        let awaits_unlock = self.hold.as_ref().is_some_and(|hold| {
+            matches!(hold.phase, Phase::Committed { index: committed } if committed <= index)
                 && !self.writes_alone(hold)
         });
-        let is_applied_now = match self.applying {
-            Some(Applying::Entry { index: at, .. }) => at <= index,
+        let is_being_applied = match self.applying {
+            Some(Applying::Entry { index: applying, .. }) => applying <= index,
             Some(Applying::Work) => true,
             None => false,
         };
-        !is_queued && !is_unpublished && !is_applied_now && !self.tail.is_refused()
+        // Until refused commits are undone, a reader would see rows that the log does not have.
+        !is_queued && !awaits_unlock && !is_being_applied && !self.tail.is_refused()
     }
 
-    /// Returns when this node applied the oldest log entry that the files still lack, counted from the node's start, or
-    /// `None` if they lack none.
+    /// Returns the [`Queued::since`] of the oldest transaction that the files still lack, or `None` if they lack none.
     pub fn behind_since(&self) -> Option<Duration> {
         match self.applying {
             Some(Applying::Entry { since, .. }) => Some(since),

@@ -36,9 +36,11 @@ pub struct Conflict<O> {
 /// A range whose start lies beyond its end is empty, and locking it does nothing.
 #[derive(Debug, Clone)]
 pub struct LockTable<O> {
-    /// A group has the locks of one range, sorted by owner. They are of one kind, because an exclusive lock is alone.
-    /// SQLite uses about ten ranges, however many connections it has, so a search passes over whole groups. They are
-    /// sorted by range, and none is empty.
+    /// The locks, grouped by their exact range. SQLite uses about ten ranges, however many connections it has, so a
+    /// search looks at a few groups and not at every lock. The groups are sorted by range, and each is sorted by owner.
+    ///
+    /// No group is empty. The locks in a group are all of one kind, because an exclusive lock has its bytes to itself.
+    /// So `group[0]` gives the range and the kind of the whole group.
     ///
     /// The locks of one owner never overlap, and differ in kind if they are adjacent.
     groups: Vec<Vec<Lock<O>>>,
@@ -69,14 +71,14 @@ impl<O: Hash> Hash for LockTable<O> {
 
 /// A table is stored as the list of its locks.
 impl<O: Serialize> Serialize for LockTable<O> {
-    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
-        self.groups.iter().flatten().collect::<Vec<_>>().serialize(to)
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        self.groups.iter().flatten().collect::<Vec<_>>().serialize(serializer)
     }
 }
 
 impl<'a, O: Deserialize<'a> + Copy + Ord> Deserialize<'a> for LockTable<O> {
-    fn deserialize<D: Deserializer<'a>>(from: D) -> Result<Self, D::Error> {
-        Vec::deserialize(from).map(Self::from_iter)
+    fn deserialize<D: Deserializer<'a>>(deserializer: D) -> Result<Self, D::Error> {
+        Vec::deserialize(deserializer).map(Self::from_iter)
     }
 }
 
@@ -84,7 +86,7 @@ impl<'a, O: Deserialize<'a> + Copy + Ord> Deserialize<'a> for LockTable<O> {
 impl<O: Copy + Ord> FromIterator<Lock<O>> for LockTable<O> {
     fn from_iter<I: IntoIterator<Item = Lock<O>>>(locks: I) -> Self {
         let mut table = Self::default();
-        locks.into_iter().for_each(|lock| table.add(lock));
+        locks.into_iter().for_each(|lock| table.add_to_group(lock));
         table
     }
 }
@@ -111,9 +113,10 @@ impl<O: Copy + Eq + Ord> LockTable<O> {
         if let Some(with) = self.get_lock(owner, range, kind) {
             return Err(Conflict { with });
         }
+        // The new lock replaces whatever the owner holds on these bytes.
         self.unlock(owner, range);
         if kind != LockKind::Unlock && range.start <= range.end {
-            self.insert(Lock { owner, pid, range, kind });
+            self.add_merging(Lock { owner, pid, range, kind });
             self.note_change(owner);
         }
         Ok(())
@@ -129,10 +132,11 @@ impl<O: Copy + Eq + Ord> LockTable<O> {
 
     /// Releases the owner's locks on these bytes, and returns the parts that were released.
     pub fn unlock(&mut self, owner: O, range: ByteRange) -> Vec<Lock<O>> {
-        let mut released = self.take(owner, |held| overlap(held.range, range));
+        // Take out each overlapping lock as a whole, put its parts outside `range` back, and report the part inside.
+        let mut released = self.remove_matching(owner, |held| overlap(held.range, range));
         for held in &mut released {
             for rest in without(held.range, range) {
-                self.add(Lock { range: rest, ..*held });
+                self.add_to_group(Lock { range: rest, ..*held });
             }
             held.range = intersection(held.range, range).unwrap_or(held.range);
             self.note_change(owner);
@@ -178,18 +182,20 @@ impl<O: Copy + Eq + Ord> LockTable<O> {
         self.changed.drain(..)
     }
 
+    /// Adds the owner to `changed`, unless it is there already.
     fn note_change(&mut self, owner: O) {
         if let Err(at) = self.changed.binary_search(&owner) {
             self.changed.insert(at, owner);
         }
     }
 
+    /// Returns the groups whose range overlaps this one.
     fn groups_in(&self, range: ByteRange) -> impl Iterator<Item = &Vec<Lock<O>>> {
         self.groups.iter().filter(move |group| overlap(group[0].range, range))
     }
 
     /// Removes the owner's locks from the groups whose range and kind `matches` accepts.
-    fn take(&mut self, owner: O, matches: impl Fn(&Lock<O>) -> bool) -> Vec<Lock<O>> {
+    fn remove_matching(&mut self, owner: O, matches: impl Fn(&Lock<O>) -> bool) -> Vec<Lock<O>> {
         let mut taken = Vec::new();
         self.groups.retain_mut(|group| {
             if matches(&group[0])
@@ -204,25 +210,25 @@ impl<O: Copy + Eq + Ord> LockTable<O> {
 
     /// Adds a lock on bytes of which its owner holds none. Adjacent locks of the same owner and kind are merged into
     /// it, and get its process id.
-    fn insert(&mut self, mut lock: Lock<O>) {
+    fn add_merging(&mut self, mut lock: Lock<O>) {
         // There is at most one neighbour on each side, and it touches no further lock of that kind.
         let merges = |held: &Lock<O>| held.kind == lock.kind && touch(held.range, lock.range);
-        for neighbour in self.take(lock.owner, merges) {
+        for neighbour in self.remove_matching(lock.owner, merges) {
             lock.range = hull(neighbour.range, lock.range);
         }
-        self.add(lock);
+        self.add_to_group(lock);
     }
 
     /// Puts a lock into the group of its range.
-    fn add(&mut self, lock: Lock<O>) {
+    fn add_to_group(&mut self, lock: Lock<O>) {
         let key = |lock: &Lock<O>| (lock.range.start, lock.range.end);
         match self.groups.binary_search_by_key(&key(&lock), |group| key(&group[0])) {
-            Ok(at) => {
-                let group = &mut self.groups[at];
-                let (Ok(at) | Err(at)) = position(group, lock.owner);
-                group.insert(at, lock);
+            Ok(group_index) => {
+                let group = &mut self.groups[group_index];
+                let (Ok(slot) | Err(slot)) = position(group, lock.owner);
+                group.insert(slot, lock);
             }
-            Err(at) => self.groups.insert(at, vec![lock]),
+            Err(group_index) => self.groups.insert(group_index, vec![lock]),
         }
     }
 }

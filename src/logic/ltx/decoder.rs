@@ -4,6 +4,7 @@
 //! the checksum of the database after the transaction, and that of the file itself. A *snapshot* is a file with all
 //! pages of a database, whose checksum can therefore be verified too. [`super`] has the exact layout.
 //!
+//! The caller uses [`Decoder::new`], then [`Decoder::next_page`] until that returns `None`, then [`Decoder::finish`].
 //! The input may be damaged, so no size in it is trusted, and the decoder needs only constant memory.
 
 use std::io::{ErrorKind, Read};
@@ -21,6 +22,7 @@ use litefs_py_base::Checksum;
 enum State {
     Pages,
     Index,
+    /// An error has occurred, so the position in the input is unknown.
     Failed,
 }
 
@@ -32,16 +34,18 @@ enum State {
 pub struct Decoder<R: Read> {
     reader: R,
     header: Header,
+    /// Checks that the page numbers rise, and that a snapshot lacks no page.
     order: PageOrder,
-    /// The checksum of a snapshot's pages so far.
-    database: Checksum,
-    /// The checksum of the file so far.
-    file: Crc,
+    /// In a snapshot, the database checksum of the pages so far.
+    database_checksum: Checksum,
+    /// The checksum of the file so far. It covers the pages in their uncompressed form.
+    file_crc: Crc,
     /// The number of bytes read so far.
     offset: u64,
-    /// The checksum and the length of the page index that the pages so far must have.
-    index: Crc,
-    index_len: u64,
+    /// The page index follows from the pages, so the decoder computes what it must be while it reads them. It keeps
+    /// only the checksum and the length in bytes of that expected index.
+    expected_index_crc: Crc,
+    expected_index_len: u64,
     /// A buffer for one page's entry in the index.
     record: Vec<u8>,
     /// A buffer for one compressed page.
@@ -58,17 +62,18 @@ impl<R: Read> Decoder<R> {
         let mut bytes = [0; Header::SIZE];
         read_exact(&mut reader, &mut bytes, 0, "the header")?;
         let header = Header::from_bytes(bytes)?;
-        let mut file = Crc::new();
-        file.update(&bytes);
+        let mut file_crc = Crc::new();
+        file_crc.update(&bytes);
         Ok(Self {
             reader,
             header,
             order: PageOrder::new(&header),
-            database: Checksum(Checksum::FLAG),
-            file,
+            // This is the checksum of a database without pages.
+            database_checksum: Checksum(Checksum::FLAG),
+            file_crc,
             offset: Header::SIZE as u64,
-            index: Crc::new(),
-            index_len: 0,
+            expected_index_crc: Crc::new(),
+            expected_index_len: 0,
             record: Vec::new(),
             block: Vec::new(),
             state: State::Pages,
@@ -90,6 +95,7 @@ impl<R: Read> Decoder<R> {
             State::Index => return Ok(None),
             State::Failed => return Err(LtxError::Failed),
         }
+        // If `read_page` fails, the decoder stays in this state.
         self.state = State::Failed;
         let pgno = self.read_page(page)?;
         self.state = if pgno.is_some() { State::Pages } else { State::Index };
@@ -102,9 +108,10 @@ impl<R: Read> Decoder<R> {
     /// The file is damaged or cut short, more bytes follow it, pages were not read, or reading
     /// failed.
     pub fn finish(self) -> Result<Trailer, LtxError> {
-        // The index ends with 9 bytes: a zero, and its length.
-        let offset = self.offset + self.index_len + 9 + Trailer::SIZE as u64;
+        // This is where the file has to end. After its entries, the index has 9 more bytes: a zero, and its length.
+        let offset = self.offset + self.expected_index_len + 9 + Trailer::SIZE as u64;
         let (mut reader, trailer) = self.finish_within()?;
+        // Try to read one more byte, which must fail.
         match read_exact(&mut reader, &mut [0], offset, "what follows the trailer") {
             Err(LtxError::Truncated { .. }) => Ok(trailer),
             Err(e) => Err(e),
@@ -124,15 +131,18 @@ impl<R: Read> Decoder<R> {
             State::Failed => return Err(LtxError::Failed),
         }
         self.read_index()?;
-        let said = Checksum(u64::from_be_bytes(self.take("the trailer")?));
-        let computed = self.file.checksum();
-        let file = Checksum(u64::from_be_bytes(self.take("the trailer")?));
+        // The trailer has the checksum of the database, and then that of the file, which covers everything before
+        // itself.
+        let said = Checksum(u64::from_be_bytes(self.read_checksummed("the trailer")?));
+        let computed = self.file_crc.checksum();
+        let file = Checksum(u64::from_be_bytes(self.read_checksummed("the trailer")?));
         if file != computed {
             return Err(LtxError::FileChecksum { said: file, computed });
         }
+        // `post_apply` is the checksum of the database after this file, and `commit` is its size in pages then.
         let post_apply = post_apply_from_wire(said, self.header.commit)?;
-        if self.header.is_snapshot() && said != self.database {
-            return Err(LtxError::SnapshotChecksum { said, computed: self.database });
+        if self.header.is_snapshot() && said != self.database_checksum {
+            return Err(LtxError::SnapshotChecksum { said, computed: self.database_checksum });
         }
         Ok((self.reader, Trailer { post_apply, file }))
     }
@@ -140,19 +150,22 @@ impl<R: Read> Decoder<R> {
     /// Reads one page, or the mark that ends the pages, and adds it to all running checksums.
     fn read_page(&mut self, page: &mut Vec<u8>) -> Result<Option<u32>, LtxError> {
         let offset = self.offset;
-        let pgno = u32::from_be_bytes(self.take("a page's number")?);
-        let flags = u16::from_be_bytes(self.take("a page's flags")?);
+        // A page begins with its number and its flags. Zeros in both mark the end of the pages.
+        let pgno = u32::from_be_bytes(self.read_checksummed("a page's number")?);
+        let flags = u16::from_be_bytes(self.read_checksummed("a page's flags")?);
         if (pgno, flags) == (0, 0) {
             self.order.end()?;
             return Ok(None);
         }
         self.order.next(pgno)?;
+        // `PAGE_FLAG_SIZE` says that a size and an LZ4 block follow. Without it, the page would be an LZ4 frame, which
+        // this decoder does not read.
         match flags {
             PAGE_FLAG_SIZE => {}
             0 => return Err(LtxError::PageFrame { pgno, offset }),
             _ => return Err(LtxError::PageFlags { pgno, offset, flags }),
         }
-        let size = u32::from_be_bytes(self.take("a page's size")?);
+        let size = u32::from_be_bytes(self.read_checksummed("a page's size")?);
         let max = max_block(self.header.page_size);
         if size > max {
             return Err(LtxError::BlockSize { pgno, offset, size, max });
@@ -170,45 +183,52 @@ impl<R: Read> Decoder<R> {
             }
             Err(e) => return Err(LtxError::Block { pgno, offset, reason: e.to_string() }),
         }
-        self.file.update(page);
+
+        // Add the page to the checksums of the file, of the database (an XOR over all pages), and of the expected
+        // index.
+        self.file_crc.update(page);
         if self.header.is_snapshot() {
-            self.database = self.database.toggle(page_checksum(pgno, page));
+            self.database_checksum = self.database_checksum.toggle(page_checksum(pgno, page));
         }
         self.record.clear();
         index::push_record(&mut self.record, pgno, offset, self.offset - offset);
-        self.index.update(&self.record);
-        self.index_len += self.record.len() as u64;
+        self.expected_index_crc.update(&self.record);
+        self.expected_index_len += self.record.len() as u64;
         Ok(Some(pgno))
     }
 
-    /// Compares the page index with the one that the pages must have. It needs no memory for that,
-    /// because it compares checksums.
+    /// Reads the page index, and compares its checksum and its length with those of the expected index.
     fn read_index(&mut self) -> Result<(), LtxError> {
         let offset = self.offset;
         let mut found = Crc::new();
-        let mut left = self.index_len;
+        let mut left = self.expected_index_len;
         let mut chunk = [0; 4096];
         while left > 0 {
             let len = left.min(chunk.len() as u64);
             let part = &mut chunk[..len as usize];
             read_exact(&mut self.reader, part, self.offset, "the page index")?;
-            self.file.update(part);
+            self.file_crc.update(part);
             self.offset += len;
             found.update(part);
             left -= len;
         }
-        let end: [u8; 9] = self.take("the page index")?;
-        if found.checksum() != self.index.checksum() || end != index::end(self.index_len) {
+        let end: [u8; 9] = self.read_checksummed("the page index")?;
+        if found.checksum() != self.expected_index_crc.checksum()
+            || end != index::end(self.expected_index_len)
+        {
             return Err(LtxError::PageIndex { offset });
         }
         Ok(())
     }
 
-    /// Reads bytes that go into the file's checksum unchanged.
-    fn take<const N: usize>(&mut self, what: &'static str) -> Result<[u8; N], LtxError> {
+    /// Reads `N` bytes, and adds them to the file's checksum. `what` names this part of the file in errors.
+    fn read_checksummed<const N: usize>(
+        &mut self,
+        what: &'static str,
+    ) -> Result<[u8; N], LtxError> {
         let mut bytes = [0; N];
         read_exact(&mut self.reader, &mut bytes, self.offset, what)?;
-        self.file.update(&bytes);
+        self.file_crc.update(&bytes);
         self.offset += N as u64;
         Ok(bytes)
     }

@@ -30,13 +30,15 @@ pub(super) const END_OF_PAGES: [u8; 6] = [0; 6];
 pub struct Encoder<W: Write> {
     sink: Sink<W>,
     header: Header,
+    /// Checks that the page numbers rise, and that a snapshot lacks no page.
     order: PageOrder,
-    /// The checksum of a snapshot's pages so far.
-    database: Checksum,
+    /// In a snapshot, the database checksum of the pages so far. It is an XOR over the checksums of all pages.
+    database_checksum: Checksum,
     /// The encoded page index so far, which is written after the pages.
     index: Vec<u8>,
     /// A buffer for one compressed page and the bytes before it.
     frame: Vec<u8>,
+    /// The hash table of the LZ4 compressor, which is reused for all pages.
     table: CompressTable,
 }
 
@@ -52,7 +54,8 @@ impl<W: Write> Encoder<W> {
             sink: Sink::new(writer),
             header,
             order: PageOrder::new(&header),
-            database: Checksum(Checksum::FLAG),
+            // This is the checksum of a database without pages.
+            database_checksum: Checksum(Checksum::FLAG),
             index: Vec::new(),
             frame: vec![0; FRAME_HEADER + get_maximum_output_size(page_size)],
             table: CompressTable::default(),
@@ -84,7 +87,7 @@ impl<W: Write> Encoder<W> {
         // The checksum covers the uncompressed page, so that it does not depend on the compressor.
         self.sink.crc.update(page);
         if self.header.is_snapshot() {
-            self.database = self.database.toggle(page_checksum(pgno, page));
+            self.database_checksum = self.database_checksum.toggle(page_checksum(pgno, page));
         }
         let length = FRAME_HEADER + size;
         self.sink.write(&self.frame[..length], "a page")?;
@@ -101,9 +104,10 @@ impl<W: Write> Encoder<W> {
     /// missing in a snapshot, or writing failed.
     pub fn finish(mut self, post_apply: Checksum) -> Result<(W, Trailer), LtxError> {
         self.order.end()?;
+        // `said` is the checksum in the form that the trailer stores. `commit` is the size of the database in pages.
         let said = post_apply_to_wire(post_apply, self.header.commit)?;
-        if self.header.is_snapshot() && said != self.database {
-            return Err(LtxError::SnapshotChecksum { said, computed: self.database });
+        if self.header.is_snapshot() && said != self.database_checksum {
+            return Err(LtxError::SnapshotChecksum { said, computed: self.database_checksum });
         }
         self.sink.put(&END_OF_PAGES, "the end of the pages")?;
         self.sink.put(&self.index, "the page index")?;

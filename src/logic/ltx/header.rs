@@ -4,15 +4,21 @@
 //! whole database before and after them. A transaction number with such a checksum is a *position*. "LTX spec" means
 //! the source of the Go module `github.com/superfly/ltx`.
 //!
-//! A database checksum always has its top bit, [`Checksum::FLAG`], set. The exception is an empty database, which has
-//! the checksum 0 in this program. In a file, it has the flag alone, or 0 before a snapshot. The functions here convert
-//! between the two.
+//! A database checksum always has its top bit, [`Checksum::FLAG`], set. Only where there is no database to sum up do
+//! this program and the file (the *wire* form) use different values, which the functions here convert:
+//!
+//! | Checksum | In this program | In the file |
+//! |---|---|---|
+//! | `pre_apply` of a snapshot, which replaces the whole database | 0 | 0 |
+//! | `pre_apply` of any other file, if the database was empty | 0 | the flag alone |
+//! | `post_apply` of a file that deletes the database | 0 | the flag alone |
 
 use super::LtxError;
 use litefs_py_base::{Checksum, Position, Txid};
 
 pub(super) const MAGIC: [u8; 4] = *b"LTX1";
-/// The header flag of a file without database checksums, as Litestream needs (LTX spec: `HeaderFlagNoChecksum`).
+/// The header flag of a file without database checksums (LTX spec: `HeaderFlagNoChecksum`). The backup writes such
+/// files, because the tool Litestream restores no others.
 const FLAG_NO_CHECKSUMS: u32 = 1 << 1;
 
 /// The header of an LTX file (LTX spec: `Header`).
@@ -57,13 +63,15 @@ impl Header {
 
     /// Checks the header and encodes it.
     pub(super) fn to_bytes(self) -> Result<[u8; Self::SIZE], LtxError> {
+        // Convert to the wire form. The caller may give an empty database as 0 or as the flag alone.
         let pre_apply = match (self.is_snapshot(), self.pre_apply.0) {
             (true, Checksum::FLAG) => Checksum(0),
             (false, 0) => Checksum(Checksum::FLAG),
             _ => self.pre_apply,
         };
         self.check(pre_apply)?;
-        Ok(self.encode(0, pre_apply))
+        let no_flags = 0;
+        Ok(self.encode(no_flags, pre_apply))
     }
 
     /// Like [`Self::to_bytes`], for a file without checksums of the database.
@@ -72,6 +80,7 @@ impl Header {
         Ok(self.encode(FLAG_NO_CHECKSUMS, Checksum(0)))
     }
 
+    /// Encodes the fields without checking them. `pre_apply` is in its wire form.
     fn encode(&self, flags: u32, pre_apply: Checksum) -> [u8; Self::SIZE] {
         let mut out = Fields { bytes: [0; Self::SIZE], at: 0 };
         out.put(MAGIC);
@@ -93,10 +102,12 @@ impl Header {
     /// Parses a header and checks it. Ignores the last 20 bytes, which are reserved.
     pub fn from_bytes(bytes: [u8; Self::SIZE]) -> Result<Self, LtxError> {
         let (flags, mut header) = Self::decode(bytes)?;
+        // `decode` accepts only one flag, which is `FLAG_NO_CHECKSUMS`.
         if flags != 0 {
             return Err(LtxError::NoChecksums);
         }
         header.check(header.pre_apply)?;
+        // Convert from the wire form.
         if header.pre_apply.0 == Checksum::FLAG {
             header.pre_apply = Checksum(0);
         }
@@ -152,6 +163,7 @@ impl Header {
         Ok(())
     }
 
+    /// Checks all fields except the checksum.
     fn check_fields(&self) -> Result<(), LtxError> {
         if !(512..=65536).contains(&self.page_size) || !self.page_size.is_power_of_two() {
             return Err(LtxError::PageSize(self.page_size));
@@ -159,7 +171,7 @@ impl Header {
         if self.min_txid.0 == 0 || self.min_txid > self.max_txid {
             return Err(LtxError::Txids { min: self.min_txid, max: self.max_txid });
         }
-        if !is_valid(&self.wal) {
+        if !is_valid_wal_span(&self.wal) {
             return Err(LtxError::Wal(self.wal));
         }
         Ok(())
@@ -187,6 +199,7 @@ impl Trailer {
 pub(super) fn post_apply_to_wire(post_apply: Checksum, commit: u32) -> Result<Checksum, LtxError> {
     let empty = matches!(post_apply.0, 0 | Checksum::FLAG);
     match (commit, empty) {
+        // The file deletes the database.
         (0, true) => Ok(Checksum(Checksum::FLAG)),
         (1.., _) if has_flag(post_apply) => Ok(post_apply),
         _ => Err(LtxError::PostApply { found: post_apply, commit }),
@@ -202,12 +215,12 @@ pub(super) fn post_apply_from_wire(wire: Checksum, commit: u32) -> Result<Checks
     }
 }
 
-/// Whether a WAL can have this part. Frames begin after its header, so a size or salts need an
-/// offset.
-fn is_valid(wal: &WalSpan) -> bool {
-    let signed = i64::try_from(wal.offset).is_ok() && i64::try_from(wal.size).is_ok();
-    let rest = wal.size != 0 || wal.salt1 != 0 || wal.salt2 != 0;
-    signed && (wal.offset != 0 || !rest)
+/// Whether a WAL can have this part. Frames begin after the WAL's header, so the offset 0 means "not from a WAL", and
+/// the other fields must then be 0 too.
+fn is_valid_wal_span(wal: &WalSpan) -> bool {
+    let fits_i64 = i64::try_from(wal.offset).is_ok() && i64::try_from(wal.size).is_ok();
+    let has_size_or_salts = wal.size != 0 || wal.salt1 != 0 || wal.salt2 != 0;
+    fits_i64 && (wal.offset != 0 || !has_size_or_salts)
 }
 
 fn has_flag(checksum: Checksum) -> bool {
@@ -285,8 +298,10 @@ impl FileSummary {
         if [m0, m1, m2, m3] != MAGIC {
             return Err(LtxError::Magic([m0, m1, m2, m3]));
         }
+        // The byte offsets follow from the order of the fields in `Header::encode`: 8 `page_size`, 12 `commit`,
+        // 16 `min_txid`, 24 `max_txid`, 40 `pre_apply`, and from 48 the WAL span. The trailer begins with `post_apply`.
         let position = Position { txid: Txid(be64(head, 24)), checksum: Checksum(be64(tail, 0)) };
-        // The upper half is the page size.
+        // The cast drops the upper half, which is the page size.
         let commit = be64(head, 8) as u32;
         let base = Checksum(be64(head, 40));
         let salts = be64(head, 64);

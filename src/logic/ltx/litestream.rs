@@ -27,10 +27,14 @@ const PAGE_HEADER: usize = 6;
 
 /// Writes one LTX file for Litestream, page by page. Use a buffered writer.
 pub struct LitestreamEncoder<W: Write> {
+    /// The writer, which also counts the bytes and computes the file's checksum.
     sink: Sink<W>,
     page_size: u32,
+    /// Checks that the page numbers rise, and that a snapshot lacks no page.
     order: PageOrder,
+    /// The encoded page index so far, which is written after the pages.
     index: Vec<u8>,
+    /// The LZ4 compressor. Its buffer holds one page's frame at a time.
     frames: FrameEncoder<Vec<u8>>,
 }
 
@@ -68,9 +72,11 @@ impl<W: Write> LitestreamEncoder<W> {
         let failed = |reason: String| LtxError::Block { pgno, offset, reason };
         self.frames.write_all(page).map_err(|error| failed(error.to_string()))?;
         self.frames.try_finish().map_err(|error| failed(error.to_string()))?;
+        // The page's header is its number, and flags of 0, which mean that an LZ4 frame follows.
         let mut head = [0; PAGE_HEADER];
         head[..4].copy_from_slice(&pgno.to_be_bytes());
         self.sink.put(&head, "a page")?;
+        // This writes the compressed frame, but adds the uncompressed page to the file's checksum.
         self.sink.put_packed(self.frames.get_ref(), page)?;
         index::push_record(&mut self.index, pgno, offset, self.sink.offset() - offset);
         Ok(())
@@ -87,13 +93,16 @@ impl<W: Write> LitestreamEncoder<W> {
         self.sink.put(&index::end(self.index.len() as u64), "the page index")?;
         // These zeros take the place of the database's checksum.
         self.sink.put(&[0; 8], "the trailer")?;
-        Ok(self.sink.end()?.0)
+        // `Sink::end` appends the file's checksum.
+        let (writer, _file_checksum) = self.sink.end()?;
+        Ok(writer)
     }
 }
 
 /// Reads one file of [`LitestreamEncoder`], page by page. Use a buffered reader. Do not use the pages before
 /// [`LitestreamDecoder::finish`] has succeeded.
 pub struct LitestreamDecoder<R: Read> {
+    /// The LZ4 decompressor, which owns the input. The bytes between its frames are read past it, with `get_mut`.
     frames: FrameDecoder<Counted<R>>,
     header: Header,
     order: PageOrder,
@@ -130,7 +139,9 @@ impl<R: Read> LitestreamDecoder<R> {
         let header = Header::from_bytes_without_checksums(bytes)?;
         let mut file = Crc::new();
         file.update(&bytes);
-        Ok(Self { file, is_resumed: false, ..Self::resume(reader, header, Header::SIZE as u64, 0) })
+        // Begin like a decoder that resumes after the header, with no page read yet, but with the file's checksum.
+        let before_first_page = Self::resume(reader, header, Header::SIZE as u64, 0);
+        Ok(Self { file, is_resumed: false, ..before_first_page })
     }
 
     /// Continues after the page `pgno`, at the [`LitestreamDecoder::offset`] that another decoder had reached. Only the
@@ -176,7 +187,8 @@ impl<R: Read> LitestreamDecoder<R> {
         }
         page.resize(self.header.page_size as usize, 0);
         let frame = &mut self.frames;
-        // The second read finds the end of the frame, and its checksum.
+        // The second read has to return no byte. It makes LZ4 read the end of the frame, and verify the frame's
+        // checksum.
         let read = frame.read_exact(page).and_then(|()| frame.read(&mut [0]));
         match read {
             Ok(0) => {}
@@ -200,20 +212,21 @@ impl<R: Read> LitestreamDecoder<R> {
     /// # Errors
     /// The file is damaged or cut short, or reading failed.
     pub fn finish(mut self) -> Result<(), LtxError> {
-        // The last 8 bytes are the checksum of everything before them.
-        let mut last = Vec::new();
+        // The page index is not parsed, but only added to the checksum. The last 8 bytes of the file are the checksum
+        // of everything before them, so the newest 8 bytes are always held back until the input has ended.
+        let mut held_back = Vec::new();
         let mut chunk = vec![0; 1 << 16];
         loop {
             let what = "the trailer";
             let offset = self.offset();
             let read = self.frames.get_mut().read(&mut chunk);
             let read = read.map_err(|source| LtxError::Read { what, offset, source })?;
-            last.extend_from_slice(chunk.get(..read).unwrap_or_default());
-            let known = last.len().saturating_sub(8);
-            self.file.update(last.get(..known).unwrap_or_default());
-            last.drain(..known);
+            held_back.extend_from_slice(chunk.get(..read).unwrap_or_default());
+            let covered = held_back.len().saturating_sub(8);
+            self.file.update(held_back.get(..covered).unwrap_or_default());
+            held_back.drain(..covered);
             if read == 0 {
-                let said = last.first_chunk().ok_or(LtxError::Truncated { what, offset })?;
+                let said = held_back.first_chunk().ok_or(LtxError::Truncated { what, offset })?;
                 let said = Checksum(u64::from_be_bytes(*said));
                 let computed = self.file.checksum();
                 return if said == computed || self.is_resumed {

@@ -4,6 +4,16 @@
 //! File Format", sections 2.1 to 2.2). The daemon writes it as SQLite would, while applications have it mapped: to show
 //! them the transactions of other nodes, to record its checkpoints, and to repair it after a writer has died.
 //!
+//! | 32-bit words | Content |
+//! |---|---|
+//! | 0 to 11, and again 12 to 23 | The two copies of the [`IndexHeader`] |
+//! | 24 to 29 | `nBackfill`, and the five read marks ([`CheckpointInfo`]) |
+//! | 30 and 31 | The lock bytes 120 to 127, which are only locked and never written |
+//! | 32 | `nBackfillAttempted` |
+//!
+//! [`IndexMemory`] gives atomic access to the file, by region and word. The header is in region 0, which is the first
+//! argument of each `load` and `store` here.
+//!
 //! Nothing here takes a lock. Each function says which lock byte its caller holds: 120 is the write lock, and 121 the
 //! checkpoint lock. Names in parentheses are those in SQLite's wal.c.
 
@@ -85,16 +95,18 @@ impl IndexHeader {
         })
     }
 
+    /// Encodes one copy of the header, in the layout of SQLite's `WalIndexHdr`.
     fn encode(&self) -> [u32; HEADER_WORDS] {
-        // 65536 is stored as 1: its upper half moved down (`walFrames`, szPage).
+        // The page size has only 16 bits, so 65536 is stored as 1 (`walFrames`, szPage).
         let [size_0, size_1] =
             (((self.page_size & 0xff00) | (self.page_size >> 16)) as u16).to_ne_bytes();
         let (salts, _) = self.salts.0.as_chunks::<4>();
         let salt = |n: usize| salts.get(n).copied().map_or(0, u32::from_ne_bytes);
         let mut words = [
             VERSION,
-            0,
+            0, // unused
             self.change,
+            // The first byte is `isInit`.
             u32::from_ne_bytes([1, u8::from(self.big_endian), size_0, size_1]),
             self.max_frame,
             self.pages,
@@ -102,6 +114,7 @@ impl IndexHeader {
             self.frame_checksum.1,
             salt(0),
             salt(1),
+            // The header's own checksum, which is filled in below.
             0,
             0,
         ];
@@ -111,6 +124,7 @@ impl IndexHeader {
         words
     }
 
+    /// Checks one copy of the header, and reverses [`Self::encode`].
     fn decode(words: &[u32; HEADER_WORDS]) -> Result<Self, IndexError> {
         let [initialised, big_endian, size_0, size_1] = words[3].to_ne_bytes();
         if initialised == 0 {
@@ -129,6 +143,7 @@ impl IndexHeader {
         Ok(Self {
             change: words[2],
             big_endian: big_endian != 0,
+            // A stored 1 means 65536.
             page_size: (size & 0xfe00) | ((size & 1) << 16),
             max_frame: words[4],
             pages: words[5],
@@ -161,7 +176,7 @@ fn words_checksum(words: &[u32; HEADER_WORDS]) -> Checksum {
 }
 
 /// Loads one copy of the header.
-fn words(mem: &impl IndexMemory, copy: HeaderCopy) -> [u32; HEADER_WORDS] {
+fn load_copy(mem: &impl IndexMemory, copy: HeaderCopy) -> [u32; HEADER_WORDS] {
     let first = match copy {
         HeaderCopy::First => 0,
         HeaderCopy::Second => HEADER_WORDS,
@@ -170,7 +185,7 @@ fn words(mem: &impl IndexMemory, copy: HeaderCopy) -> [u32; HEADER_WORDS] {
 }
 
 /// Stores one copy of the header.
-fn store(mem: &impl IndexMemory, copy: HeaderCopy, words: &[u32; HEADER_WORDS]) {
+fn store_copy(mem: &impl IndexMemory, copy: HeaderCopy, words: &[u32; HEADER_WORDS]) {
     let first = match copy {
         HeaderCopy::First => 0,
         HeaderCopy::Second => HEADER_WORDS,
@@ -184,9 +199,9 @@ fn store(mem: &impl IndexMemory, copy: HeaderCopy, words: &[u32; HEADER_WORDS]) 
 /// correct checksum. So it fails for a moment while a writer is between the two copies.
 pub fn read_header(mem: &impl IndexMemory) -> Result<IndexHeader, IndexError> {
     need_region_0(mem)?;
-    let first = words(mem, HeaderCopy::First);
+    let first = load_copy(mem, HeaderCopy::First);
     mem.barrier();
-    if first != words(mem, HeaderCopy::Second) {
+    if first != load_copy(mem, HeaderCopy::Second) {
         return Err(IndexError::HeaderCopiesDiffer);
     }
     IndexHeader::decode(&first)
@@ -199,9 +214,9 @@ pub fn write_header(mem: &impl IndexMemory, header: &IndexHeader) -> Result<(), 
     let words = header.encode();
     // The appended entries must be visible before the header that announces them.
     mem.barrier();
-    store(mem, HeaderCopy::Second, &words);
+    store_copy(mem, HeaderCopy::Second, &words);
     mem.barrier();
-    store(mem, HeaderCopy::First, &words);
+    store_copy(mem, HeaderCopy::First, &words);
     mem.barrier();
     Ok(())
 }
@@ -214,18 +229,18 @@ pub fn write_header(mem: &impl IndexMemory, header: &IndexHeader) -> Result<(), 
 /// Neither copy is complete, so the wal-index has to be rebuilt.
 pub fn repair_header(mem: &impl IndexMemory) -> Result<Option<HeaderCopy>, IndexError> {
     need_region_0(mem)?;
-    let first = words(mem, HeaderCopy::First);
-    let second = words(mem, HeaderCopy::Second);
+    let first = load_copy(mem, HeaderCopy::First);
+    let second = load_copy(mem, HeaderCopy::Second);
     if first == second {
         return IndexHeader::decode(&first).map(|_| None);
     }
     if IndexHeader::decode(&second).is_ok() {
-        store(mem, HeaderCopy::First, &second);
+        store_copy(mem, HeaderCopy::First, &second);
         mem.barrier();
         return Ok(Some(HeaderCopy::Second));
     }
     IndexHeader::decode(&first)?;
-    store(mem, HeaderCopy::Second, &first);
+    store_copy(mem, HeaderCopy::Second, &first);
     mem.barrier();
     Ok(Some(HeaderCopy::First))
 }
@@ -246,6 +261,7 @@ impl CheckpointInfo {
     pub fn recovered(max_frame: u32) -> Self {
         let mut read_marks = [READ_MARK_NOT_USED; READERS];
         read_marks[0] = 0;
+        // The first mark is that of readers who ignore the WAL. The second is prepared for readers of the whole WAL.
         if max_frame != 0 {
             read_marks[1] = max_frame;
         }

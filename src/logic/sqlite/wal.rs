@@ -219,6 +219,8 @@ impl WalTip {
         Some((header, self.after(&header)?))
     }
 
+    /// Computes the checksum of the next frame. It continues the tip's, over the first 8 bytes of the frame's header
+    /// and then the page.
     fn frame_checksum(&self, page: u32, commit: u32, data: &[u8]) -> Checksum {
         let mut head = [0; 8];
         head[..4].copy_from_slice(&page.to_be_bytes());

@@ -4,9 +4,10 @@
 //! When the daemon appends another node's transaction to a WAL, it has to enter the frames here exactly as SQLite
 //! would, while applications are reading the same memory. Names in parentheses are those in SQLite's wal.c.
 //!
-//! The file consists of regions of 32 KiB. Each holds an array with the page number of each frame, and a hash table
-//! from page numbers to entries of that array. In the first region, the header takes the place of the first 34 page
-//! numbers.
+//! The file consists of regions of 32 KiB, each for 4096 frames. The first half of a region is an array with the page
+//! number of each frame. An *entry* is a frame's position in that array, counted from 1. The second half is a hash
+//! table, keyed by page number, whose *slots* each hold an entry, or 0 if they are free. In the first region, the
+//! header takes the place of the first 34 page numbers.
 
 pub use super::index_header::{
     checkpoint_info, closed, initialise, read_header, repair_header, set_backfill,
@@ -98,13 +99,12 @@ fn region_of(frame: u32) -> usize {
     }
 }
 
-/// The location of one region's array of page numbers, and of its hash table (`WalHashLoc`). An *entry* is a frame's
-/// position in that array, counted from 1. A slot of the hash table holds an entry, or 0 if it is free.
+/// The location of one region's array of page numbers, and of its hash table (`WalHashLoc`).
 #[derive(Clone, Copy)]
 struct Region {
     number: usize,
-    /// The frame before the region's first one (`iZero`).
-    before: u32,
+    /// The frame before the region's first one (`iZero`). A frame's number is this plus its entry.
+    base_frame: u32,
     /// The word at which the array of page numbers begins.
     first_word: usize,
 }
@@ -114,11 +114,13 @@ impl Region {
         if number >= mem.regions() {
             return Err(IndexError::Region(number));
         }
-        let (before, first_word) = match number.checked_sub(1) {
+        let (base_frame, first_word) = match number.checked_sub(1) {
             None => (0, HEADER_WORDS),
-            Some(n) => (REGION_0_FRAMES.saturating_add(n as u32 * REGION_FRAMES), 0),
+            Some(full_regions) => {
+                (REGION_0_FRAMES.saturating_add(full_regions as u32 * REGION_FRAMES), 0)
+            }
         };
-        Ok(Self { number, before, first_word })
+        Ok(Self { number, base_frame, first_word })
     }
 
     fn for_frame(mem: &impl IndexMemory, frame: u32) -> Result<Self, IndexError> {
@@ -162,21 +164,26 @@ impl Region {
 
     /// Enters a frame and its page into the array and into the hash table, which uses linear probing.
     fn enter(&self, mem: &impl IndexMemory, frame: u32, page: u32) -> Result<(), IndexError> {
-        let entry = frame - self.before;
-        // When SQLite finds an entry in its way, it removes everything after the last *commit*. Here the entries of the
-        // current call stay. A writer that was killed during its own cleanup leaves gaps, so a second stale entry can
-        // turn up, and removing it must not remove the new entries.
+        let entry = frame - self.base_frame;
+        // A writer that never committed may have left stale entries from this position on. A region's first entry
+        // always clears the region, which may still have the entries from before the WAL's last restart.
+        //
+        // SQLite clears everything after the last *commit*, but this clears only from `entry` on. A writer that was
+        // killed during its own cleanup leaves gaps, so a stale entry can turn up in the middle of an `append`.
+        // Clearing back to the last commit would then remove the entries that this `append` has already made.
         if entry == 1 || self.page(mem, entry) != 0 {
             self.keep_only(mem, entry - 1);
         }
         let mut slot = hash(page);
+        // The table has at most `entry - 1` occupied slots, so a free one turns up in `entry` probes unless it is
+        // damaged.
         for _ in 0..entry {
             if mem.load_u16(self.number, slot) == 0 {
                 self.set_page(mem, entry, page);
                 mem.store_u16(self.number, slot, entry as u16);
                 return Ok(());
             }
-            slot = next(slot);
+            slot = next_slot(slot);
         }
         Err(IndexError::HashFull(self.number))
     }
@@ -191,17 +198,18 @@ impl Region {
     ) -> Result<Option<u32>, IndexError> {
         let mut found = None;
         let mut slot = hash(page);
+        // A page can be in several frames, so the search goes on to the first free slot, and keeps the newest match.
         for _ in 0..SLOTS {
             let entry = u32::from(mem.load_u16(self.number, slot));
             if entry == 0 {
                 return Ok(found);
             }
-            let frame = self.before.saturating_add(entry);
-            let known = entry <= self.capacity() && (min..=max).contains(&frame);
-            if known && self.page(mem, entry) == page {
+            let frame = self.base_frame.saturating_add(entry);
+            let is_in_range = entry <= self.capacity() && (min..=max).contains(&frame);
+            if is_in_range && self.page(mem, entry) == page {
                 found = found.max(Some(frame));
             }
-            slot = next(slot);
+            slot = next_slot(slot);
         }
         Err(IndexError::HashFull(self.number))
     }
@@ -212,7 +220,7 @@ fn hash(page: u32) -> usize {
     page.wrapping_mul(HASH_FACTOR) as usize & (SLOTS - 1)
 }
 
-fn next(slot: usize) -> usize {
+fn next_slot(slot: usize) -> usize {
     (slot + 1) & (SLOTS - 1)
 }
 
@@ -256,5 +264,5 @@ pub fn lookup(
 /// Returns the page that a frame holds (`walFramePgno`), or 0 if the frame has no entry.
 pub fn frame_page(mem: &impl IndexMemory, frame: u32) -> Result<u32, IndexError> {
     let region = Region::for_frame(mem, frame)?;
-    Ok(region.page(mem, frame - region.before))
+    Ok(region.page(mem, frame - region.base_frame))
 }

@@ -34,7 +34,8 @@ const BATCH_MAX: usize = 64;
 pub struct Caller {
     node: NodeId,
     /// The id of the next call.
-    next: AtomicU64,
+    next_id: AtomicU64,
+    /// The messages for the [`Driver`] to write.
     queue: mpsc::Sender<Message>,
     waiting: Arc<Waiting>,
 }
@@ -44,6 +45,7 @@ pub struct Caller {
 struct Waiting(Mutex<Option<HashMap<u64, oneshot::Sender<Message>>>>);
 
 impl Waiting {
+    /// Removes the call with this id, and returns the channel for its answer.
     fn take(&self, id: u64) -> Option<oneshot::Sender<Message>> {
         self.0.lock().as_mut()?.remove(&id)
     }
@@ -65,6 +67,7 @@ impl Drop for PendingCall<'_> {
 pub struct Driver {
     connection: Connection,
     queue: mpsc::Receiver<Message>,
+    /// A sender into `queue`, for the pings.
     pings: mpsc::Sender<Message>,
     waiting: WaitingGuard,
 }
@@ -74,7 +77,9 @@ struct WaitingGuard(Arc<Waiting>);
 
 impl Drop for WaitingGuard {
     fn drop(&mut self) {
-        self.0.0.lock().take();
+        // Dropping the map drops the sender of each waiting call, which wakes its caller.
+        let Waiting(calls) = &*self.0;
+        calls.lock().take();
     }
 }
 
@@ -88,7 +93,7 @@ pub fn start(node: NodeId, connection: Connection) -> (Arc<Caller>, Driver) {
         pings: sender.clone(),
         waiting: WaitingGuard(Arc::clone(&waiting)),
     };
-    let caller = Caller { node, next: AtomicU64::new(0), queue: sender, waiting };
+    let caller = Caller { node, next_id: AtomicU64::new(0), queue: sender, waiting };
     (Arc::new(caller), driver)
 }
 
@@ -112,8 +117,10 @@ impl Caller {
         timeout: Duration,
     ) -> Option<Result<Bytes, CallError>> {
         let node = self.node;
-        let id = self.next.fetch_add(1, Ordering::Relaxed);
+        let id = self.next_id.fetch_add(1, Ordering::Relaxed);
         let (sender, answer) = oneshot::channel();
+        // The connection may have ended before the call is registered, or before it is queued. Each `?` below returns
+        // `None` for that.
         self.waiting.0.lock().as_mut()?.insert(id, sender);
         let _pending = PendingCall { waiting: &self.waiting, id };
         let exchange = async {
@@ -135,6 +142,7 @@ impl Caller {
                 }
             }
             Ok(Message::Busy { .. }) => Err(CallError::Busy { node }),
+            // `Err` means that the connection ended while the call waited. `read_answers` passes on no other messages.
             Ok(_) | Err(_) => Err(CallError::Broken { node }),
         })
     }
@@ -156,7 +164,8 @@ impl Driver {
     }
 }
 
-/// Sends a ping every second, so that the other side knows that this process is alive.
+/// Sends a ping every second, so that the other side knows that this process is alive. Returns when the queue is
+/// closed.
 pub async fn ping<T>(queue: mpsc::Sender<T>, ping: impl Fn() -> T) {
     loop {
         tokio::time::sleep(PING_INTERVAL).await;
@@ -194,7 +203,8 @@ async fn read_answers(mut receiver: FrameReceiver, waiting: &Waiting) -> String 
 }
 
 /// Writes the queued messages until the queue is closed. Those that are queued already are sent with one flush, without
-/// waiting for more. `message_of` extracts the message from an item of the queue.
+/// waiting for more. `message_of` extracts the message from an item of the queue, because the answering side queues
+/// items of another type.
 pub async fn write_messages<T>(
     mut sender: FrameSender,
     mut queue: mpsc::Receiver<T>,
@@ -204,8 +214,9 @@ pub async fn write_messages<T>(
     while queue.recv_many(&mut batch, BATCH_MAX).await > 0 {
         for message in batch.drain(..) {
             let message = message_of(message);
-            let (head, len, body) = message.encode();
-            sender.feed_parts(head.get(..len).unwrap_or_default(), body).await?;
+            // The header is the first `head_len` bytes of a fixed buffer. Together with the body, it makes one frame.
+            let (head, head_len, body) = message.encode();
+            sender.feed_parts(head.get(..head_len).unwrap_or_default(), body).await?;
         }
         sender.flush().await?;
     }

@@ -78,15 +78,17 @@ impl Dialer<'_> {
             address: peer.address.clone(),
             reason,
         })?;
+        // The other side has accepted this node. Now this node checks the other side's release.
         let checked = self.0.check_release(process);
         checked.map_err(|why| MeshError::Outdated { name: peer.name.clone(), why })?;
-        connection.admit(peer.id, purpose.max_frame(), purpose.window_bytes_min());
+        connection.complete_handshake(peer.id, purpose.max_frame(), purpose.window_bytes_min());
         Ok(Dialled { connection, process })
     }
 
     /// Finds out which process answers at the address of a peer, and whether it accepts this node.
     pub async fn probe(&self, peer: &Peer) -> Result<Answer, MeshError> {
-        Ok(self.connect(peer, &Resolved::default(), Purpose::Rpc).await?.1)
+        let (_connection, answer) = self.connect(peer, &Resolved::default(), Purpose::Rpc).await?;
+        Ok(answer)
     }
 
     /// Connects and makes the handshake. Returns the other side's answer, whatever that says.
@@ -102,6 +104,7 @@ impl Dialer<'_> {
         let (connection, answer) = timeout(HANDSHAKE_TIMEOUT, self.greet(stream, peer, purpose))
             .await
             .map_err(|_| failed(io::Error::new(io::ErrorKind::TimedOut, "it timed out")))??;
+        // An answer that cannot be decoded comes from a release that is too old to send its version.
         let outdated = || MeshError::Outdated { name: peer.name.clone(), why: Outdated::TooOld };
         Ok((connection, Answer::decode(&answer).ok_or_else(outdated)?))
     }
@@ -127,6 +130,8 @@ impl Dialer<'_> {
             return Err(failed(invalid("the other side does not speak this protocol (ALPN)")));
         }
         let mut connection = Connection::new(TlsStream::Client(stream), HELLO_MAX);
+        // This is the index of the log entry that has this node's list of members. A listener that does not know this
+        // node can tell from it whether its own list is out of date.
         let listed = self.0.log.borrow().index;
         let process = Process::own(self.0.process);
         let hello = Hello { from: self.0.local.id, to: peer.id, listed, process };
@@ -151,8 +156,8 @@ pub enum NotAdmitted {
     TooSlow,
     #[error("{0}")]
     Tls(io::Error),
-    /// The node is no member, or not the one that it claims to be. `stranger` is set if its Raft log has both nodes as
-    /// members, which suggests that this node's own list is out of date.
+    /// The node is no member, or not the one that it claims to be. `stranger` is set if the node says that its own Raft
+    /// log lists both nodes as members, which suggests that this node's list is out of date.
     #[error("{name}: {reason}")]
     Rejected { name: String, reason: Rejection, stranger: Option<Stranger> },
     #[error("{name} {why}")]
@@ -183,12 +188,13 @@ pub async fn admit<M: Fn(&str) -> Option<NodeId>>(
     tls: &Tls,
     listener: Listener<'_, M>,
 ) -> Result<Admitted, NotAdmitted> {
-    timeout(HANDSHAKE_TIMEOUT, check(stream, tls, listener))
+    timeout(HANDSHAKE_TIMEOUT, answer_handshake(stream, tls, listener))
         .await
         .map_err(|_| NotAdmitted::TooSlow)?
 }
 
-async fn check<M: Fn(&str) -> Option<NodeId>>(
+/// Does the work of [`admit`], without its time limit.
+async fn answer_handshake<M: Fn(&str) -> Option<NodeId>>(
     stream: TcpStream,
     tls: &Tls,
     listener: Listener<'_, M>,
@@ -196,40 +202,47 @@ async fn check<M: Fn(&str) -> Option<NodeId>>(
     let Listener { cluster, local_id, process, member, is_clone, log } = listener;
     // Use the shortest TCP timeout until the purpose is known.
     socket::prepare(&stream, Purpose::Rpc.user_timeout()).map_err(NotAdmitted::Tls)?;
-    let begun = LazyConfigAcceptor::new(Acceptor::default(), stream).await;
-    let begun = begun.map_err(NotAdmitted::Tls)?;
-    let settings = tls.server(&begun.client_hello());
-    let offered = offered_version(begun.client_hello().alpn().into_iter().flatten());
-    let stream = begun.into_stream(settings).await.map_err(NotAdmitted::Tls)?;
+
+    // Step 1: TLS. The settings depend on the ALPN names in the client's first message, because a joining node has no
+    // certificate. A joining node also names its release in one of them.
+    let started = LazyConfigAcceptor::new(Acceptor::default(), stream).await;
+    let started = started.map_err(NotAdmitted::Tls)?;
+    let settings = tls.server(&started.client_hello());
+    let joiner_version = offered_version(started.client_hello().alpn().into_iter().flatten());
+    let stream = started.into_stream(settings).await.map_err(NotAdmitted::Tls)?;
     let (socket, session) = stream.get_ref();
     if session.alpn_protocol() == Some(JOIN_ALPN) {
         let connection = Connection::new(TlsStream::Server(stream), joining::MESSAGE_MAX);
-        return Ok(Admitted::Joiner(connection, log.check_release(offered)));
+        return Ok(Admitted::Joiner(connection, log.check_release(joiner_version)));
     }
     let Some(purpose) = session.alpn_protocol().and_then(Purpose::from_alpn) else {
         return Err(NotAdmitted::Tls(invalid("it names no purpose (ALPN)")));
     };
     socket::prepare(socket, purpose.user_timeout()).map_err(NotAdmitted::Tls)?;
-    let name = tls::dns_name(session.peer_certificates())
+    let dns_name = tls::dns_name(session.peer_certificates())
         .ok_or_else(|| NotAdmitted::Tls(invalid("its certificate has no single DNS name")))?;
-    // The member that the certificate is for, if it is for one.
-    let certified_id = names::node_of(&name, cluster).and_then(|label| member(&label));
+    // This is the id of the other member that the certificate is for, or `None` if it is for none.
+    let certified_id = names::node_of(&dns_name, cluster).and_then(|label| member(&label));
 
+    // Step 2: read the hello, and decide. The first arm that matches wins.
     let mut connection = Connection::new(TlsStream::Server(stream), HELLO_MAX);
     let hello = one_frame(&mut connection).await.map_err(NotAdmitted::Tls)?;
     let rejected =
-        |reason, stranger| NotAdmitted::Rejected { name: name.clone(), reason, stranger };
-    let name = greeting::label(&name, cluster);
+        |reason, stranger| NotAdmitted::Rejected { name: dns_name.clone(), reason, stranger };
+    // This is the node's name within the DNS name. It is empty if the certificate is for another cluster.
+    let name = greeting::label(&dns_name, cluster);
     let outdated = |why| NotAdmitted::Outdated { name: name.clone(), why };
     let decided = match Hello::decode(&hello) {
         None => Err(outdated(Outdated::TooOld)),
-        // The certificate decides who it is, not the hello.
+        // The id that the hello claims is not that of the certificate's member. The node is refused in any case, and
+        // the rest only finds the reason.
         Some(Hello { from, to, listed, .. }) if certified_id != Some(from) => {
             Err(if log.has_removed(from, &name) {
                 rejected(Rejection::Removed, None)
             } else if to == local_id && from == local_id {
                 NotAdmitted::Itself
             } else {
+                // `listed` is the log entry by which the node claims to be a member.
                 let stranger = match listed {
                     Some(index) if to == local_id && !name.is_empty() => {
                         Some(Stranger { node: from, name: name.clone(), index })
@@ -245,6 +258,9 @@ async fn check<M: Fn(&str) -> Option<NodeId>>(
         }
         Some(hello) => log.check_release(hello.process.newest).map(|()| hello).map_err(outdated),
     };
+
+    // Step 3: send the answer, also if it is a refusal. It names this process, which is all that `Itself` wants to
+    // know.
     let verdict = decided.as_ref().map(drop).map_err(|refusal| match refusal {
         NotAdmitted::Rejected { reason, .. } => *reason,
         NotAdmitted::Outdated { .. } => Rejection::Version,
@@ -260,6 +276,6 @@ async fn check<M: Fn(&str) -> Option<NodeId>>(
             return Err(refusal);
         }
     };
-    connection.admit(from, purpose.max_frame(), purpose.window_bytes_min());
+    connection.complete_handshake(from, purpose.max_frame(), purpose.window_bytes_min());
     Ok(Admitted::Member { from, process, purpose, connection })
 }

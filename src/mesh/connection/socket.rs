@@ -19,18 +19,19 @@ use crate::{MeshError, Peer, Purpose};
 /// The timeout for resolving the name, and again for connecting to each address.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// The last known addresses of a peer. They are used while the name service does not answer, so
-/// that its outage does not separate the nodes.
+/// Where to find one peer. This caches the peer's IP addresses, which are used while the name service does not answer,
+/// so that its outage does not separate the nodes.
 #[derive(Debug, Default)]
 pub struct Resolved {
+    /// The result of the last successful lookup.
     known: Mutex<Vec<SocketAddr>>,
-    /// The address at which the peer was found, if that is not the one in the Raft log.
+    /// The `host:port` at which the peer has answered after it moved, in place of the one in the Raft log.
     found_at: Mutex<Option<String>>,
 }
 
 impl Resolved {
     /// Records that the peer has answered at this address, which is used from now on.
-    pub fn found(&self, address: &str) {
+    pub fn switch_to(&self, address: &str) {
         self.found_at.lock().replace(address.to_owned());
     }
 
@@ -39,6 +40,7 @@ impl Resolved {
         self.found_at.lock().clone().unwrap_or_else(|| peer.address.clone())
     }
 
+    /// Looks up `address`. If that fails or finds nothing, it returns the cached result of an earlier lookup.
     async fn resolve(&self, address: &str) -> io::Result<Vec<SocketAddr>> {
         let outcome = match timeout(CONNECT_TIMEOUT, lookup_host(address)).await {
             Ok(Ok(found)) => Ok(found.collect::<Vec<_>>()),
@@ -133,6 +135,7 @@ pub fn open_port_with(
     address: SocketAddr,
     set_options: impl Fn(&OwnedFd) -> rustix::io::Result<()>,
 ) -> io::Result<TcpListener> {
+    // `[::]` also accepts IPv4, because `IPV6_V6ONLY` is turned off.
     let open = |address: SocketAddr| {
         let family = if address.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
         let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
@@ -147,6 +150,7 @@ pub fn open_port_with(
         Ok(TcpListener::from(socket))
     };
     match open(address) {
+        // The kernel has no IPv6, so fall back to all IPv4 addresses.
         Err(rustix::io::Errno::AFNOSUPPORT) if address.ip().is_unspecified() => {
             Ok(open((Ipv4Addr::UNSPECIFIED, address.port()).into())?)
         }

@@ -31,12 +31,12 @@ const READ_BYTES: usize = 16 << 10;
 const BUFFER_KEPT_MAX: usize = 256 << 10;
 /// Small frames are collected in a buffer of this size and sent as one TLS record.
 const WRITE_BUFFER_BYTES: usize = 16 << 10;
-/// How long the other side may take for a frame, plus a second for each MiB. For bulk data, which may be slow, the time
-/// starts again after each [`READ_BYTES`].
+/// How long the other side may take to send or to read a frame, plus a second for each MiB. Bulk data may be slow, and
+/// only has to keep moving: the time starts again whenever another piece of it has got through.
 const FRAME_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The timeout for a frame of this size.
-fn limit(frame_timeout: Duration, bytes: usize) -> Duration {
+fn timeout_for(frame_timeout: Duration, bytes: usize) -> Duration {
     frame_timeout + Duration::from_secs((bytes >> 20) as u64)
 }
 
@@ -87,7 +87,7 @@ impl Connection {
                 frame_timeout: FRAME_TIMEOUT,
                 silence: None,
                 from: None,
-                began: None,
+                timeout_started: None,
                 is_bulk: false,
             },
         }
@@ -96,13 +96,19 @@ impl Connection {
     /// Ends the framing. What both sides send from now on is a plain stream of bytes, without any time limit.
     pub fn into_stream(self) -> impl AsyncRead + AsyncWrite + Send + Unpin {
         let Self { sender, receiver } = self;
-        let early = std::io::Cursor::new(receiver.decoder.buffer);
-        tokio::io::join(early.chain(receiver.io), sender.io.into_inner())
+        // The decoder may have read bytes beyond the last frame. They are the start of the stream.
+        let read_ahead = std::io::Cursor::new(receiver.decoder.buffer);
+        tokio::io::join(read_ahead.chain(receiver.io), sender.io.into_inner())
     }
 
     /// Completes the handshake: records the member at the other end, and allows frames of `max` bytes. With
     /// `window_bytes_min`, the connection is one for bulk data, and gets a send window of at least that size.
-    pub(crate) fn admit(&mut self, from: NodeId, max: usize, window_bytes_min: Option<usize>) {
+    pub(crate) fn complete_handshake(
+        &mut self,
+        from: NodeId,
+        max: usize,
+        window_bytes_min: Option<usize>,
+    ) {
         let window = |bytes_min| SendWindow::new(self.sender.socket, bytes_min);
         self.sender.window = window_bytes_min.map(window);
         self.sender.max = max;
@@ -117,11 +123,13 @@ impl Connection {
 #[derive(Debug)]
 pub struct FrameSender {
     io: BufWriter<WriteHalf<TlsStream<TcpStream>>>,
+    /// The longest frame that is allowed, in bytes.
     max: usize,
     pub(crate) frame_timeout: Duration,
     /// Whether a write is in progress. If that is still so at the next one, the first was cancelled in the middle, and
     /// the other side would take the new frame for the rest of the old one.
     is_writing: bool,
+    /// The TCP socket beneath `io`, whose statistics the send window reads.
     socket: RawFd,
     /// The limit on bytes in flight. Only a connection for bulk data has one.
     window: Option<SendWindow>,
@@ -154,30 +162,31 @@ impl FrameSender {
         let header = u32::try_from(len)
             .map_err(|_| FrameError::TooLong { len, max: self.max })?
             .to_be_bytes();
-        self.begin()?;
-        let limit = limit(self.frame_timeout, len);
-        // The length and `head` go with the first piece. Without a window, that is the only one.
-        let mut before = Some([&header, head]);
+        self.begin_write()?;
+        let limit = timeout_for(self.frame_timeout, len);
+        // A send window splits the body into pieces, each with its own timeout. Without a window there is one piece.
+        // The length and `head` are the prefix of the first piece, which is written even if the body is empty.
+        let mut prefix = Some([&header, head]);
         let mut rest = body;
-        while before.is_some() || !rest.is_empty() {
-            let written = timeout(limit, self.write_piece(before.take(), rest)).await;
+        while prefix.is_some() || !rest.is_empty() {
+            let written = timeout(limit, self.write_piece(prefix.take(), rest)).await;
             rest = written.map_err(|_| FrameError::Stalled(limit))??;
         }
         self.is_writing = false;
         Ok(())
     }
 
-    /// Writes `before`, and as much of `body` as the window allows. Returns the rest.
+    /// Writes `prefix`, and as much of `body` as the window allows. Returns the rest of `body`.
     async fn write_piece<'a>(
         &mut self,
-        before: Option<[&[u8]; 2]>,
+        prefix: Option<[&[u8]; 2]>,
         body: &'a [u8],
     ) -> std::io::Result<&'a [u8]> {
         let (piece, rest) = match &mut self.window {
             Some(window) => body.split_at(window.reserve(body.len()).await),
             None => (body, [].as_slice()),
         };
-        for bytes in before.into_iter().flatten().chain([piece]) {
+        for bytes in prefix.into_iter().flatten().chain([piece]) {
             self.io.write_all(bytes).await?;
         }
         Ok(rest)
@@ -185,8 +194,8 @@ impl FrameSender {
 
     /// Sends the frames that are still waiting.
     pub async fn flush(&mut self) -> Result<(), FrameError> {
-        self.begin()?;
-        let limit = limit(self.frame_timeout, WRITE_BUFFER_BYTES);
+        self.begin_write()?;
+        let limit = timeout_for(self.frame_timeout, WRITE_BUFFER_BYTES);
         timeout(limit, self.io.flush()).await.map_err(|_| FrameError::Stalled(limit))??;
         self.is_writing = false;
         Ok(())
@@ -195,13 +204,13 @@ impl FrameSender {
     /// Closes the stream cleanly: the other side receives `None`.
     pub async fn close(mut self) -> Result<(), FrameError> {
         self.flush().await?;
-        let limit = limit(self.frame_timeout, WRITE_BUFFER_BYTES);
+        let limit = timeout_for(self.frame_timeout, WRITE_BUFFER_BYTES);
         timeout(limit, self.io.shutdown()).await.map_err(|_| FrameError::Stalled(limit))??;
         Ok(())
     }
 
     /// Marks the start of a write, and fails if an earlier one was cancelled.
-    fn begin(&mut self) -> Result<(), FrameError> {
+    fn begin_write(&mut self) -> Result<(), FrameError> {
         if self.is_writing {
             return Err(FrameError::Abandoned);
         }
@@ -220,8 +229,9 @@ pub struct FrameReceiver {
     pub(crate) silence: Option<Duration>,
     /// The member at the other end, once it is known.
     from: Option<NodeId>,
-    /// When the incomplete frame began to arrive, or for bulk data when its last [`READ_BYTES`] were complete.
-    began: Option<Instant>,
+    /// When the timeout of the incomplete frame began to run, or `None` if it is not running. It is kept here, so that
+    /// it goes on if a call of [`Self::recv`] is cancelled and repeated.
+    timeout_started: Option<Instant>,
     is_bulk: bool,
 }
 
@@ -253,40 +263,46 @@ impl FrameReceiver {
         self.next_frame(self.silence).await
     }
 
+    /// Reads until a frame is complete. `silence` is the longest wait for any byte, if there is a limit.
     async fn next_frame(&mut self, silence: Option<Duration>) -> Result<Option<Bytes>, FrameError> {
         loop {
             if let Some(frame) =
                 self.decoder.next().inspect_err(|error| self.log_too_long(error))?
             {
-                self.began = None;
+                self.timeout_started = None;
                 return Ok(Some(frame));
             }
-            let begun = self.decoder.begun;
+
+            // More bytes are needed. Two deadlines can apply to the read: that of a frame that has begun, and that of
+            // silence. Each is a pair of the time left and the error to return, and the earlier one counts.
+            let incomplete_len = self.decoder.begun;
             let read = self.io.read_buf(self.decoder.room());
-            // Two deadlines can apply, each with its own error: that of the frame that has begun, and that of silence.
-            let stalled = begun.map(|len| {
-                let limit = limit(self.frame_timeout, len);
-                let spent = self.began.get_or_insert_with(Instant::now).elapsed();
+            let frame_deadline = incomplete_len.map(|len| {
+                let limit = timeout_for(self.frame_timeout, len);
+                let spent = self.timeout_started.get_or_insert_with(Instant::now).elapsed();
                 (limit.saturating_sub(spent), FrameError::Stalled(limit))
             });
-            let silent = silence.map(|limit| (limit, FrameError::Silent(limit)));
-            let first = stalled.into_iter().chain(silent).min_by_key(|(left, _)| *left);
-            let received = match first {
+            let silence_deadline = silence.map(|limit| (limit, FrameError::Silent(limit)));
+            let deadline =
+                frame_deadline.into_iter().chain(silence_deadline).min_by_key(|(left, _)| *left);
+            let received = match deadline {
                 None => read.await?,
                 Some((left, error)) => timeout(left, read).await.map_err(|_| error)??,
             };
             if received == 0 {
                 return if self.decoder.is_empty() { Ok(None) } else { Err(FrameError::Cut) };
             }
-            // Bulk data only has to keep moving: restart the clock whenever the buffer passes a multiple of `READ_BYTES`.
+            // Bulk data only has to keep moving. So its timeout starts again with every `READ_BYTES`, that is, whenever
+            // this read has taken the buffer's length past a multiple of that.
             if self.is_bulk && self.decoder.buffer.len() % READ_BYTES < received {
-                self.began = None;
+                self.timeout_started = None;
             }
         }
     }
 
+    /// Logs the decoder's only error, an oversized frame, at a limited rate.
     fn log_too_long(&self, error: &FrameError) {
-        // Before the handshake is complete, the listener logs the reason.
+        // `from` is unset during the handshake, whose failures the listener logs. `others` counts the suppressed lines.
         if let Some(from) = self.from
             && let Some(others) = TOO_LONG.may_log()
         {
@@ -335,6 +351,7 @@ impl Decoder {
             return Ok(None);
         }
         let frame = self.buffer.split_to(HEADER + len).freeze().slice(HEADER..);
+        // The frame shares the buffer's allocation. Let go of a large one, so that it is freed together with the frame.
         if self.buffer.is_empty() && self.buffer.capacity() + len > BUFFER_KEPT_MAX {
             self.buffer = BytesMut::new();
         }

@@ -18,11 +18,14 @@ const QUEUE_DELAY_MAX: Duration = Duration::from_millis(50);
 /// The largest window. It is more than the kernel's send buffer takes by default (`tcp_wmem` in tcp(7)).
 const BYTES_MAX: usize = 16 << 20;
 
-/// At least one TLS record is written at a time, and the kernel is asked again after at most `CREDIT_BYTES_MAX`.
+/// The *credit* is how much may be written before the kernel is asked again. A writer waits for at least one TLS
+/// record's worth of credit, unless it has less to write.
 const CREDIT_BYTES_MIN: usize = 16 << 10;
+/// The most credit that is given at once.
 const CREDIT_BYTES_MAX: usize = 256 << 10;
 
-/// The fields of `struct tcp_info` (linux/tcp.h) that Linux has since 4.19. Where one is missing, nothing is limited.
+/// The beginning of `struct tcp_info` (linux/tcp.h), as Linux has it since 4.19. The arrays skip the fields that are
+/// not needed. An older kernel leaves the last fields 0, so no bytes seem to be pending, and nothing is limited.
 #[repr(C)]
 #[derive(Default)]
 struct TcpInfo {
@@ -55,6 +58,7 @@ impl TcpInfo {
 
     /// What has been written to the socket, and not acknowledged yet.
     fn pending_bytes(&self) -> usize {
+        // `bytes_sent` counts retransmissions too, so they are subtracted below.
         let written = self.bytes_sent + u64::from(self.notsent_bytes);
         written.saturating_sub(self.bytes_retrans + self.bytes_acked) as usize
     }
@@ -99,15 +103,21 @@ impl SendWindow {
         bytes
     }
 
-    /// Scales the window by how far the round trip is from its target. It shrinks once in each round trip. It grows only
-    /// when a whole window has been acknowledged, because the round trip shows the effect of a step no sooner.
+    /// Resizes the window if that is due, and computes the new credit.
+    ///
+    /// The target is a round trip of the shortest one plus [`QUEUE_DELAY_MAX`]. The window is multiplied by the ratio
+    /// of the target to the measured round trip, but by no less than 0.5 and no more than 1.5.
     fn adjust(&mut self, info: &TcpInfo, now: Instant) {
         let rtt = info.rtt();
         let pending_bytes = info.pending_bytes();
         let target = Duration::from_micros(info.min_rtt_us.into()) + QUEUE_DELAY_MAX;
         let (is_due, base_bytes) = if rtt > target {
+            // Shrink, at most once in each round trip. Start from the bytes that are really in flight, if those are
+            // fewer than the window, because shrinking an unused part of the window would have no effect.
             (now - self.adjusted >= rtt, self.bytes.min(pending_bytes))
         } else {
+            // Grow, but only when a whole window has been acknowledged since the last step. The round trip shows the
+            // effect of a step no sooner.
             (info.bytes_acked >= self.acked_bytes + self.bytes as u64, self.bytes)
         };
         if is_due {

@@ -7,9 +7,9 @@
 //!
 //! # Rules
 //!
-//! - **Certificates are valid from 1970,** whatever the clock of their issuer says. A stored one whose validity has not
-//!   begun is treated like an expired one. Without it, a leader whose clock was ahead would lock out each node that it
-//!   has signed for, until that date.
+//! - **Certificates are valid from 1970,** whatever the clock of their issuer says. Otherwise a leader whose clock was
+//!   ahead would sign certificates that begin in the future, and lock their nodes out until that date. If a node still
+//!   has such a certificate, it treats it like an expired one.
 
 use std::fmt;
 use std::fs;
@@ -35,8 +35,8 @@ use litefs_py_base::durable;
 const CA_VALIDITY: Duration = Duration::from_hours(3650 * 24);
 /// A node's certificate is valid for two years.
 const NODE_VALIDITY: Duration = Duration::from_hours(730 * 24);
-/// The latest time that the clock is believed, in the year 4000. With a wrong clock, later dates could not be written
-/// in X.509.
+/// The year 4000, counted from 1970. A clock that shows a later time is wrong, and is taken to show this one, so that
+/// the expiry date can still be written in X.509.
 const LATEST: Duration = Duration::from_hours(17_794_608);
 
 /// The bytes that precede the 32 bytes of an Ed25519 key in PKCS #8 (RFC 8410, 7 and 10.3).
@@ -92,10 +92,13 @@ impl Ca {
         Self::with_key(cluster, KeyPair::from_pkcs8_der_and_sign_algo(&pkcs8, &PKCS_ED25519))
     }
 
+    /// Creates a CA with a self-signed certificate. `key` is the result of creating the key, whose error gets the CA's
+    /// name.
     fn with_key(cluster: &str, key: Result<KeyPair, rcgen::Error>) -> Result<Ca, CaError> {
         let name = names::cluster(cluster)?;
         let make = |source| CaError::Make { name: name.clone(), source };
         let mut params = params(&name, CA_VALIDITY).map_err(make)?;
+        // The CA may sign the certificates of nodes, but no intermediate CAs.
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
         let key = key.map_err(make)?;

@@ -1,6 +1,9 @@
-//! Tests the table against a model that stores the lock of every owner on every byte.
+//! A property test of [`LockTable`], the table of POSIX byte-range locks. It applies random requests to the table and
+//! to a simple [`Model`], and compares all answers.
 //!
-//! The model has the first eight bytes, the last eight bytes, and one cell for all bytes in between.
+//! The model stores the kind of lock that each owner has on each *cell*. A cell is one of the first eight bytes of the
+//! file, one of the last eight up to `u64::MAX`, or all bytes in between. That covers the overflows at both ends with
+//! only 17 cells. Requests name their range by its first and last cell.
 
 use proptest::prelude::*;
 
@@ -9,6 +12,7 @@ use LockKind::{Exclusive, Shared, Unlock};
 
 const CELLS: usize = 17;
 const OWNERS: usize = 4;
+/// The number of single-byte cells at each end.
 const EDGE: u64 = 8;
 
 /// The first and last byte of a cell.
@@ -24,6 +28,7 @@ fn bytes(cell: usize) -> ByteRange {
     }
 }
 
+/// The bytes of the cells from `first` to `last`.
 fn bytes_of(first: usize, last: usize) -> ByteRange {
     ByteRange { start: bytes(first).start, end: bytes(last).end }
 }
@@ -32,6 +37,7 @@ fn pid(owner: usize) -> u32 {
     1000 + owner as u32
 }
 
+/// For each owner and each cell, the lock that the owner holds there.
 #[derive(Default)]
 struct Model([[Option<LockKind>; CELLS]; OWNERS]);
 
@@ -53,6 +59,7 @@ impl Model {
         locks
     }
 
+    /// Returns the first lock of another owner that conflicts with this request, like [`LockTable::get_lock`].
     fn get_lock(
         &self,
         owner: usize,
@@ -74,11 +81,13 @@ impl Model {
         })
     }
 
+    /// Locks or unlocks these cells, without checking for conflicts.
     fn set(&mut self, owner: usize, first: usize, last: usize, kind: LockKind) {
         self.0[owner][first..=last].fill(Some(kind).filter(|kind| *kind != Unlock));
     }
 }
 
+/// One request. The fields are the owner, the first cell, the last cell and the kind of lock.
 #[derive(Debug, Clone)]
 enum Step {
     Set(usize, usize, usize, LockKind),
@@ -86,6 +95,7 @@ enum Step {
     UnlockAll(usize),
 }
 
+/// Generates requests. Many are only one or two cells long, so that locks are often split and merged.
 fn step() -> impl Strategy<Value = Step> {
     let request =
         (0..OWNERS, 0..CELLS, 0..CELLS, prop::sample::select(vec![Shared, Exclusive, Unlock]))
@@ -127,7 +137,8 @@ proptest! {
                     let range = bytes_of(first, last);
                     let conflict = model.get_lock(owner, first, last, kind);
                     prop_assert_eq!(table.get_lock(owner, range, kind), conflict);
-                    // Only an exclusive lock refuses a shared lock to an owner that holds nothing.
+                    // `OWNERS` is the number of an owner that holds nothing. Only an exclusive lock refuses that owner
+                    // a shared lock, and any lock refuses it an exclusive one.
                     let exclusive = model.get_lock(OWNERS, first, last, Shared);
                     prop_assert_eq!(table.is_locked_exclusively(range), exclusive.is_some());
                     let any = model.get_lock(OWNERS, first, last, Exclusive);
@@ -140,6 +151,7 @@ proptest! {
                     model.set(owner, 0, CELLS - 1, Unlock);
                 }
             }
+            // After each request, the table has the model's locks, and reports every owner whose locks have changed.
             prop_assert_eq!(table.locks().copied().collect::<Vec<_>>(), model.locks());
             let changed: Vec<_> = table.take_changed_owners().collect();
             for owner in 0..OWNERS {
@@ -151,6 +163,7 @@ proptest! {
                 prop_assert!(changed.contains(&owner) || own(&before) == now);
             }
         }
+        // The table is stored as the plain list of its locks.
         let stored = postcard::to_vec(&table).unwrap();
         prop_assert_eq!(&stored, &postcard::to_vec(&model.locks()).unwrap());
         prop_assert_eq!(postcard::from_bytes::<LockTable<usize>>(&stored).unwrap(), table);
