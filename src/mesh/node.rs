@@ -5,8 +5,9 @@
 //! [`Mesh::listen`] accepts those of the others.
 //!
 //! The mesh does not read the Raft log itself. The node tells it of each change, with [`Mesh::set_peers`] and
-//! [`Mesh::set_log_members`]. In turn, it reports what the handshakes reveal: members that this node does not know yet,
-//! its own removal, and *clones*, which are copies of a machine that use the same node id.
+//! [`Mesh::set_log_members`]. In turn, the mesh reports what the handshakes reveal: members that this node does not
+//! know yet ([`Mesh::strangers`]), this node's removal ([`Mesh::removed_by`]), and a copy of this machine that runs
+//! under the same node id ([`Mesh::is_another_at`]).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -51,8 +52,8 @@ pub struct MeshConfig {
     pub ca_pem: String,
 }
 
-/// The connections of this node to the others. All clones of this handle share them, and they are closed with the last
-/// one.
+/// The connections of this node to the others. All clones of this handle share the connections, which are closed when
+/// the last clone is dropped.
 #[derive(Debug, Clone)]
 pub struct Mesh {
     inner: Arc<Inner>,
@@ -60,8 +61,11 @@ pub struct Mesh {
 
 #[derive(Debug)]
 struct Inner {
+    /// The state that the background tasks need too. They hold only this part, so they do not keep the links alive.
     shared: Arc<Shared>,
+    /// One link for each other member. Dropping a link closes its connection.
     links: Mutex<BTreeMap<NodeId, Arc<Link>>>,
+    /// The channel on which the links report that their peers have come up or gone down.
     events: broadcast::Sender<PeerEvent>,
     runtime: Handle,
 }
@@ -74,11 +78,11 @@ impl Mesh {
     /// A name or the certificate is invalid, or two members have the same id or name.
     pub fn new(config: MeshConfig) -> Result<Mesh, MeshError> {
         let runtime = Handle::try_current().map_err(|_| MeshError::NoRuntime)?;
-        let MeshConfig { cluster, local: me, peers, identity, ca_pem } = config;
-        let tls = Tls::new(&identity, &ca_pem, &names::node(&me.name, &cluster)?)?;
+        let MeshConfig { cluster, local, peers, identity, ca_pem } = config;
+        let tls = Tls::new(&identity, &ca_pem, &names::node(&local.name, &cluster)?)?;
         let shared = Arc::new(Shared {
             cluster,
-            local: me,
+            local,
             tls: RwLock::new(Arc::new(tls)),
             members: watch::Sender::new(Members::default()),
             refusals: LogThrottle::default(),
@@ -149,8 +153,9 @@ impl Mesh {
         }
     }
 
-    /// Returns the newest cluster version that a peer's program knows, or why that program is refused as too old. Returns
-    /// `None` if the peer is not connected for another reason.
+    /// Tells which release of the program a peer runs, as the newest cluster version (the level of features in the Raft
+    /// log) that the release supports. The result is `Some(Err(_))` if this node refuses the release as too old, and
+    /// `None` if the peer is not connected for any other reason.
     pub fn release_of(&self, node: NodeId) -> Option<Result<ClusterVersion, Outdated>> {
         match *self.link(node)?.state.borrow() {
             LinkState::Up(_, newest) => Some(Ok(newest)),
@@ -174,25 +179,28 @@ impl Mesh {
         self.inner.shared.fallback_addresses.send_replace(addresses);
     }
 
-    /// Sets another address to try for a peer, which that peer has announced.
+    /// Sets the fallback address of one peer, after the peer has announced that it has moved there.
     pub fn look_for(&self, peer: NodeId, address: String) {
         self.inner.shared.fallback_addresses.send_modify(|addresses| {
             addresses.insert(peer, address);
         });
     }
 
-    /// Watches for the last unknown node that has connected with a certificate of this cluster, and whose log has both
-    /// nodes as members. This node's own list of members may be out of date then.
+    /// Watches for a *stranger*: a node that this one does not know as a member, although it has connected with a
+    /// certificate of this cluster, and its own Raft log lists both nodes as members. The stranger may have joined while
+    /// this node was down. The value is the latest stranger.
     pub fn strangers(&self) -> watch::Receiver<Option<Stranger>> {
         self.inner.shared.stranger.subscribe()
     }
 
-    /// Watches for a member that refuses this node because it was removed from the cluster.
+    /// Watches for the news that this node was removed from the cluster. The value is the peer that has refused a
+    /// connection for that reason.
     pub fn removed_by(&self) -> watch::Receiver<Option<NodeId>> {
         self.inner.shared.removed_by.subscribe()
     }
 
-    /// Whether another process answers at `address` in the name of this node. Then one of the two is a clone.
+    /// Whether another process answers at `address` under this node's id. Then one of the two machines is a copy of the
+    /// other.
     pub async fn is_another_at(&self, address: &str) -> bool {
         self.is_self_at(address).await == Some(false)
     }
@@ -201,8 +209,10 @@ impl Mesh {
     /// answers there in this name.
     pub async fn is_self_at(&self, address: &str) -> Option<bool> {
         let shared = &self.inner.shared;
-        let there = Peer { address: address.to_owned(), ..shared.local.clone() };
-        Some(Dialer(shared).probe(&there).await.ok()?.process.number == shared.process)
+        let self_at_address = Peer { address: address.to_owned(), ..shared.local.clone() };
+        let answer = Dialer(shared).probe(&self_at_address).await.ok()?;
+        // Each process draws a random number at its start, and sends it in the handshake.
+        Some(answer.process.number == shared.process)
     }
 
     /// Whether that peer answers at its address and accepts this node as a member.
@@ -236,15 +246,14 @@ impl Mesh {
     pub async fn connect(&self, to: NodeId, purpose: Purpose) -> Result<Connection, MeshError> {
         let link = self.link(to).ok_or(MeshError::UnknownPeer(to))?;
         let peer = link.peer.clone();
-        let resolved = Arc::clone(&link.resolved);
+        let cached_addresses = Arc::clone(&link.resolved);
         drop(link);
-        let dialled = Dialer(&self.inner.shared).dial(&peer, &resolved, purpose).await?;
+        let dialled = Dialer(&self.inner.shared).dial(&peer, &cached_addresses, purpose).await?;
         Ok(dialled.connection)
     }
 
-    /// Sends a request and waits for the answer, over a connection that is always kept open. If
-    /// there is none at the moment, waits for it, unless the process of the peer is known to be
-    /// dead.
+    /// Sends a request over the link to a peer, and waits for the answer. If the link is down at the moment, the call
+    /// waits for it to come up, unless the peer's port is closed, which means that its process is dead.
     ///
     /// # Errors
     /// After an error with [`CallError::never_arrived`], the call was certainly not carried out. No
@@ -263,26 +272,30 @@ impl Mesh {
         let mut state = link.state.clone();
         drop(link);
         let deadline = Instant::now() + timeout;
+        let not_connected = || CallError::NotConnected { node: to, waited: timeout };
         loop {
-            let usable = state.wait_for(|s| matches!(s, LinkState::Up(..) | LinkState::Refused));
-            let caller = match timeout_at(deadline, usable).await {
+            // Wait until the link is up, or the peer's port refuses connections.
+            let up_or_refused =
+                state.wait_for(|state| matches!(state, LinkState::Up(..) | LinkState::Refused));
+            let caller = match timeout_at(deadline, up_or_refused).await {
                 Ok(Ok(state)) => match &*state {
                     LinkState::Up(caller, _) => Arc::clone(caller),
                     _ => return Err(CallError::Refused { node: to }),
                 },
-                // The peer was removed during the wait.
-                Ok(Err(_)) => return Err(CallError::UnknownPeer(to)),
-                Err(_) => return Err(CallError::NotConnected { node: to, waited: timeout }),
+                // The link was dropped, because the peer was removed during the wait.
+                Ok(Err(_link_dropped)) => return Err(CallError::UnknownPeer(to)),
+                Err(_timed_out) => return Err(not_connected()),
             };
             let outcome = caller.call(method, request.clone(), deadline, timeout).await;
             if let Some(outcome) = outcome {
                 return outcome;
             }
-            // The connection broke before the call was sent, and the link's task is about to notice.
+            // The connection broke before the request was sent, so a retry is safe. Wait until the link has noticed
+            // the break, or the next round would get the same dead `caller`.
             match timeout_at(deadline, state.changed()).await {
                 Ok(Ok(())) => {}
-                Ok(Err(_)) => return Err(CallError::UnknownPeer(to)),
-                Err(_) => return Err(CallError::NotConnected { node: to, waited: timeout }),
+                Ok(Err(_link_dropped)) => return Err(CallError::UnknownPeer(to)),
+                Err(_timed_out) => return Err(not_connected()),
             }
         }
     }
@@ -310,8 +323,8 @@ impl Mesh {
         node == self.local().id || self.peer_state(node) == Some(PeerEventKind::Up)
     }
 
-    /// Looks up the link to a peer. Do not hold it across a wait, because only dropping it closes the connection to a
-    /// removed peer.
+    /// Looks up the link to a peer. Do not hold the result across an `await`: the connection to a removed peer is closed
+    /// only when the last reference to its link is dropped.
     fn link(&self, node: NodeId) -> Option<Arc<Link>> {
         self.inner.links.lock().get(&node).map(Arc::clone)
     }

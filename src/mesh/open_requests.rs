@@ -1,9 +1,10 @@
 //! Tracks which proxied connections have a request that the application has not answered yet. An orderly stop of the
 //! application then waits for those, and not for idle keep-alive connections or endless streams.
 //!
-//! The proxy (`relay`) passes the bytes of each client to the *instance*, the running application. It shows the bytes
-//! of both directions to the connection's [`RequestTracker`], which keeps a small state machine, [`Progress`]. Whoever
-//! stops the instance polls [`OpenRequests::shortest_silence`] until nothing is open.
+//! The proxy (`relay`) passes the bytes of each client to the *instance*, the running application. It reports the bytes
+//! of both directions to the connection's [`RequestTracker`], which keeps a small state machine, [`Progress`]. Before
+//! the supervisor stops the instance, it polls [`OpenRequests::shortest_silence`] until no request is open, or all open
+//! ones have been silent for too long.
 //!
 //! In HTTP/1, the answer's head says where the answer ends (RFC 9112, 6.3). In any other protocol, including TLS, a
 //! request counts as open from the client's bytes until the instance's next ones.
@@ -23,22 +24,26 @@ const OPENING_TIME: Duration = Duration::from_millis(250);
 /// request.
 const NEXT_REQUEST_TIME: Duration = Duration::from_millis(50);
 
+/// The number of headers that the parser has room for.
 const HEADERS_MAX: usize = 128;
+/// The end of a body in the chunked encoding: the CRLF that ends the previous line, and then a chunk of length 0.
 const LAST_CHUNK: &[u8] = b"\r\n0\r\n\r\n";
 
-/// The first byte of a TLS record with encrypted content (RFC 8446, 5.1), and the size of the longest one that has only a
-/// control frame of HTTP/2, such as `WINDOW_UPDATE` or `PING`. Nothing answers those.
+/// The first byte of a TLS record with encrypted content (RFC 8446, 5.1).
 const TLS_RECORD: u8 = 23;
+/// The size of the longest TLS record that has only a control frame of HTTP/2, such as `WINDOW_UPDATE` or `PING`. A
+/// record that is no longer than this does not count as a request, because no answer may ever follow it.
 const TLS_CONTROL_BYTES_MAX: usize = 39;
 
 /// How far the last request of a connection is.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Progress {
-    /// Nothing is owed to the client.
+    /// No request has come yet, or the last one got an answer that is not HTTP/1.
     Idle,
     /// An answer in HTTP/1 is complete.
     Answered,
-    /// The client has sent a request, and no answer has begun. The answer to a `HEAD` has no body.
+    /// The client has sent a request, and no answer has begun. `is_head` marks the method `HEAD`, whose answer has no
+    /// body.
     Asked { is_head: bool },
     /// An answer has this many bytes to go.
     Body { left_bytes: u64 },
@@ -62,12 +67,13 @@ impl Progress {
     /// Advances the state by bytes from the instance.
     fn after_answer(&mut self, bytes: &[u8]) {
         match self {
-            Self::Asked { is_head } => *self = Self::after_head(*is_head, bytes),
+            Self::Asked { is_head } => *self = Self::at_start_of_answer(*is_head, bytes),
             Self::Body { left_bytes } if *left_bytes > bytes.len() as u64 => {
                 *left_bytes -= bytes.len() as u64;
             }
             Self::Body { .. } => *self = Self::Answered,
             Self::Chunks { tail } => {
+                // Keep only as many of the latest bytes as `LAST_CHUNK` has.
                 tail.extend(&bytes[bytes.len().saturating_sub(LAST_CHUNK.len())..]);
                 tail.drain(..tail.len().saturating_sub(LAST_CHUNK.len()));
                 if tail == LAST_CHUNK {
@@ -78,34 +84,44 @@ impl Progress {
         }
     }
 
-    /// Returns the state after the first bytes of an answer. If they are no complete HTTP/1 head, the request counts as
-    /// answered.
-    fn after_head(is_head: bool, bytes: &[u8]) -> Self {
+    /// Returns the state after the first bytes of an answer. If they do not hold a complete HTTP/1 status line with its
+    /// headers, the end of the answer cannot be known, and the connection counts as [`Self::Idle`].
+    fn at_start_of_answer(is_head: bool, bytes: &[u8]) -> Self {
         let mut headers = [httparse::EMPTY_HEADER; HEADERS_MAX];
-        let mut head = httparse::Response::new(&mut headers);
-        let Ok(httparse::Status::Complete(head_bytes)) = head.parse(bytes) else {
+        let mut response = httparse::Response::new(&mut headers);
+        let Ok(httparse::Status::Complete(body_start)) = response.parse(bytes) else {
             return Self::Idle;
         };
-        let value = |name: &str| {
-            let header = head.headers.iter().find(|it| it.name.eq_ignore_ascii_case(name))?;
+        let header_value = |name: &str| {
+            let header =
+                response.headers.iter().find(|header| header.name.eq_ignore_ascii_case(name))?;
             str::from_utf8(header.value).ok()
         };
-        let is_events = value("content-type").is_some_and(|it| it.starts_with("text/event-stream"));
-        let mut progress = match head.code {
+        let is_event_stream = header_value("content-type")
+            .is_some_and(|content_type| content_type.starts_with("text/event-stream"));
+        // The first arm that applies decides, as in RFC 9112, 6.3.
+        let mut progress = match response.code {
+            // "Switching Protocols", as for a WebSocket.
             Some(101) => Self::Endless,
+            // An interim answer such as "100 Continue". The final one is still to come.
             Some(100..200) => Self::Asked { is_head },
+            // "No Content" and "Not Modified" have no body.
             Some(204 | 304) => Self::Answered,
             _ if is_head => Self::Answered,
-            _ if is_events => Self::Endless,
-            _ if value("transfer-encoding").is_some() => Self::Chunks { tail: b"\r\n".into() },
-            _ => match value("content-length").and_then(|it| it.trim().parse().ok()) {
+            _ if is_event_stream => Self::Endless,
+            // The tail starts as the CRLF that ends the headers, so that an empty body matches `LAST_CHUNK` too.
+            _ if header_value("transfer-encoding").is_some() => {
+                Self::Chunks { tail: b"\r\n".into() }
+            }
+            _ => match header_value("content-length").and_then(|length| length.trim().parse().ok())
+            {
                 Some(0) => Self::Answered,
                 Some(left_bytes) => Self::Body { left_bytes },
                 None => Self::UntilClose,
             },
         };
-        if head_bytes < bytes.len() {
-            progress.after_answer(&bytes[head_bytes..]);
+        if body_start < bytes.len() {
+            progress.after_answer(&bytes[body_start..]);
         }
         progress
     }
@@ -116,14 +132,14 @@ struct Connection {
     progress: Progress,
     opened: Instant,
     /// When its last bytes passed, in either direction.
-    active: Instant,
+    last_activity: Instant,
 }
 
 impl Connection {
     fn has_open_request(&self) -> bool {
         match self.progress {
             Progress::Idle => self.opened.elapsed() < OPENING_TIME,
-            Progress::Answered => self.active.elapsed() < NEXT_REQUEST_TIME,
+            Progress::Answered => self.last_activity.elapsed() < NEXT_REQUEST_TIME,
             Progress::Endless => false,
             _ => true,
         }
@@ -135,6 +151,7 @@ impl Connection {
 pub struct OpenRequests {
     connections: Mutex<BTreeMap<u64, Arc<Mutex<Connection>>>>,
     next_number: AtomicU64,
+    /// Whether the instance is about to stop.
     is_draining: AtomicBool,
 }
 
@@ -142,11 +159,11 @@ impl OpenRequests {
     /// Registers a new connection, which is tracked until the result is dropped.
     pub fn track(self: &Arc<Self>) -> RequestTracker {
         let now = Instant::now();
-        let connection = Connection { progress: Progress::Idle, opened: now, active: now };
+        let connection = Connection { progress: Progress::Idle, opened: now, last_activity: now };
         let connection = Arc::new(Mutex::new(connection));
         let number = self.next_number.fetch_add(1, Ordering::Relaxed);
         self.connections.lock().insert(number, Arc::clone(&connection));
-        RequestTracker { all: Arc::clone(self), number, connection }
+        RequestTracker { registry: Arc::clone(self), number, connection }
     }
 
     /// Sets whether the instance is about to stop. Each answer in HTTP/1 then tells its client to use a new connection.
@@ -158,7 +175,7 @@ impl OpenRequests {
     pub fn shortest_silence(&self) -> Option<Duration> {
         let silence = |connection: &Arc<Mutex<Connection>>| {
             let connection = connection.lock();
-            connection.has_open_request().then(|| connection.active.elapsed())
+            connection.has_open_request().then(|| connection.last_activity.elapsed())
         };
         self.connections.lock().values().filter_map(silence).min()
     }
@@ -166,7 +183,8 @@ impl OpenRequests {
 
 /// The handle with which the proxy reports the bytes of one connection to [`OpenRequests`].
 pub struct RequestTracker {
-    all: Arc<OpenRequests>,
+    registry: Arc<OpenRequests>,
+    /// The connection's key in the registry.
     number: u64,
     connection: Arc<Mutex<Connection>>,
 }
@@ -174,33 +192,35 @@ pub struct RequestTracker {
 impl RequestTracker {
     /// Records that the instance has closed its half of the connection, so it will answer nothing more.
     pub(crate) fn note_end(&self) {
-        self.all.connections.lock().remove(&self.number);
+        self.registry.connections.lock().remove(&self.number);
     }
 
     /// Records bytes from the client. Call this before they are passed on.
     pub(crate) fn note_request(&self, bytes: &[u8]) {
         let mut connection = self.connection.lock();
         connection.progress.after_request(bytes);
-        connection.active = Instant::now();
+        connection.last_activity = Instant::now();
     }
 
-    /// Records bytes from the instance. Call this before they are passed on. If they begin an HTTP answer while the
-    /// instance is draining, it returns the length of their status line, after which the caller inserts
-    /// `Connection: close`.
+    /// Records bytes from the instance. Call this before they are passed on.
+    ///
+    /// Returns the offset in `bytes` at which the caller has to insert the header `Connection: close`, which is the end
+    /// of the status line. That is needed only if the bytes begin an HTTP/1 answer while the instance is about to stop.
     pub(crate) fn note_answer(&self, bytes: &[u8]) -> Option<usize> {
         let mut connection = self.connection.lock();
         let was_asked = matches!(connection.progress, Progress::Asked { .. });
         connection.progress.after_answer(bytes);
-        connection.active = Instant::now();
-        let is_final = was_asked
+        connection.last_activity = Instant::now();
+        // The excluded states mean: not HTTP/1, an interim answer, and a stream.
+        let begins_final_http_answer = was_asked
             && !matches!(
                 connection.progress,
                 Progress::Idle | Progress::Asked { .. } | Progress::Endless
             );
-        if !is_final || !self.all.is_draining.load(Ordering::Relaxed) {
+        if !begins_final_http_answer || !self.registry.is_draining.load(Ordering::Relaxed) {
             return None;
         }
-        bytes.iter().position(|byte| *byte == b'\n').map(|at| at + 1)
+        bytes.iter().position(|byte| *byte == b'\n').map(|newline| newline + 1)
     }
 }
 

@@ -3,8 +3,9 @@
 //! - A *pinned* server is known by the hash of its self-signed certificate alone ([`PinnedServer`],
 //!   [`connect_pinned`]). The witness, the tie-breaker of a two-node cluster, is one. Dates are not checked, because
 //!   such a small machine may have no clock that survives a power cut.
-//! - The health check of an application on this machine accepts any certificate ([`unverified_tls`]). That is for a
-//!   public name or self-signed, and restarting the application would not cure an expired one.
+//! - The health check of an application on this machine accepts any certificate ([`unverified_tls`]). The application's
+//!   certificate is self-signed or made for its public name, so it would not pass at a local address. And an expired
+//!   one should not fail the check, because restarting the application would not renew it.
 
 use std::io;
 use std::sync::Arc;
@@ -23,9 +24,11 @@ use super::identity::token::der_sha256;
 use super::tls::crypto_provider;
 use super::{Connection, Identity};
 
+/// The name in a pinned server's certificate. TLS needs one, but nobody checks it.
 const HOST: &str = "pinned.litefs.internal";
+/// The size of the longest message on a pinned [`Connection`], which carries length-prefixed frames.
 const FRAME_BYTES_MAX: usize = 4 << 10;
-/// How long sent bytes may stay unacknowledged.
+/// How long sent bytes may stay unacknowledged (`TCP_USER_TIMEOUT`). [`prepare`] sets it, with the other TCP options.
 const USER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Creates a key, and a certificate that is signed by it.

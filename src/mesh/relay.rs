@@ -1,17 +1,26 @@
 //! The TCP proxy between a client and an *instance*, the running processes of a supervised application.
 //!
-//! [`relay`] copies between two [`Side`]s, so that each sees what the other did: its bytes, the close of its half, or
-//! its reset.
+//! [`relay`] copies between two [`Side`]s. Each side sees what the other did: its bytes, its EOF (the close of its
+//! sending half), or its reset.
 //!
-//! If the instance runs on another machine, there is a relay on each of the two, and a *tunnel* between them. That
-//! crosses a Unix socket and TLS, which have no reset. So it carries chunks: a length (2 bytes, big-endian), then that
-//! many bytes. An empty chunk closes the sender's half, and a tunnel that ends without one was reset. Both ends read a
-//! tunnel to its end before they drop it, so the nodes in between only have to copy bytes. Every buffer here begins
-//! with room for that length.
+//! # Tunnels
 //!
-//! A connection belongs to one *epoch*, the period in which one machine has the right to run the application. When that
-//! ends, as in a failover, nothing more reaches the instance. The client gets what is already on its way, and is then
-//! disconnected, so that it never waits for a frozen machine.
+//! If the instance runs on another machine, each of the two machines has a relay, with a *tunnel* between them:
+//!
+//! ```text
+//! client --TCP--> relay ==tunnel==> relay --TCP--> instance
+//! ```
+//!
+//! A tunnel crosses a Unix socket and TLS, which cannot pass a reset on. So it carries chunks: a length (2 bytes,
+//! big-endian), then that many bytes. An empty chunk means EOF, and a tunnel that ends without one was reset. Both ends
+//! read a tunnel to its end before they drop it, so the daemons in between only have to copy bytes. To save a copy,
+//! every buffer in this file begins with [`HEADER_BYTES`] of room for the length, and the data follows.
+//!
+//! # The end of an epoch
+//!
+//! A connection belongs to one *epoch*, the period in which one machine has the right to run the application. When the
+//! epoch ends, as in a failover, the client's further bytes are discarded. The client still gets the answers that are
+//! already on their way, and is then disconnected, so that it never waits for a frozen machine.
 
 use std::io;
 use std::pin::pin;
@@ -29,6 +38,7 @@ use tokio_util::sync::CancellationToken;
 use super::open_requests::RequestTracker;
 use super::output_gate::{Gated, OutputGate};
 
+/// The size of the length that precedes each chunk of a tunnel.
 const HEADER_BYTES: usize = 2;
 /// A chunk with its header fills one TLS record (RFC 8446, 5.1).
 const BUFFER_BYTES: usize = 16 << 10;
@@ -36,12 +46,14 @@ const BUFFER_BYTES: usize = 16 << 10;
 /// A reset discards what the kernel has not delivered, so the last bytes get this long to arrive.
 const RESET_DELAY: Duration = Duration::from_millis(250);
 
-/// What an instance has sent may still be in buffers when its epoch ends. It is passed on for as long as it flows: each
-/// byte extends the wait for the next by this time, up to [`WAIT_MAX`].
+/// When an epoch ends, answers of its instance may still be in buffers along the way, and should reach the client. So
+/// each byte from the instance earns this much time of waiting for more, and each wait uses that time up. After the
+/// epoch, the connection ends when no time is left: at once if it was idle, and otherwise when the bytes stop flowing.
 const WAIT_PER_BYTE: Duration = Duration::from_micros(50);
+/// The most waiting time that a connection can save up.
 const WAIT_MAX: Duration = Duration::from_secs(10);
-/// How much is read from an instance after its epoch has ended, or its client has stopped reading. Buffers do not hold
-/// more, so the instance must still be running, and the connection is reset.
+/// The limit for *late* bytes, which the instance sends after its epoch has ended or its client has stopped reading.
+/// Buffers cannot hold more than this, so the instance must still be producing them, and the connection is reset.
 const LATE_BYTES_MAX: usize = 64 << 20;
 
 /// Any byte stream that can carry a tunnel.
@@ -52,8 +64,8 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
 /// The connection to the client, or to the instance.
 pub enum Side {
     Tcp(TcpStream),
-    /// The connection to an instance with write-behind, whose answers are held until a quorum has the changes before
-    /// them.
+    /// The connection to an instance with write-behind, whose commits return before they are replicated. Reading from it
+    /// holds each answer back until a quorum has the commits before that answer.
     Gated(Gated<TcpStream>),
     /// A tunnel to the relay on another machine.
     Tunnel(Box<dyn Stream>),
@@ -62,10 +74,10 @@ pub enum Side {
 /// The state of one side, which the two directions of the relay share.
 #[derive(Default)]
 struct SideState {
-    /// Whether this side has been told that the other one has closed its half.
-    is_finished: AtomicBool,
-    /// Whether a write has met this side's reset. The kernel reports that only once (`sock_error`), so a read then
-    /// finds a plain end.
+    /// Whether the other side's EOF has been forwarded to this side.
+    was_sent_eof: AtomicBool,
+    /// Whether a write has failed because this side has reset the connection. The kernel reports a reset only once
+    /// (`sock_error`), so without this flag the next read would take it for an ordinary EOF.
     is_reset: AtomicBool,
     /// Cancelled when nothing more may be written to this side: a write has failed, or its epoch has ended.
     write_closed: CancellationToken,
@@ -74,8 +86,7 @@ struct SideState {
 /// The reading or the writing half of a side.
 struct Half<'a, T> {
     io: T,
-    /// Whether the side is a tunnel.
-    has_chunks: bool,
+    is_tunnel: bool,
     state: &'a SideState,
 }
 
@@ -83,7 +94,7 @@ type Reader<'a> = Half<'a, ReadHalf<&'a mut dyn Stream>>;
 type Writer<'a> = Half<'a, WriteHalf<&'a mut dyn Stream>>;
 
 impl Side {
-    /// Wraps the connection to an instance, behind the output gate if it has one.
+    /// Wraps the connection to an instance. An instance with write-behind has a `gate`, see [`Self::Gated`].
     pub fn instance(stream: TcpStream, gate: Option<Arc<dyn OutputGate>>) -> Self {
         match gate {
             Some(gate) => Self::Gated(Gated::new(stream, gate)),
@@ -95,28 +106,30 @@ impl Side {
         Self::Tunnel(Box::new(BufReader::new(stream)))
     }
 
-    /// Sends a line ahead of the bytes of the other side.
+    /// Sends a line to this side before the relay starts, such as the header of the PROXY protocol.
     pub async fn send(&mut self, line: &str) -> io::Result<()> {
         let state = SideState::default();
         let mut chunk = [&[0; HEADER_BYTES], line.as_bytes()].concat();
-        self.split(&state).1.write(&mut chunk).await
+        let (_, mut writer) = self.split(&state);
+        writer.write(&mut chunk).await
     }
 
     fn split<'a>(&'a mut self, state: &'a SideState) -> (Reader<'a>, Writer<'a>) {
-        let (stream, has_chunks): (&mut dyn Stream, _) = match self {
+        let (stream, is_tunnel): (&mut dyn Stream, _) = match self {
             Self::Tcp(stream) => (stream, false),
             Self::Gated(stream) => (stream, false),
             Self::Tunnel(stream) => (stream, true),
         };
         let (reader, writer) = tokio::io::split(stream);
-        (Half { io: reader, has_chunks, state }, Half { io: writer, has_chunks, state })
+        (Half { io: reader, is_tunnel, state }, Half { io: writer, is_tunnel, state })
     }
 
-    /// Ends the connection. With `resets`, a TCP side gets a reset instead of an orderly close. A tunnel is read to its
-    /// end. Errors are ignored, because they mean that the connection has already ended.
-    async fn close(self, resets: bool) {
+    /// Ends the connection. With `should_reset`, a TCP side gets a reset instead of an orderly close. A tunnel is read
+    /// to its end. Errors are ignored, because they mean that the connection has already ended.
+    async fn close(self, should_reset: bool) {
         match self {
-            Self::Tcp(ref stream) | Self::Gated(Gated { ref stream, .. }) if resets => {
+            Self::Tcp(ref stream) | Self::Gated(Gated { ref stream, .. }) if should_reset => {
+                // With a linger time of 0, dropping the socket sends a reset.
                 let _ = rustix::net::sockopt::set_socket_linger(stream, Some(Duration::ZERO));
                 sleep(RESET_DELAY).await;
             }
@@ -131,16 +144,14 @@ impl Side {
 }
 
 impl Reader<'_> {
-    /// Reads into the buffer, after the room for a header. Returns 0 if the side has closed its half, and an error for
-    /// a reset.
+    /// Reads into the buffer, after the room for a header. Returns the number of bytes, 0 for EOF, or an error for a
+    /// reset.
     async fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let room = &mut buffer[HEADER_BYTES..];
-        if self.has_chunks {
+        if self.is_tunnel {
             let len = self.io.read_u16().await?.into();
-            return self
-                .io
-                .read_exact(room.get_mut(..len).ok_or(io::ErrorKind::InvalidData)?)
-                .await;
+            let chunk = room.get_mut(..len).ok_or(io::ErrorKind::InvalidData)?;
+            return self.io.read_exact(chunk).await;
         }
         match self.io.read(room).await? {
             0 if self.state.is_reset.load(Ordering::Relaxed) => {
@@ -150,20 +161,22 @@ impl Reader<'_> {
         }
     }
 
-    /// After the side has closed its half, waits until it is gone altogether: it takes no more bytes, or its tunnel ends.
+    /// After this side's EOF, waits until the side is gone altogether: writing to it has failed, or its tunnel has
+    /// ended.
     async fn until_gone(&mut self) {
         tokio::select! {
             () = self.state.write_closed.cancelled() => {}
-            _ = self.io.read_u8(), if self.has_chunks => {}
+            // No chunk follows an EOF, so this read returns only when the tunnel ends.
+            _ = self.io.read_u8(), if self.is_tunnel => {}
         }
     }
 }
 
 impl Writer<'_> {
-    /// Writes a chunk, which begins with room for its header. An empty one closes this half.
+    /// Writes a chunk, which begins with room for its header. A chunk without data sends EOF.
     async fn write(&mut self, chunk: &mut [u8]) -> io::Result<()> {
         let len = chunk.len() - HEADER_BYTES;
-        if self.has_chunks {
+        if self.is_tunnel {
             chunk[..HEADER_BYTES].copy_from_slice(&(len as u16).to_be_bytes());
             self.io.write_all(chunk).await?;
         } else if len == 0 {
@@ -174,9 +187,9 @@ impl Writer<'_> {
         self.io.flush().await
     }
 
-    /// Writes a chunk, or drops it if the side takes no more bytes. A failure is only recorded, and does not end the
-    /// relay, because the side may have answered before it stopped reading.
-    async fn pass_on(&mut self, chunk: &mut [u8]) {
+    /// Writes a chunk, or discards it if the side takes no more bytes. A failure is only recorded, and does not end the
+    /// relay, because the side may have sent an answer before it stopped reading, and that still has to be copied.
+    async fn write_or_discard(&mut self, chunk: &mut [u8]) {
         if !self.state.write_closed.is_cancelled()
             && let Err(error) = self.write(chunk).await
         {
@@ -186,82 +199,93 @@ impl Writer<'_> {
         }
     }
 
-    /// Passes on that `from` has closed its half, and then waits while the other direction is still in use.
-    async fn finish(&mut self, from: &mut Reader<'_>) {
-        self.pass_on(&mut [0; HEADER_BYTES]).await;
-        self.state.is_finished.store(true, Ordering::Relaxed);
-        if !from.state.is_finished.load(Ordering::Relaxed) {
-            from.until_gone().await;
+    /// Forwards the EOF of `source` to this side, and returns when the whole connection is over.
+    ///
+    /// The relay ends as soon as either direction returns. So if the opposite direction has not had its EOF yet, this
+    /// waits, and lets that direction go on for as long as `source` is there to receive it.
+    async fn forward_eof_and_wait(&mut self, source: &mut Reader<'_>) {
+        self.write_or_discard(&mut [0; HEADER_BYTES]).await;
+        self.state.was_sent_eof.store(true, Ordering::Relaxed);
+        let is_opposite_direction_done = source.state.was_sent_eof.load(Ordering::Relaxed);
+        if !is_opposite_direction_done {
+            source.until_gone().await;
         }
     }
 }
 
-/// Copies from the client to the instance, and discards the bytes once the epoch has `ended`. Returns when the whole
+/// Copies from the client to the instance, and discards the bytes once the epoch has ended. Returns when the whole
 /// connection is over, with an error if the client has reset it.
 async fn pass_requests(
-    mut from: Reader<'_>,
-    mut to: Writer<'_>,
+    mut client: Reader<'_>,
+    mut instance: Writer<'_>,
     tracker: Option<&RequestTracker>,
-    ended: &CancellationToken,
+    epoch_ended: &CancellationToken,
 ) -> io::Result<()> {
     let mut buffer = vec![0; BUFFER_BYTES];
-    while let len @ 1.. = from.read(&mut buffer).await? {
-        if !ended.is_cancelled() {
+    while let len @ 1.. = client.read(&mut buffer).await? {
+        if !epoch_ended.is_cancelled() {
             if let Some(tracker) = tracker {
                 tracker.note_request(&buffer[HEADER_BYTES..][..len]);
             }
-            to.pass_on(&mut buffer[..HEADER_BYTES + len]).await;
+            instance.write_or_discard(&mut buffer[..HEADER_BYTES + len]).await;
         }
     }
-    // Bytes may have been discarded, so do not close the instance's half: it would take the request for complete.
-    if ended.is_cancelled() {
-        from.until_gone().await;
+    if epoch_ended.is_cancelled() {
+        // The client's last bytes may have been discarded. An EOF would make the instance take the truncated request
+        // for a complete one, so none is forwarded.
+        client.until_gone().await;
     } else {
-        to.finish(&mut from).await;
+        instance.forward_eof_and_wait(&mut client).await;
     }
     Ok(())
 }
 
-/// Copies from the instance to the client. Once the epoch has `ended`, it stops at the first longer pause. Returns when
-/// the whole connection is over, with an error if the instance has reset it or sends too much that is late.
+/// Copies from the instance to the client. Once the epoch has ended, it stops when the bytes stop flowing (see
+/// [`WAIT_PER_BYTE`]). Returns when the whole connection is over, with an error if the instance has reset it or has
+/// exceeded [`LATE_BYTES_MAX`].
 async fn pass_answers(
-    mut from: Reader<'_>,
-    mut to: Writer<'_>,
+    mut instance: Reader<'_>,
+    mut client: Writer<'_>,
     tracker: Option<&RequestTracker>,
-    ended: &CancellationToken,
+    epoch_ended: &CancellationToken,
 ) -> io::Result<()> {
     let mut buffer = vec![0; BUFFER_BYTES];
-    // How long to wait for the next bytes if the epoch has ended.
-    let mut grace = Duration::ZERO;
+    // The time of waiting that the bytes so far have earned. It limits a read only after the epoch has ended.
+    let mut wait_budget = Duration::ZERO;
     let mut late_bytes = 0;
     while late_bytes < LATE_BYTES_MAX {
-        let deadline = Instant::now() + grace;
+        let deadline = Instant::now() + wait_budget;
         let len = tokio::select! {
             biased;
-            len = from.read(&mut buffer) => len?,
-            () = async { ended.cancelled().await; sleep_until(deadline).await } => return Ok(()),
+            len = instance.read(&mut buffer) => len?,
+            () = async { epoch_ended.cancelled().await; sleep_until(deadline).await } => return Ok(()),
         };
         if len == 0 {
             if let Some(tracker) = tracker {
                 tracker.note_end();
             }
-            to.finish(&mut from).await;
+            client.forward_eof_and_wait(&mut instance).await;
             return Ok(());
         }
-        let left = deadline.saturating_duration_since(Instant::now());
-        grace = (left + WAIT_PER_BYTE * len as u32).min(WAIT_MAX);
-        late_bytes +=
-            if ended.is_cancelled() || to.state.write_closed.is_cancelled() { len } else { 0 };
-        let answer = &buffer[HEADER_BYTES..][..len];
-        // While the instance is about to stop, insert a header after the status line of each HTTP answer.
-        let status_bytes = tracker.and_then(|tracker| tracker.note_answer(answer));
-        if let Some(status_bytes) = status_bytes {
-            for part in [&answer[..status_bytes], b"Connection: close\r\n"] {
-                to.pass_on(&mut [&[0; HEADER_BYTES], part].concat()).await;
-            }
+        let unused_budget = deadline.saturating_duration_since(Instant::now());
+        wait_budget = (unused_budget + WAIT_PER_BYTE * len as u32).min(WAIT_MAX);
+        if epoch_ended.is_cancelled() || client.state.write_closed.is_cancelled() {
+            late_bytes += len;
         }
-        // The rest follows. After a status line, the last two bytes that were sent serve as the room for the header.
-        to.pass_on(&mut buffer[status_bytes.unwrap_or(0)..HEADER_BYTES + len]).await;
+
+        // While the instance is about to stop, the tracker returns the length of the status line of each HTTP answer.
+        // A header is inserted there, so that the client sends its next request on a new connection.
+        let answer = &buffer[HEADER_BYTES..][..len];
+        let mut sent_bytes = 0;
+        if let Some(status_line_bytes) = tracker.and_then(|tracker| tracker.note_answer(answer)) {
+            for part in [&answer[..status_line_bytes], b"Connection: close\r\n"] {
+                client.write_or_discard(&mut [&[0; HEADER_BYTES], part].concat()).await;
+            }
+            sent_bytes = status_line_bytes;
+        }
+        // The unsent data begins at `HEADER_BYTES + sent_bytes`. The chunk begins `HEADER_BYTES` before that, so after a
+        // status line, the last two bytes of that line serve as the room for the chunk's header.
+        client.write_or_discard(&mut buffer[sent_bytes..HEADER_BYTES + len]).await;
     }
     Err(io::ErrorKind::ConnectionAborted.into())
 }
@@ -277,36 +301,40 @@ pub async fn relay(
     tracker: Option<RequestTracker>,
     epoch_ends: impl Future<Output = ()>,
 ) {
-    let ended = CancellationToken::new();
+    let epoch_ended = CancellationToken::new();
     let client_state = SideState::default();
     let instance_state = SideState::default();
-    let mut work = pin!(async {
+    let mut copy_and_close = pin!(async {
+        // Copy in both directions. Each of the two returns only when the whole connection is over.
         let outcome = {
             let (from_client, to_client) = client.split(&client_state);
             let (from_instance, to_instance) = instance.split(&instance_state);
             tokio::select! {
-                outcome = pass_requests(from_client, to_instance, tracker.as_ref(), &ended) => outcome,
-                outcome = pass_answers(from_instance, to_client, tracker.as_ref(), &ended) => outcome,
+                outcome = pass_requests(from_client, to_instance, tracker.as_ref(), &epoch_ended) => outcome,
+                outcome = pass_answers(from_instance, to_client, tracker.as_ref(), &epoch_ended) => outcome,
             }
         };
         drop(tracker);
-        // A side that was not told of an orderly close is reset: always the instance, and the client after an error.
-        let is_open = |state: &SideState| !state.is_finished.load(Ordering::Relaxed);
+        // Close both sides. The instance is reset unless it has got the client's EOF. The client is reset only if it has
+        // got no EOF and the copying has failed, so at the end of an epoch it sees an orderly close.
+        let resets_instance = !instance_state.was_sent_eof.load(Ordering::Relaxed);
+        let resets_client = outcome.is_err() && !client_state.was_sent_eof.load(Ordering::Relaxed);
         let close_instance = async {
             // The instance's machine may be frozen, so do not wait for it beyond its epoch.
             tokio::select! {
                 biased;
-                () = instance.close(is_open(&instance_state)) => {}
-                () = ended.cancelled() => {}
+                () = instance.close(resets_instance) => {}
+                () = epoch_ended.cancelled() => {}
             }
         };
-        tokio::join!(client.close(outcome.is_err() && is_open(&client_state)), close_instance);
+        tokio::join!(client.close(resets_client), close_instance);
     });
     tokio::select! {
-        () = &mut work => return,
+        () = &mut copy_and_close => return,
         () = epoch_ends => {}
     }
-    ended.cancel();
+    // The epoch has ended first. Cut off the requests, and let the remaining answers reach the client.
+    epoch_ended.cancel();
     instance_state.write_closed.cancel();
-    work.await;
+    copy_and_close.await;
 }

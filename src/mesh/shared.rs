@@ -29,23 +29,25 @@ pub struct Shared {
     pub refusals: LogThrottle,
     /// A random number that identifies this process. A machine and its clone have everything else in common.
     pub process: u64,
-    /// The number of the process that answers at the address of each peer, while this node is connected to it.
+    /// For each peer that this node has connected to, the random number (as in `process`) of the process at the other
+    /// end.
     pub answering: watch::Sender<BTreeMap<NodeId, u64>>,
     /// What the Raft log says about removed members and the cluster's version.
     pub log: watch::Sender<LogMembers>,
     /// Other addresses at which the peers may be, besides those in the Raft log.
     pub fallback_addresses: watch::Sender<BTreeMap<NodeId, String>>,
-    /// Announces each peer that has just connected to this node.
+    /// Announces each peer that has just connected to this node, so that this node connects back without delay.
     pub arrivals: broadcast::Sender<NodeId>,
-    /// The last unknown node that has claimed, with a valid certificate, that both are members.
+    /// The last node that has connected with a valid certificate and is unknown here, although its own Raft log lists
+    /// both nodes as members. This node's list of members may then be out of date.
     pub stranger: watch::Sender<Option<Stranger>>,
-    /// The last member that has refused this node as removed.
+    /// The last peer that has refused a connection because this node was removed from the cluster.
     pub removed_by: watch::Sender<Option<NodeId>>,
 }
 
 impl Shared {
-    /// Whether `process` is a clone of `peer`, because a different process answers at that peer's address. A clone that
-    /// was admitted could lead in its original's Raft term.
+    /// Whether the process with the random number `process`, which claims to be `peer`, is a clone. It is if a different
+    /// process answers at the peer's address. Raft could not tell the two apart, so both might lead in the same term.
     pub fn is_clone(&self, peer: NodeId, process: u64) -> bool {
         self.answering.borrow().get(&peer).is_some_and(|answering| *answering != process)
     }
@@ -59,7 +61,8 @@ impl Shared {
         }
     }
 
-    /// Checks that the process runs a release that may be a member.
+    /// Checks that the process's release is recent enough for this cluster, going by the newest cluster version (the
+    /// level of features in the Raft log) that the release supports.
     pub fn check_release(&self, process: Process) -> Result<(), Outdated> {
         self.log.borrow().check_release(process.newest)
     }

@@ -49,9 +49,9 @@ pub fn crypto_provider() -> Arc<rustls::crypto::CryptoProvider> {
 
 impl Tls {
     /// Builds the settings from this node's certificate and key, and the trusted CAs. It also checks that the other
-    /// nodes will accept the certificate: it must be signed by such a CA, for the DNS name `own`. Its dates are not
+    /// nodes will accept the certificate: it must be signed by such a CA, for the DNS name `own_name`. Its dates are not
     /// checked, because a machine may start with a wrong clock and correct it a minute later.
-    pub fn new(identity: &Identity, ca_pem: &str, own: &str) -> Result<Tls, MeshError> {
+    pub fn new(identity: &Identity, ca_pem: &str, own_name: &str) -> Result<Tls, MeshError> {
         let provider = crypto_provider();
         let chain = certificates(&identity.chain_pem, "the node's certificate")?;
         let key = PrivateKeyDer::from_pem_slice(identity.key_pem.as_bytes())
@@ -63,10 +63,11 @@ impl Tls {
         }
         let roots = Arc::new(roots);
 
+        // `servers` and `clients` verify the certificate of the other side, when it is a server and when it is a client.
         let servers = WebPkiServerVerifier::builder_with_provider(roots.clone(), provider.clone())
             .build()
             .map_err(|e| invalid("the CA's certificate", e))?;
-        check_own(&chain, own, servers.as_ref())?;
+        check_own_certificate(&chain, own_name, servers.as_ref())?;
         let clients = WebPkiClientVerifier::builder_with_provider(roots, provider.clone())
             .build()
             .map_err(|e| invalid("the CA's certificate", e))?;
@@ -83,7 +84,7 @@ impl Tls {
         server.session_storage = Arc::new(NoServerSessionStorage {});
         server.send_tls13_tickets = 0;
 
-        // A joining node is also sent the CA certificate, because it knows only the hash of that.
+        // A joining node knows only the hash of the CA's certificate, so that certificate is appended to the chain.
         let mut joins = ServerConfig::builder_with_provider(provider.clone())
             .with_protocol_versions(&tls13)
             .map_err(|e| invalid("TLS 1.3", e))?
@@ -101,7 +102,7 @@ impl Tls {
             .with_client_auth_cert(chain, key)
             .map_err(|e| invalid("certificate and key", e))?;
         client.resumption = Resumption::disabled();
-        let client = |purpose: Purpose| {
+        let client_for = |purpose: Purpose| {
             let mut client = client.clone();
             client.alpn_protocols = vec![purpose.alpn().to_vec()];
             Arc::new(client)
@@ -109,19 +110,20 @@ impl Tls {
         Ok(Tls {
             server: Arc::new(server),
             joins: Arc::new(joins),
-            rpc: client(Purpose::Rpc),
-            raft: client(Purpose::Raft),
-            bulk: client(Purpose::Bulk),
-            litefs: client(Purpose::Litefs),
-            application: client(Purpose::Application),
-            blocks: client(Purpose::Blocks),
+            rpc: client_for(Purpose::Rpc),
+            raft: client_for(Purpose::Raft),
+            bulk: client_for(Purpose::Bulk),
+            litefs: client_for(Purpose::Litefs),
+            application: client_for(Purpose::Application),
+            blocks: client_for(Purpose::Blocks),
         })
     }
 
     /// Chooses the settings for an incoming connection by the ALPN names that it offers.
     pub fn server(&self, hello: &ClientHello<'_>) -> Arc<ServerConfig> {
-        let joins = hello.alpn().is_some_and(|mut offered| offered.any(|one| one == JOIN_ALPN));
-        if joins { self.joins.clone() } else { self.server.clone() }
+        let is_joining =
+            hello.alpn().is_some_and(|mut offered| offered.any(|name| name == JOIN_ALPN));
+        if is_joining { self.joins.clone() } else { self.server.clone() }
     }
 
     /// The settings for incoming connections that always have to show a certificate.
@@ -145,7 +147,7 @@ impl Tls {
 /// Whether this CA signed the certificate for this node of this cluster. Ignores the dates.
 pub fn is_signed_by(chain_pem: &str, ca_pem: &str, node: &str, cluster: &str) -> bool {
     let check = || {
-        let own = names::node(node, cluster)?;
+        let own_name = names::node(node, cluster)?;
         let mut roots = RootCertStore::empty();
         for certificate in certificates(ca_pem, "the CA's certificate")? {
             roots.add(certificate).map_err(|e| invalid("the CA's certificate", e))?;
@@ -155,7 +157,7 @@ pub fn is_signed_by(chain_pem: &str, ca_pem: &str, node: &str, cluster: &str) ->
             .build()
             .map_err(|e| invalid("the CA's certificate", e))?;
         let chain = certificates(chain_pem, "the node's certificate")?;
-        check_own(&chain, &own, verifier.as_ref())
+        check_own_certificate(&chain, &own_name, verifier.as_ref())
     };
     check().is_ok()
 }
@@ -209,24 +211,30 @@ fn certificates(pem: &str, what: &str) -> Result<Vec<CertificateDer<'static>>, M
     Ok(found)
 }
 
-/// Checks that a chain is for the DNS name `own`, and that `verifier` accepts it. It is verified as of the start of its
-/// validity, so that this machine's clock does not matter.
-fn check_own(
+/// Checks that a chain is for the DNS name `own_name`, and that `verifier` accepts it. The chain is verified as of the
+/// start of its validity, so that this machine's clock does not matter.
+fn check_own_certificate(
     chain: &[CertificateDer<'static>],
-    own: &str,
+    own_name: &str,
     verifier: &dyn ServerCertVerifier,
 ) -> Result<(), MeshError> {
     let what = "the node's certificate";
     let (leaf, intermediates) = chain.split_first().ok_or_else(|| invalid(what, "is missing"))?;
     let (_, parsed) = X509Certificate::from_der(leaf).map_err(|e| invalid(what, e))?;
-    let found = names::dns_name_in(&parsed).unwrap_or("no single DNS name");
-    if !found.eq_ignore_ascii_case(own) {
-        return Err(invalid(what, format!("it is for {found}, this node is {own}")));
+    let certified_name = names::dns_name_in(&parsed).unwrap_or("no single DNS name");
+    if !certified_name.eq_ignore_ascii_case(own_name) {
+        return Err(invalid(what, format!("it is for {certified_name}, this node is {own_name}")));
     }
     let seconds = u64::try_from(parsed.validity().not_before.timestamp()).unwrap_or(0);
-    let then = UnixTime::since_unix_epoch(Duration::from_secs(seconds));
+    let valid_from = UnixTime::since_unix_epoch(Duration::from_secs(seconds));
     verifier
-        .verify_server_cert(leaf, intermediates, &server_name(own.to_owned())?, &[], then)
+        .verify_server_cert(
+            leaf,
+            intermediates,
+            &server_name(own_name.to_owned())?,
+            &[],
+            valid_from,
+        )
         .map_err(|e| invalid(what, format!("not of this cluster's CA: {e}")))?;
     Ok(())
 }

@@ -5,8 +5,9 @@
 //! [`BareDirectory::prepare`], which makes the directory unwritable. Files that have got in nevertheless are *set
 //! aside*: they are moved to `MOUNT_POINT.aside/TIME`. Only empty databases are deleted.
 //!
-//! The node changes the directory only if it has once found it empty. Otherwise the directory is *foreign*: it may
-//! hold a user's data, and `mount.path` may be wrong. A [`MountPointState`] in the data directory remembers which it is.
+//! The node moves files and protects the directory only if it has once found the directory empty. Otherwise the
+//! directory is *foreign*: it may hold a user's data, and `mount.path` may be wrong. A [`MountPointState`] in the data
+//! directory remembers which it is.
 
 use std::fs::{self, DirBuilder, File, Permissions};
 use std::io;
@@ -24,7 +25,7 @@ use litefs_py_base::durable;
 use litefs_py_store::bare::{self, RemainingFiles};
 
 /// The name of the file in the data directory that holds the [`MountPointState`].
-const RECORD: &str = "mount-point";
+const STATE_FILE: &str = "mount-point";
 /// A message names at most this many files.
 const NAMES_SHOWN_MAX: usize = 5;
 /// The write permission bits of the owner, the group and others.
@@ -35,7 +36,8 @@ const WRITABLE: u32 = 0o222;
 pub enum Protection {
     /// `chattr +i`, which needs `CAP_LINUX_IMMUTABLE` and a file system that has the flag (`ioctl_iflags(2)`).
     Immutable,
-    /// An empty read-only tmpfs, which needs only the right to mount. It lasts until the machine restarts.
+    /// An empty read-only tmpfs, the *cover*, is mounted on the directory, beneath the FUSE mount. That needs only the
+    /// right to mount, and lasts until the machine restarts.
     Covered,
     /// `chmod a-w`, for a node without root. It does not hold back root.
     ReadOnly,
@@ -50,7 +52,7 @@ impl Protection {
             Self::Immutable
         } else if is_covered(path) {
             Self::Covered
-        } else if fs::metadata(path).is_ok_and(|found| found.mode() & WRITABLE == 0) {
+        } else if fs::metadata(path).is_ok_and(|metadata| metadata.mode() & WRITABLE == 0) {
             Self::ReadOnly
         } else {
             Self::None
@@ -74,8 +76,8 @@ impl MountPointState {
     /// Reads the state of the mount point `path` from the data directory `data`. Returns `None` if none can be read, or
     /// if the node has last used another mount point.
     pub fn read(data: &Path, path: &Path) -> Option<Self> {
-        let record: Self = serde_json::from_slice(&fs::read(data.join(RECORD)).ok()?).ok()?;
-        (record.path == path).then_some(record)
+        let state: Self = serde_json::from_slice(&fs::read(data.join(STATE_FILE)).ok()?).ok()?;
+        (state.path == path).then_some(state)
     }
 }
 
@@ -97,9 +99,11 @@ pub enum IfForeign {
     Hide,
 }
 
-/// A directory that is ready to be mounted on. Keep this value until the mount exists, for two reasons.
-/// [`Protection::ReadOnly`] is applied only on drop, because fusermount3 needs write permission. And the open directory
-/// keeps LiteFS, which begins with an unmount, from removing the tmpfs of [`Protection::Covered`].
+/// A directory that is ready to be mounted on. Keep this value until the mount exists, for two reasons:
+///
+/// - [`Protection::ReadOnly`] is applied only on drop, because fusermount3 needs write permission on the directory.
+/// - LiteFS begins by unmounting whatever is on the path. The open `directory` keeps the tmpfs of
+///   [`Protection::Covered`] busy, so that this unmount fails.
 #[derive(Debug)]
 pub struct BareDirectory {
     directory: File,
@@ -118,14 +122,17 @@ impl BareDirectory {
         if_foreign: IfForeign,
     ) -> Result<Self, MountError> {
         let inspect_error = |source| MountError::Look { path: path.to_owned(), source };
-        let last = MountPointState::read(data, path);
-        let was_empty = last.as_ref().is_some_and(|last| last.was_empty);
+        let last_state = MountPointState::read(data, path);
+        let was_empty_before = last_state.as_ref().is_some_and(|state| state.was_empty);
+
+        // Empty the directory as far as is allowed. `hidden` names the files that remain.
         let hidden = if is_covered(path) {
-            last.as_ref().and_then(|last| last.hidden.clone())
-        } else if was_empty {
-            empty_own(path).map_err(inspect_error)?
+            // The tmpfs hides the directory, and nothing can have got into it since the last time.
+            last_state.as_ref().and_then(|state| state.hidden.clone())
+        } else if was_empty_before {
+            clear_own_directory(path).map_err(inspect_error)?
         } else {
-            empty_foreign(path, if_foreign)?
+            clear_foreign_directory(path, if_foreign)?
         };
         if let Some(found) = &hidden {
             tracing::warn!(
@@ -134,16 +141,23 @@ impl BareDirectory {
                 "the mount hides files that are not replicated; stop the node and move them away"
             );
         }
-        let was_empty = was_empty || hidden.is_none();
+
+        // Protect the directory, unless it is still foreign. Mounting may need the write permission that an earlier
+        // `Protection::ReadOnly` has taken away.
+        let was_empty = was_empty_before || hidden.is_none();
         if was_empty {
-            allow_owner(path);
+            make_writable_for_owner(path);
         }
         let protection =
             if protects && was_empty { protect(path) } else { Protection::detect(path) };
-        let record = MountPointState { path: path.to_owned(), protection, was_empty, hidden };
-        if last.as_ref() != Some(&record) {
-            let bytes = serde_json::to_vec(&record).map_err(io::Error::from);
-            if let Err(error) = bytes.and_then(|bytes| durable::write(&data.join(RECORD), &bytes)) {
+
+        // Store the result for the next start.
+        let state = MountPointState { path: path.to_owned(), protection, was_empty, hidden };
+        if last_state.as_ref() != Some(&state) {
+            let bytes = serde_json::to_vec(&state).map_err(io::Error::from);
+            if let Err(error) =
+                bytes.and_then(|bytes| durable::write(&data.join(STATE_FILE), &bytes))
+            {
                 tracing::warn!(?data, %error, "cannot record the state of the mount point");
             }
         }
@@ -177,7 +191,7 @@ fn protect(path: &Path) -> Protection {
         );
         return Protection::Covered;
     }
-    if fs::metadata(path).is_ok_and(|found| found.uid() == geteuid().as_raw()) {
+    if fs::metadata(path).is_ok_and(|metadata| metadata.uid() == geteuid().as_raw()) {
         return Protection::ReadOnly;
     }
     tracing::warn!(?path, %error, "programs can write into the mount point while nothing is mounted; let the node's user own it");
@@ -195,7 +209,7 @@ fn set_immutable(path: &Path, wanted: IFlags) -> io::Result<()> {
 }
 
 /// Undoes [`Protection::ReadOnly`]. If that fails, the step that needs the permission reports it.
-fn allow_owner(path: &Path) {
+fn make_writable_for_owner(path: &Path) {
     if !geteuid().is_root() {
         let _ = File::open(path).and_then(|directory| change_mode(&directory, |mode| mode | 0o200));
     }
@@ -205,9 +219,12 @@ fn change_mode(directory: &File, change: impl FnOnce(u32) -> u32) -> io::Result<
     directory.set_permissions(Permissions::from_mode(change(directory.metadata()?.mode())))
 }
 
-/// Removes empty databases from a directory that the node has never found empty. Returns the names of the files that
-/// stay, or an error if `if_foreign` refuses them.
-fn empty_foreign(path: &Path, if_foreign: IfForeign) -> Result<Option<String>, MountError> {
+/// Deletes the empty databases in a directory that the node has never found empty, provided that it has no other files
+/// ([`bare::clear`]). Returns the names of the files that stay, or an error if `if_foreign` refuses them.
+fn clear_foreign_directory(
+    path: &Path,
+    if_foreign: IfForeign,
+) -> Result<Option<String>, MountError> {
     let path = path.to_owned();
     match (bare::clear(&path), if_foreign) {
         (Ok(RemainingFiles::Nothing), _) => Ok(None),
@@ -223,13 +240,13 @@ fn empty_foreign(path: &Path, if_foreign: IfForeign) -> Result<Option<String>, M
     }
 }
 
-/// Empties a directory that the node has found empty before. It removes empty databases, and sets everything else aside
-/// (nothing-discarded: no data is lost). Returns the names of the files that could not be moved.
-fn empty_own(path: &Path) -> io::Result<Option<String>> {
+/// Empties a directory that the node has found empty before. If it has only empty databases, they are deleted.
+/// Otherwise all its files are set aside, so that no data is lost. Returns the names of those that could not be moved.
+fn clear_own_directory(path: &Path) -> io::Result<Option<String>> {
     let Some(found) = names_in(path)? else { return Ok(None) };
-    // If this fails and matters, the move fails too.
+    // Lift the protection. An error is ignored here, because if the protection stays, the move below reports that.
     let _ = set_immutable(path, IFlags::empty());
-    allow_owner(path);
+    make_writable_for_owner(path);
     if !matches!(bare::clear(path), Ok(RemainingFiles::Nothing)) {
         match set_aside(path) {
             Ok(kept) => tracing::error!(
@@ -252,19 +269,20 @@ fn set_aside(path: &Path) -> io::Result<PathBuf> {
     let aside = aside_directory_of(path);
     // The mount point's own permissions may have kept the files private.
     DirBuilder::new().recursive(true).mode(0o700).create(&aside)?;
-    let mut places = (unix_seconds()..u64::MAX).map(|seconds| aside.join(seconds.to_string()));
-    let kept = places.find(|place| !place.exists()).ok_or(io::ErrorKind::AlreadyExists)?;
-    durable::make_directory(&kept)?;
+    // If the name of this second is taken, the next free number is used.
+    let mut candidates = (unix_seconds()..u64::MAX).map(|seconds| aside.join(seconds.to_string()));
+    let target = candidates.find(|path| !path.exists()).ok_or(io::ErrorKind::AlreadyExists)?;
+    durable::make_directory(&target)?;
     for entry in fs::read_dir(path)?.collect::<io::Result<Vec<_>>>()? {
-        if let Err(error) = fs::rename(entry.path(), kept.join(entry.file_name())) {
+        if let Err(error) = fs::rename(entry.path(), target.join(entry.file_name())) {
             // These calls remove the two directories only if they are empty.
-            let _ = fs::remove_dir(&kept).and_then(|()| fs::remove_dir(&aside));
+            let _ = fs::remove_dir(&target).and_then(|()| fs::remove_dir(&aside));
             return Err(error);
         }
     }
-    durable::sync_directory(&kept)?;
+    durable::sync_directory(&target)?;
     durable::sync_directory(path)?;
-    Ok(kept)
+    Ok(target)
 }
 
 /// Returns the names in a directory, formatted for a message, or `None` if it is empty.

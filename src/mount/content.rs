@@ -6,7 +6,8 @@
 //!
 //! An [`Inode::Part`] is one file (*part*) of the database that has the number `slot`: the main file, `-journal`, `-wal`,
 //! `-shm`, or the generated `-pos`. An [`Inode::Special`] is one of the generated files `.primary` and `.lag`. An `inode`
-//! of `None` stands for a number that the mount never assigns.
+//! of `None` stands for a number that the mount never assigns. In the handlers, `database.files` is the write path's
+//! interface to the files of one database.
 
 use std::sync::Arc;
 
@@ -34,7 +35,7 @@ fn data_or_error(reply: Reply) -> file_api::Reply<Vec<u8>> {
 }
 
 impl SharedState {
-    /// Answers READ. The write path may delay a read of the WAL until the cluster has decided on the frames in it.
+    /// Answers READ. The write path may delay a read of the WAL until the cluster has committed or refused its frames.
     pub(super) fn read(
         &self,
         inode: Option<Inode>,
@@ -43,8 +44,9 @@ impl SharedState {
         len: u32,
         reply: Reply,
     ) {
-        if let Some((known, FileKind::Wal)) = self.file(inode) {
-            return known.files.read_wal(WalRead::decode(offset, len), data_or_error(reply));
+        if let Some((database, FileKind::Wal)) = self.database_file(inode) {
+            // This project's client library encodes special kinds of reads in the high bits of the offset.
+            return database.files.read_wal(WalRead::decode(offset, len), data_or_error(reply));
         }
         match self.read_bytes(inode, handle, offset, len) {
             Ok(bytes) => reply.data(&bytes),
@@ -58,10 +60,12 @@ impl SharedState {
     /// Answers a read that has failed with EUCLEAN, which means that a page on the disk is corrupt. Another thread waits
     /// for the repair of the page, and then answers.
     fn read_repaired(&self, inode: Option<Inode>, offset: u64, len: u32, reply: Reply) {
-        let Some((known, _)) = self.file(inode) else { return reply.error(Errno::EIO) };
-        known.files.read_repaired(offset, len, data_or_error(reply));
+        let Some((database, _)) = self.database_file(inode) else { return reply.error(Errno::EIO) };
+        database.files.read_repaired(offset, len, data_or_error(reply));
     }
 
+    /// Reads from any file but the WAL. For a generated file, `self.texts` keeps the text that each handle is reading,
+    /// so that several reads get parts of the same text.
     fn read_bytes(
         &self,
         inode: Option<Inode>,
@@ -75,13 +79,16 @@ impl SharedState {
                 special::content(which, self.inodes.databases.as_ref()).unwrap_or_default()
             })),
             Inode::Part { slot, part } => {
-                let known = self.inodes.by_slot(slot).ok_or(Errno::ESTALE)?;
+                let database = self.inodes.by_slot(slot).ok_or(Errno::ESTALE)?;
                 match part.file() {
-                    Some(kind) => known
+                    Some(kind) => database
                         .files
                         .read(kind, Handle(handle.0), offset, len)
                         .map_err(|e| Errno::from_i32(e.0)),
-                    None => Ok(self.texts.read(handle, offset, len, || special::position(&known))),
+                    // The `-pos` file, which shows the database's transaction number and checksum.
+                    None => {
+                        Ok(self.texts.read(handle, offset, len, || special::position(&database)))
+                    }
                 }
             }
         }
@@ -97,53 +104,60 @@ impl SharedState {
         origin: WriteOrigin,
         reply: Reply,
     ) {
-        let Some((known, kind)) = self.file(Inode::from_number(inode)) else {
+        let Some((database, kind)) = self.database_file(Inode::from_number(inode)) else {
             return reply.error(Errno::EBADF);
         };
-        // The kernel keeps this inode locked until the answer, so lookups get the WAL's other inode meanwhile.
-        let wal = (kind == FileKind::Wal).then(|| known.clone());
-        if let Some(wal) = &wal {
-            wal.wal_write_begins(inode);
+        // The kernel keeps an inode locked until its write is answered, which for a commit can take long. So the WAL has
+        // two inode numbers, and while one is marked as being written, a program that looks the WAL up gets the other.
+        let wal_database = (kind == FileKind::Wal).then(|| database.clone());
+        if let Some(database) = &wal_database {
+            database.wal_write_begins(inode);
         }
-        // Writes to the main file go through the page cache, which has to drop the bytes if the write is refused.
-        let cached = (kind == FileKind::Database).then(|| (self.clone(), known.clone()));
+        // A write to the main file is in the kernel's page cache already. If it is refused, those bytes have to be
+        // dropped from the cache.
+        let cache_owner = (kind == FileKind::Database).then(|| (self.clone(), database.clone()));
         let len = data.len() as u64;
-        known.files.write(
-            kind,
-            Handle(handle.0),
-            Writer {
-                owner: origin.owner.map(|owner| Owner(owner.0)),
-                pid: &|| process::of_thread(origin.thread),
-            },
-            offset,
-            data.to_vec(),
-            Box::new(move |result| {
-                if let Some(wal) = wal {
-                    wal.wal_write_ended();
-                }
-                match result {
-                    Ok(written) => reply.written(written),
-                    Err(error) => {
-                        let refuse = move || reply.error(Errno::from_i32(error.0));
-                        match cached.and_then(|(shared, known)| shared.inodes.cache_of(&known)) {
-                            Some(cache) => cache.drop_refused(offset, len, refuse),
-                            None => refuse(),
-                        }
+        let on_result = move |result: Result<u32, file_api::Errno>| {
+            if let Some(database) = wal_database {
+                database.wal_write_ended();
+            }
+            match result {
+                Ok(written) => reply.written(written),
+                Err(error) => {
+                    let refuse = move || reply.error(Errno::from_i32(error.0));
+                    match cache_owner
+                        .and_then(|(shared, database)| shared.inodes.cache_of(&database))
+                    {
+                        Some(cache) => cache.drop_refused(offset, len, refuse),
+                        None => refuse(),
                     }
                 }
-            }),
+            }
+        };
+        let writer = Writer {
+            owner: origin.owner.map(|owner| Owner(owner.0)),
+            pid: &|| process::of_thread(origin.thread),
+        };
+        database.files.write(
+            kind,
+            Handle(handle.0),
+            writer,
+            offset,
+            data.to_vec(),
+            Box::new(on_result),
         );
     }
 
-    /// Answers FSYNC. Durability depends only on the daemon's own syncs, so that no pragma such as `synchronous=OFF`
-    /// weakens it. The write path may still delay or refuse the call for other reasons.
+    /// Answers FSYNC, which does not sync the file to the disk. The daemon makes each commit durable through the Raft
+    /// log, so that no pragma such as `synchronous=OFF` can weaken that. The write path may still delay the answer
+    /// until a quorum has earlier commits, or fail the call in order to fail the COMMIT that it belongs to.
     pub(super) fn sync(&self, inode: Option<Inode>, handle: FileHandle, reply: Reply) {
-        let Some((known, kind)) = self.file(inode) else { return reply.ok() };
+        let Some((database, kind)) = self.database_file(inode) else { return reply.ok() };
         let answer = move |result: Result<(), file_api::Errno>| match result {
             Ok(()) => reply.ok(),
             Err(error) => reply.error(Errno::from_i32(error.0)),
         };
-        known.files.sync(kind, Handle(handle.0), Box::new(answer));
+        database.files.sync(kind, Handle(handle.0), Box::new(answer));
     }
 
     /// Answers a SETATTR that truncates a file. The module `directories` answers all other changes of attributes.
@@ -156,9 +170,11 @@ impl SharedState {
         let Some(size) = wanted.size else {
             return self.answer_attributes(inode, reply);
         };
-        let Some((known, kind)) = self.file(inode) else { return reply.error(Errno::EPERM) };
+        let Some((database, kind)) = self.database_file(inode) else {
+            return reply.error(Errno::EPERM);
+        };
         let shared = self.clone();
-        known.files.truncate(
+        database.files.truncate(
             kind,
             wanted.handle.map(|handle| Handle(handle.0)),
             size,
@@ -192,18 +208,18 @@ impl SharedState {
             Inode::Directory => Ok((self.ownership.directory(), DIRECTORY_TTL)),
             Inode::Special(which) => self
                 .ownership
-                .special(which, &self.inodes)
+                .special_attributes(which, &self.inodes)
                 .map(|attributes| (attributes, NO_CACHING)),
             Inode::Part { slot, part } => {
-                let known = self.inodes.by_slot(slot).ok_or(Errno::ESTALE)?;
-                Ok((self.ownership.part(&known, part, &self.inodes)?, NO_CACHING))
+                let database = self.inodes.by_slot(slot).ok_or(Errno::ESTALE)?;
+                Ok((self.ownership.part_attributes(&database, part, &self.inodes)?, NO_CACHING))
             }
         }
     }
 
     /// Returns the database that an inode belongs to, and which of its files it is. Returns `None` for the root
     /// directory, for generated files, and for a database that is not in the inode table.
-    pub(super) fn file(
+    pub(super) fn database_file(
         &self,
         inode: Option<Inode>,
     ) -> Option<(Arc<crate::nodes::table::KnownDatabase>, FileKind)> {

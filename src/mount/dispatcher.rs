@@ -67,16 +67,17 @@ impl Dispatcher {
                 owner.context.answer(&request, reply).await;
             }
         });
-        ParkedTask::run(&self.tasks.handle, task, |task| {
-            // The kernel keeps the directory locked while a name is changed. Count such a request while it waits, so
-            // that the daemon sends no notification that needs the same lock.
-            let removal =
-                request.operation.describe().1.map(|_| self.shared.inodes.removals.begin());
+        let on_wait = |task: Task| -> Task {
+            // The kernel keeps a directory locked while a name in it is changed. Count such a request for as long as it
+            // waits, so that the daemon sends the kernel no notification that would block on the same lock.
+            let (_, changed_name) = request.operation.describe();
+            let name_change = changed_name.map(|_| self.shared.inodes.name_changes.begin());
             Box::pin(async move {
                 task.await;
-                drop(removal);
+                drop(name_change);
             })
-        });
+        };
+        ParkedTask::run(&self.tasks.handle, task, on_wait);
     }
 }
 
@@ -84,11 +85,13 @@ impl fuse::Filesystem for Dispatcher {
     fn answer(&self, request: &Request<'_>, reply: Reply) {
         let context = &self.tasks.context;
         if let Operation::Interrupt(number) = request.operation {
+            // A program has got a signal, which ends its wait for a lock. An interrupt gets no answer.
             context.interrupts.raise(number);
             reply.none();
         } else if is_unsupported_xattr(&request.operation) {
             reply.error(Errno::EOPNOTSUPP);
         } else if let Some(node) = context.database_only_inode(request) {
+            // `node` is the inode of the database's file, which may differ from the one in the request.
             self.shared.answer(node, None, request, reply);
         } else {
             self.start_task(request, reply);
@@ -96,7 +99,8 @@ impl fuse::Filesystem for Dispatcher {
     }
 
     fn forget(&self, inode: INodeNo, count: u64) {
-        self.shared.forget(self.tasks.context.forget(inode), count);
+        let database_inode = self.tasks.context.forget(inode);
+        self.shared.forget(database_inode, count);
     }
 }
 
@@ -131,8 +135,9 @@ impl ParkedTask {
             return;
         }
         let waiting = State::Waiting(on_wait(task));
-        let before = std::mem::replace(&mut *parked.state.lock(), waiting);
-        if matches!(before, State::Woken) {
+        let previous = std::mem::replace(&mut *parked.state.lock(), waiting);
+        // A wake-up during the first poll found no task to spawn, so repeat it now that the task is stored.
+        if matches!(previous, State::Woken) {
             waker.wake();
         }
     }
@@ -140,8 +145,8 @@ impl ParkedTask {
 
 impl Wake for ParkedTask {
     fn wake(self: Arc<Self>) {
-        let before = std::mem::replace(&mut *self.state.lock(), State::Woken);
-        if let State::Waiting(task) = before {
+        let previous = std::mem::replace(&mut *self.state.lock(), State::Woken);
+        if let State::Waiting(task) = previous {
             self.runtime.spawn(task);
         }
     }

@@ -9,8 +9,9 @@
 //! even if that name is gone. Unless they fit into one answer, they are kept in a file. There they take no memory, and
 //! the next daemon finds them if this one restarts while the mount stays.
 //!
-//! The offset that a program gets with an entry has two halves. The lower one is the entry's position in the store. The
-//! upper one is a hash of its name, by which the entry can be found again if the store was lost.
+//! A *position* is a byte position in the store. An *offset* is the number that a program gets with each entry, and
+//! passes back to continue after that entry. Its lower 32 bits are the entry's position. Its upper bits are a hash of
+//! the entry's name, by which the entry can be found again if the store was lost.
 
 use std::collections::{HashMap, HashSet};
 use std::ffi::{OsStr, OsString};
@@ -32,12 +33,15 @@ type Result<T> = std::result::Result<T, FileError>;
 pub(super) const END: u64 = i64::MAX.cast_unsigned();
 
 /// When a listing has more than this many bytes in memory, it writes them to its file.
-const UNSTORED_BYTES_MAX: usize = 256 << 10;
+const MEMORY_BYTES_MAX: usize = 256 << 10;
 
 /// A stored entry begins with the inode number (8 bytes), the kind of file, the section and the length of the name (one
 /// byte each). The name follows.
 const ENTRY_HEADER_BYTES: usize = 11;
 const ENTRY_BYTES_MAX: u64 = ENTRY_HEADER_BYTES as u64 + 255;
+
+/// A mode has the kind of file (`S_IFMT`) in the bits from this one upwards. Only those are stored.
+const KIND_SHIFT: u32 = 12;
 
 /// One name of a listing.
 pub(super) struct ListingEntry {
@@ -74,31 +78,36 @@ struct StoredEntry {
 }
 
 impl StoredEntry {
-    fn append(entry: &ListingEntry, section: Section, to: &mut Vec<u8>) {
-        to.extend(entry.inode.0.to_le_bytes());
-        to.extend([(entry.kind.mode() >> 12) as u8, section as u8, entry.name.len() as u8]);
-        to.extend(entry.name.as_bytes());
+    /// Encodes an entry at the end of `buffer`.
+    fn append(entry: &ListingEntry, section: Section, buffer: &mut Vec<u8>) {
+        buffer.extend(entry.inode.0.to_le_bytes());
+        buffer.extend([
+            (entry.kind.mode() >> KIND_SHIFT) as u8,
+            section as u8,
+            entry.name.len() as u8,
+        ]);
+        buffer.extend(entry.name.as_bytes());
     }
 
     /// Decodes the next entry. Returns `None` if no whole entry begins here.
-    fn read(from: &mut impl Read, position: u64) -> io::Result<Option<Self>> {
-        let mut read = || -> io::Result<_> {
-            let mut head = [0; ENTRY_HEADER_BYTES];
-            from.read_exact(&mut head)?;
-            let [inode @ .., kind, section, len] = head;
+    fn read(reader: &mut impl Read, position: u64) -> io::Result<Option<Self>> {
+        let mut decode = || -> io::Result<_> {
+            let mut header = [0; ENTRY_HEADER_BYTES];
+            reader.read_exact(&mut header)?;
+            let [inode @ .., kind, section, len] = header;
             let mut name = vec![0; len.into()];
-            from.read_exact(&mut name)?;
+            reader.read_exact(&mut name)?;
             let inode = INodeNo(u64::from_le_bytes(inode));
             let section =
                 if section == Section::Head as u8 { Section::Head } else { Section::Tree };
-            Ok(FileType::from_mode(u32::from(kind) << 12).map(|kind| {
+            Ok(FileType::from_mode(u32::from(kind) << KIND_SHIFT).map(|kind| {
                 let entry = ListingEntry { inode, kind, name: OsString::from_vec(name) };
                 Self { position, section, entry }
             }))
         };
-        match read() {
+        match decode() {
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Ok(None),
-            read => read,
+            decoded => decoded,
         }
     }
 
@@ -108,13 +117,15 @@ impl StoredEntry {
     }
 
     /// Returns the hash of the name that forms the upper half of the offset. Its range is chosen so that an offset is
-    /// neither 0 nor [`END`]. [`Subject::key`] only serves as a hash function here.
+    /// neither 0 nor [`END`].
     fn name_hash(&self) -> u64 {
-        1 + Subject::Name(0, self.entry.name.as_bytes()).key() % ((END >> 32) - 1)
+        // `Subject::key` only serves as a hash function here, so its directory id is a dummy.
+        let hash = Subject::Name(0, self.entry.name.as_bytes()).key();
+        1 + hash % ((END >> 32) - 1)
     }
 
     /// Returns the offset with which a program continues after this name. The position fits into the lower half,
-    /// because the names of a full tree take less than 4 GiB.
+    /// because even the largest possible tree has less than 4 GiB of names.
     fn offset(&self) -> u64 {
         self.name_hash() << 32 | self.position
     }
@@ -124,14 +135,14 @@ impl StoredEntry {
 struct EntryStore {
     path: PathBuf,
     /// The number of valid bytes in the file.
-    stored_bytes: u64,
+    file_bytes: u64,
     /// The bytes that follow those in the file.
-    unstored: Vec<u8>,
+    in_memory: Vec<u8>,
 }
 
 impl EntryStore {
     fn bytes(&self) -> u64 {
-        self.stored_bytes + self.unstored.len() as u64
+        self.file_bytes + self.in_memory.len() as u64
     }
 
     /// Iterates over the entries from this byte position on.
@@ -139,19 +150,21 @@ impl EntryStore {
         &self,
         mut position: u64,
     ) -> io::Result<impl Iterator<Item = io::Result<StoredEntry>>> {
-        let mut reader: Box<dyn Read + '_> = if position < self.stored_bytes {
+        let mut reader: Box<dyn Read + '_> = if position < self.file_bytes {
             let mut file = File::open(&self.path)?;
             file.seek(SeekFrom::Start(position))?;
-            let stored = BufReader::new(file.take(self.stored_bytes - position));
-            Box::new(stored.chain(&self.unstored[..]))
+            let from_file = BufReader::new(file.take(self.file_bytes - position));
+            Box::new(from_file.chain(&self.in_memory[..]))
         } else {
-            Box::new(
-                self.unstored.get((position - self.stored_bytes) as usize..).unwrap_or_default(),
-            )
+            let start = (position - self.file_bytes) as usize;
+            Box::new(self.in_memory.get(start..).unwrap_or_default())
         };
         Ok(std::iter::from_fn(move || {
-            let stored = StoredEntry::read(&mut reader, position).transpose()?;
-            Some(stored.inspect(|stored| position = stored.end()))
+            let next = StoredEntry::read(&mut reader, position).transpose()?;
+            if let Ok(stored) = &next {
+                position = stored.end();
+            }
+            Some(next)
         }))
     }
 
@@ -159,15 +172,20 @@ impl EntryStore {
     /// be listed and cleared.
     fn write_to_file(&mut self) {
         let write = || {
-            self.path.parent().map(fs::create_dir_all).transpose()?;
+            if let Some(directory) = self.path.parent() {
+                fs::create_dir_all(directory)?;
+            }
             let file = File::options().write(true).create(true).truncate(false).open(&self.path)?;
-            file.write_all_at(&self.unstored, self.stored_bytes).or_else(|error| {
-                file.set_len(self.stored_bytes)?;
-                Err(error)
-            })
+            let written = file.write_all_at(&self.in_memory, self.file_bytes);
+            if written.is_err() {
+                // Cut off a partial write.
+                file.set_len(self.file_bytes)?;
+            }
+            written
         };
-        if !self.unstored.is_empty() && write().is_ok() {
-            self.stored_bytes += std::mem::take(&mut self.unstored).len() as u64;
+        if !self.in_memory.is_empty() && write().is_ok() {
+            self.file_bytes += self.in_memory.len() as u64;
+            self.in_memory = Vec::new();
         }
     }
 }
@@ -214,41 +232,42 @@ impl Listing {
         } else {
             self.position_after(directory, offset)?
         };
-        // An entry is shorter in the store than in an answer, so this reads enough.
+        // An entry takes fewer bytes in the store than in an answer, so `len` bytes of the store fill the answer.
         self.read_ahead(directory, start + u64::from(len))?;
-        let mut part = Vec::new();
-        let mut used = 0;
+        let mut answer = Vec::new();
+        let mut answer_bytes = 0;
         for stored in self.entries.starting_at(start)? {
             let stored = stored?;
-            used += len_of(&stored.entry.name);
-            if used > len as usize {
+            answer_bytes += len_of(&stored.entry.name);
+            if answer_bytes > len as usize {
                 break;
             }
             let is_last =
                 matches!(self.progress, Progress::Complete) && stored.end() == self.entries.bytes();
-            let offset = if is_last { END } else { stored.offset() };
-            part.push((stored.entry, offset));
+            let next_offset = if is_last { END } else { stored.offset() };
+            answer.push((stored.entry, next_offset));
         }
-        // Only a listing that fits into its first answer needs no file.
-        if offset > 0 || part.last().is_none_or(|(_, offset)| *offset != END) {
+        let fits_first_answer =
+            offset == 0 && answer.last().is_some_and(|(_, next_offset)| *next_offset == END);
+        if !fits_first_answer {
             self.entries.write_to_file();
         }
-        Ok(part)
+        Ok(answer)
     }
 
     /// Whether the listing may have a file, which [`Self::rewind`] removes.
     pub fn has_file(&self) -> bool {
-        self.entries.stored_bytes > 0 || matches!(self.progress, Progress::Inherited)
+        self.entries.file_bytes > 0 || matches!(self.progress, Progress::Inherited)
     }
 
     /// Discards all entries that were read.
     pub fn rewind(&mut self) {
         if self.has_file() {
-            // Best effort: the next new mount removes it.
+            // If this fails, `Listings::clear` removes the file before the next mount.
             let _ = fs::remove_file(&self.entries.path);
         }
-        self.entries.stored_bytes = 0;
-        self.entries.unstored.clear();
+        self.entries.file_bytes = 0;
+        self.entries.in_memory.clear();
         self.progress = Progress::Unread;
     }
 
@@ -256,12 +275,15 @@ impl Listing {
     /// that was lost, or from another one, the entry is searched by the hash of its name. That fails with ESTALE if the
     /// name is gone.
     fn position_after(&mut self, directory: &impl ListingSource, offset: u64) -> Result<u64> {
+        // Normally the entry is at the position that the offset names.
         let position = offset & u64::from(u32::MAX);
         self.read_ahead(directory, position + ENTRY_BYTES_MAX)?;
-        let found = self.entries.starting_at(position)?.next().transpose()?;
-        if let Some(stored) = found.filter(|stored| stored.offset() == offset) {
+        if let Some(stored) = self.entries.starting_at(position)?.next().transpose()?
+            && stored.offset() == offset
+        {
             return Ok(stored.end());
         }
+        // Otherwise read the whole directory, and search it.
         self.read_ahead(directory, u64::MAX)?;
         for stored in self.entries.starting_at(0)? {
             let stored = stored?;
@@ -282,7 +304,7 @@ impl Listing {
                 Progress::Reading { head, after, last } => {
                     let (entries, next) = directory.batch(after, last)?;
                     for entry in entries.iter().filter(|entry| !head.contains(&entry.name)) {
-                        StoredEntry::append(entry, Section::Tree, &mut self.entries.unstored);
+                        StoredEntry::append(entry, Section::Tree, &mut self.entries.in_memory);
                     }
                     match next {
                         Some(next) => *after = next,
@@ -291,19 +313,20 @@ impl Listing {
                 }
                 Progress::Complete => break,
             }
-            if self.entries.unstored.len() > UNSTORED_BYTES_MAX {
+            if self.entries.in_memory.len() > MEMORY_BYTES_MAX {
                 self.entries.write_to_file();
             }
         }
         Ok(())
     }
 
+    /// Starts a listing: stores its head, without duplicate names, and fixes the name at which it ends.
     fn begin(&mut self, directory: &impl ListingSource) -> Result<()> {
         let last = directory.last_name()?;
         let mut head = HashSet::new();
         for entry in directory.head()? {
             if head.insert(entry.name.clone()) {
-                StoredEntry::append(&entry, Section::Head, &mut self.entries.unstored);
+                StoredEntry::append(&entry, Section::Head, &mut self.entries.in_memory);
             }
         }
         self.progress = Progress::Reading { head, after: Vec::new(), last };
@@ -314,22 +337,30 @@ impl Listing {
     fn resume(&mut self, directory: &impl ListingSource) -> Result<()> {
         let last = directory.last_name()?;
         let path = self.entries.path.clone();
-        let stored_bytes = fs::metadata(&path).map_or(0, |file| file.len());
-        let (mut head, mut after, mut end) = (HashSet::new(), Vec::new(), 0);
-        for stored in (EntryStore { path, stored_bytes, unstored: Vec::new() }).starting_at(0)? {
+        let file_bytes = fs::metadata(&path).map_or(0, |file| file.len());
+        // Rebuild the state of `Progress::Reading` from the entries in the file.
+        let inherited = EntryStore { path, file_bytes, in_memory: Vec::new() };
+        let mut head = HashSet::new();
+        let mut after = Vec::new();
+        let mut valid_bytes = 0;
+        for stored in inherited.starting_at(0)? {
             let stored = stored?;
-            end = stored.end();
+            valid_bytes = stored.end();
             match stored.section {
-                Section::Head => drop(head.insert(stored.entry.name)),
+                Section::Head => _ = head.insert(stored.entry.name),
                 Section::Tree => after = stored.entry.name.into_vec(),
             }
         }
-        if end < stored_bytes {
-            File::options().write(true).open(&self.entries.path)?.set_len(end)?;
+        // The previous daemon may have been killed in the middle of a write.
+        if valid_bytes < file_bytes {
+            File::options().write(true).open(&self.entries.path)?.set_len(valid_bytes)?;
         }
-        self.entries.stored_bytes = end;
-        self.progress =
-            if end == 0 { Progress::Unread } else { Progress::Reading { head, after, last } };
+        self.entries.file_bytes = valid_bytes;
+        self.progress = if valid_bytes == 0 {
+            Progress::Unread
+        } else {
+            Progress::Reading { head, after, last }
+        };
         Ok(())
     }
 }
@@ -353,7 +384,7 @@ impl Listings {
 
     fn listing(&self, handle: FileHandle, progress: Progress) -> Arc<Mutex<Listing>> {
         let path = self.directory.join(handle.0.to_string());
-        let entries = EntryStore { path, stored_bytes: 0, unstored: Vec::new() };
+        let entries = EntryStore { path, file_bytes: 0, in_memory: Vec::new() };
         Arc::new(Mutex::new(Listing { entries, progress }))
     }
 
@@ -369,8 +400,8 @@ impl Listings {
 
     /// Forgets the handle, and returns its listing. If that has a file, the caller removes it with [`Listing::rewind`].
     pub fn close(&self, handle: FileHandle) -> Arc<Mutex<Listing>> {
-        let known = self.open.lock().remove(&handle.0);
-        known.unwrap_or_else(|| self.listing(handle, Progress::Inherited))
+        let listing = self.open.lock().remove(&handle.0);
+        listing.unwrap_or_else(|| self.listing(handle, Progress::Inherited))
     }
 }
 

@@ -18,68 +18,75 @@ use litefs_py_commit::file_api::{Handle, LockRequest, Owner};
 use litefs_py_fuse::{Errno, Lock, Reply, Request};
 
 /// Converts the kernel's lock request on this part of a database.
-fn request_for(asked: &Lock, part: Part) -> Result<LockRequest, Errno> {
+fn request_for(lock: &Lock, part: Part) -> Result<LockRequest, Errno> {
     let file = match part {
         Part::Database => LockFile::Database,
         Part::Shm => LockFile::Shm,
         // SQLite locks no other file, and no program may believe that it holds such a lock.
         Part::Journal | Part::Wal | Part::Position => return Err(Errno::ENOLCK),
     };
-    let (kind, range) = kind_and_range(asked)?;
+    let (kind, range) = kind_and_range(lock)?;
     Ok(LockRequest {
-        handle: Handle(asked.handle.0),
-        owner: Owner(asked.owner.0),
-        pid: asked.pid,
+        handle: Handle(lock.handle.0),
+        owner: Owner(lock.owner.0),
+        pid: lock.pid,
         file,
         range,
         kind,
-        wait: asked.wait,
+        wait: lock.wait,
     })
 }
 
 impl SharedState {
-    /// Answers `F_GETLK`. The answer has to be exact: when SQLite opens a `-shm` file, it asks whether byte 128 is free,
-    /// and truncates the file if it is.
+    /// Answers `F_GETLK`. The answer has to be exact: when SQLite opens a `-shm` file, it asks whether anybody has
+    /// locked byte 128, and truncates the file if nobody has.
     pub(super) fn get_lock(
         &self,
         inode: Option<Inode>,
-        asked: &Lock,
-        from: &Request<'_>,
+        lock: &Lock,
+        fuse_request: &Request<'_>,
         reply: Reply,
     ) {
-        let (known, request) = match self.lockable(inode, asked) {
-            Ok(found) => found,
+        let (database, request) = match self.lockable(inode, lock) {
+            Ok(converted) => converted,
             Err(error) => return reply.error(error),
         };
-        // The project's native library uses this byte to ask for shared memory in which it can cache its locks.
+        // This project's client library, which programs may load into SQLite, sends `F_GETLK` for `ASK_BYTE` as a
+        // message. It asks for a *lock cache*: a small file that the library and the daemon both map, so that locks can
+        // be kept between transactions without requests. Mapping it needs FUSE passthrough. `add` answers with the
+        // file's key.
         if request.file == LockFile::Shm
-            && asked.start == ASK_BYTE
+            && lock.start == ASK_BYTE
             && self.passthrough()
-            && let Ok(index) = self.ownership.part(&known, Part::Shm, &self.inodes)
+            && let Ok(shm_attributes) =
+                self.ownership.part_attributes(&database, Part::Shm, &self.inodes)
         {
-            return self.lock_caches.add(known.files.lock_cache(request), index, from, reply);
+            let cache_file = database.files.lock_cache(request);
+            return self.lock_caches.add(cache_file, shm_attributes, fuse_request, reply);
         }
-        match known.files.get_lock(request) {
+        match database.files.get_lock(request) {
             Some(held) => {
                 reply.locked(held.range.start, held.range.end, type_of(held.kind), held.pid);
             }
-            None => reply.locked(asked.start, asked.end, libc::F_UNLCK, 0),
+            None => reply.locked(lock.start, lock.end, libc::F_UNLCK, 0),
         }
     }
 
-    /// Answers `F_SETLK` and `F_SETLKW` when the lock is granted or refused. That takes at most the setting `lock_wait`,
-    /// or `Settings::stall_timeout` for a blocking request. A lock that ends a WAL also waits for the daemon's checkpoint.
-    pub(super) fn set_lock(&self, inode: Option<Inode>, asked: &Lock, reply: Reply) {
-        match self.lockable(inode, asked) {
-            Ok((known, request)) => {
+    /// Answers `F_SETLK` and `F_SETLKW` when the write path has granted or refused the lock. That takes at most the
+    /// setting `write.lock_wait`, or `Settings::stall_timeout` for a blocking request. The lock with which SQLite
+    /// leaves WAL mode also waits for the daemon's checkpoint.
+    pub(super) fn set_lock(&self, inode: Option<Inode>, lock: &Lock, reply: Reply) {
+        match self.lockable(inode, lock) {
+            Ok((database, request)) => {
                 if request.is_to_read() && is_sqlite_lock(request.range) {
-                    // The process reads the database with SQLite, so stop suspecting it of copying the file.
-                    known.copies.take(request.pid);
+                    // A process that opens the file for reading is recorded as one that may be copying it, so that a
+                    // `mv` cannot lose a commit. This lock shows that the process is SQLite, so that record is dropped.
+                    database.copies.take(request.pid);
                 }
-                known.files.set_lock(request, Box::new(|r| done(r, reply)));
+                database.files.set_lock(request, Box::new(|result| reply_with(result, reply)));
             }
-            // Nothing is held that could be released.
-            Err(Errno::ENOLCK) if asked.kind == libc::F_UNLCK => reply.ok(),
+            // This file cannot be locked, so an unlock has nothing to do.
+            Err(Errno::ENOLCK) if lock.kind == libc::F_UNLCK => reply.ok(),
             Err(error) => reply.error(error),
         }
     }
@@ -88,12 +95,12 @@ impl SharedState {
     fn lockable(
         &self,
         inode: Option<Inode>,
-        asked: &Lock,
+        lock: &Lock,
     ) -> Result<(std::sync::Arc<KnownDatabase>, LockRequest), Errno> {
         match inode {
             Some(Inode::Part { slot, part }) => {
-                let known = self.inodes.by_slot(slot).ok_or(Errno::ESTALE)?;
-                Ok((known, request_for(asked, part)?))
+                let database = self.inodes.by_slot(slot).ok_or(Errno::ESTALE)?;
+                Ok((database, request_for(lock, part)?))
             }
             Some(_) => Err(Errno::ENOLCK),
             None => Err(Errno::ESTALE),
@@ -102,18 +109,18 @@ impl SharedState {
 }
 
 /// Sends an empty answer, or the error.
-pub(super) fn done(result: Result<(), litefs_py_commit::file_api::Errno>, reply: Reply) {
+pub(super) fn reply_with(result: Result<(), litefs_py_commit::file_api::Errno>, reply: Reply) {
     match result {
         Ok(()) => reply.ok(),
         Err(error) => reply.error(Errno::from_i32(error.0)),
     }
 }
 
-pub(super) fn kind_and_range(asked: &Lock) -> Result<(LockKind, ByteRange), Errno> {
-    if asked.start > asked.end {
+pub(super) fn kind_and_range(lock: &Lock) -> Result<(LockKind, ByteRange), Errno> {
+    if lock.start > lock.end {
         return Err(Errno::EINVAL);
     }
-    Ok((kind_of(asked.kind)?, ByteRange { start: asked.start, end: asked.end }))
+    Ok((kind_of(lock.kind)?, ByteRange { start: lock.start, end: lock.end }))
 }
 
 /// Converts the `l_type` of a `struct flock`.

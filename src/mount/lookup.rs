@@ -4,19 +4,24 @@
 //! a database's files: the main file, `-journal`, `-wal`, `-shm`, or the generated `-pos`. The *write path* (crate
 //! `commit`) stores and replicates the databases.
 //!
-//! # A database file that is bound into a container alone
+//! # A database file that is bind-mounted into a container without its directory
 //!
-//! A SQLite connection that sees the main file but not its directory would create a WAL inside its container, and its
-//! commits would reach no node. After SQLite has locked the file, it looks for a journal and a WAL, and then asks for the
-//! file's size. So a process that has locked a database in WAL mode counts as *unproven* until the mount has seen it look
-//! up a file beside the database, and its `fstat` is refused meanwhile. Refusing its reads would not be enough: the
-//! kernel may answer those from the page cache, whereas it never caches the attributes of a database.
+//! SQLite in such a container would create its WAL inside the container, and its commits would reach no node. The mount
+//! recognises that by the order of SQLite's calls:
+//!
+//! 1. SQLite locks the main file. If the database is in WAL mode, the write path now counts the process as *unproven*.
+//! 2. SQLite looks for a journal and a WAL. If those lookups reach the mount, the process evidently sees the directory,
+//!    and is proven ([`note_lookup`]).
+//! 3. SQLite asks for the file's size. A process that is still unproven gets EIO ([`SharedState::get_attributes`]).
+//!
+//! Refusing its reads would not be enough: the kernel may answer those from the page cache, whereas it never caches the
+//! attributes of a database.
 
 use std::ffi::OsStr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::locks::done;
+use super::locks::reply_with;
 use super::process;
 use super::shared::SharedState;
 use crate::nodes::caching::NO_CACHING;
@@ -37,30 +42,30 @@ pub(super) fn refusal(why: &BadName) -> Errno {
 }
 
 impl SharedState {
-    /// Answers LOOKUP. `thread` is the calling thread.
+    /// Answers LOOKUP. `thread` is the calling thread. The kernel may not cache the name, because another node may
+    /// delete the database at any time.
     pub(super) fn lookup(&self, thread: u32, name: &OsStr, reply: Reply) {
-        let found = match names::parse(name) {
-            Ok(Name::Special(which)) => self
-                .ownership
-                .special(which, &self.inodes)
-                .map(|attributes| (attributes, NO_CACHING, None)),
-            // The name is not cached, because another node may delete the database.
-            Ok(Name::File(base, part)) => self
-                .find_part(thread, &base, part)
-                .map(|(attributes, known)| (attributes, NO_CACHING, Some(known))),
+        let attributes = match names::parse(name) {
+            // The generated files `.primary` and `.lag`.
+            Ok(Name::Special(which)) => self.ownership.special_attributes(which, &self.inodes),
+            Ok(Name::File(database_name, part)) => {
+                match self.find_part(thread, &database_name, part) {
+                    Ok((attributes, database)) => {
+                        // The kernel holds the inode from now until its FORGET.
+                        database.add_reference();
+                        Ok(attributes)
+                    }
+                    Err(error) => Err(error),
+                }
+            }
             Err(why @ BadName::Name(NameError::TooLong(_))) => {
                 self.refusals.log("a name that is too long", &name, &why);
                 Err(refusal(&why))
             }
             Err(_) => Err(Errno::ENOENT),
         };
-        match found {
-            Ok((attributes, ttl, known)) => {
-                if let Some(known) = known {
-                    known.add_reference();
-                }
-                reply.entry(&ttl, &attributes, GENERATION);
-            }
+        match attributes {
+            Ok(attributes) => reply.entry(&NO_CACHING, &attributes, GENERATION),
             Err(error) => reply.error(error),
         }
     }
@@ -69,67 +74,74 @@ impl SharedState {
     fn find_part(
         &self,
         thread: u32,
-        database: &DatabaseName,
+        database_name: &DatabaseName,
         part: Part,
     ) -> Result<(FileAttr, Arc<KnownDatabase>), Errno> {
-        let known = self.inodes.find(database);
+        let database = self.inodes.find(database_name);
         if part != Part::Database
-            && let Some(known) = &known
+            && let Some(database) = &database
         {
-            note_lookup(known, thread);
+            note_lookup(database, thread);
         }
-        let Some(known) = known.filter(|known| self.is_visible(known, part)) else {
-            // The caller has just found the database, which may have become an ordinary file since. After ESTALE the kernel
-            // looks the name up again.
+        let Some(database) = database.filter(|database| self.is_visible(database, part)) else {
+            // The main file is looked up here only after `routing` has found the database, so it must have gone since,
+            // perhaps by becoming an ordinary file. After ESTALE the kernel looks the name up again.
             return Err(if part == Part::Database { Errno::ESTALE } else { Errno::ENOENT });
         };
-        let mut attributes = self.ownership.part(&known, part, &self.inodes)?;
+        let mut attributes = self.ownership.part_attributes(&database, part, &self.inodes)?;
         if part == Part::Wal {
-            attributes.node = known.wal_number().ok_or(Errno::EOVERFLOW)?;
+            // The WAL has two inode numbers. The caller gets one that the kernel has not locked for a write in progress.
+            attributes.node = database.wal_number().ok_or(Errno::EOVERFLOW)?;
             attributes.ino = attributes.node;
         }
-        Ok((attributes, known))
+        Ok((attributes, database))
     }
 
-    /// Whether a lookup finds this file. Without passthrough, the `-shm` file is found as soon as its database exists,
-    /// so that the kernel sends OPEN instead of CREATE. [`shm`](crate::nodes::shm) explains why.
-    fn is_visible(&self, known: &KnownDatabase, part: Part) -> bool {
+    /// Whether a lookup finds this file.
+    ///
+    /// Without FUSE passthrough, the `-shm` file is found even before it exists, so that the kernel sends OPEN instead
+    /// of CREATE. The daemon has to open that file through its own mount before it answers, and during a CREATE the
+    /// kernel keeps the directory locked.
+    fn is_visible(&self, database: &KnownDatabase, part: Part) -> bool {
         match part.file() {
             Some(kind) => {
                 part == Part::Database
                     || (part == Part::Shm && !self.passthrough())
-                    || known.files.exists(kind)
+                    || database.files.exists(kind)
             }
+            // The `-pos` file is generated.
             None => true,
         }
     }
 
     /// Removes a file beside a database. Unlinking a journal commits a transaction, so the write path answers the
-    /// request once the cluster has decided on that.
+    /// request only once the cluster has committed or refused that.
     pub(super) fn unlink(&self, request: &Request<'_>, name: &OsStr, reply: Reply) {
         let thread = request.thread;
-        // The kernel had found the name. If it is gone when the request is sent again, the previous daemon removed it
-        // and was killed before it answered. SQLite would take ENOENT for a failed COMMIT (`unixDelete` in os_unix.c).
-        let missing = |reply: Reply| {
-            if request.is_resent() { reply.ok() } else { reply.error(Errno::ENOENT) }
-        };
-        let found = match names::parse(name) {
-            Ok(Name::File(base, part)) => part.file().map(|kind| (base, kind)),
+        let stored_file = match names::parse(name) {
+            Ok(Name::File(database_name, part)) => part.file().map(|kind| (database_name, kind)),
             _ => None,
         };
-        let Some((base, kind)) = found else {
+        let Some((database_name, kind)) = stored_file else {
             self.refusals.log("unlink", &name, &"the mount generates this file");
             return reply.error(Errno::EPERM);
         };
-        let Some(known) = self.inodes.find(&base).filter(|known| known.files.exists(kind)) else {
-            return missing(reply);
+        let Some(database) =
+            self.inodes.find(&database_name).filter(|database| database.files.exists(kind))
+        else {
+            // The kernel had found the name. If it is gone when the request is resent after a restart, the previous
+            // daemon removed it and was killed before it answered. SQLite would take ENOENT for a failed COMMIT
+            // (`unixDelete` in os_unix.c).
+            return if request.is_resent() { reply.ok() } else { reply.error(Errno::ENOENT) };
         };
-        let removal = self.inodes.removals.begin();
+        // The kernel keeps the directory locked until the answer. While this guard exists, the daemon sends the kernel
+        // no notification that would block on that lock.
+        let name_change = self.inodes.name_changes.begin();
         let answer = |result| {
-            done(result, reply);
-            drop(removal);
+            reply_with(result, reply);
+            drop(name_change);
         };
-        known.files.unlink_file(kind, process::of_thread(thread), Box::new(answer));
+        database.files.unlink_file(kind, process::of_thread(thread), Box::new(answer));
     }
 }
 
@@ -138,17 +150,17 @@ const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Returns the process of this thread if it is unproven for this database. All processes that `/proc` does not show
 /// count as one.
-fn unproven_process(known: &KnownDatabase, thread: u32) -> Option<u32> {
+fn unproven_process(database: &KnownDatabase, thread: u32) -> Option<u32> {
     let process_of = |thread| process_and_parent(thread).map(|(process, _)| process);
-    let mut unproven = known.files.unproven_processes().into_iter();
+    let mut unproven = database.files.unproven_processes().into_iter();
     unproven.find(|process| *process == thread || process_of(*process) == process_of(thread))
 }
 
 /// Records that a thread has looked up a file beside the database, which proves that its process sees the directory.
 /// The file need not exist.
-pub(super) fn note_lookup(known: &KnownDatabase, thread: u32) {
-    if let Some(process) = unproven_process(known, thread) {
-        known.files.prove_reach(process);
+pub(super) fn note_lookup(database: &KnownDatabase, thread: u32) {
+    if let Some(process) = unproven_process(database, thread) {
+        database.files.prove_reach(process);
     }
 }
 
@@ -156,25 +168,27 @@ impl SharedState {
     /// Answers `stat` and `fstat`. An unproven process gets EIO for the main file: at once if it has one thread, and
     /// otherwise if no other thread makes the lookup within [`LOOKUP_TIMEOUT`].
     ///
-    /// All requests from outside the daemon's PID namespace have the thread id 0 and cannot be told apart, so a
-    /// connection there is only refused when it reads.
+    /// All requests from outside the daemon's PID namespace have the thread id 0, and cannot be told apart. They are not
+    /// checked here, and the write path refuses such a connection when it reads.
     pub(super) fn get_attributes(
         self: &Arc<Self>,
         thread: u32,
         inode: Option<Inode>,
         reply: Reply,
     ) {
-        let known = match inode {
+        let database = match inode {
             Some(Inode::Part { slot, part: Part::Database }) if thread != 0 => {
                 self.inodes.by_slot(slot)
             }
             _ => None,
         };
-        let unproven = known.and_then(|known| Some((unproven_process(&known, thread)?, known)));
-        let Some((process, known)) = unproven else { return self.answer_attributes(inode, reply) };
+        let Some(database) = database else { return self.answer_attributes(inode, reply) };
+        let Some(process) = unproven_process(&database, thread) else {
+            return self.answer_attributes(inode, reply);
+        };
         let is_single_threaded = Stat::read(process).is_some_and(|stat| stat.num_threads == 1);
         let shared = Arc::clone(self);
-        known.files.await_proof(
+        database.files.await_proof(
             process,
             if is_single_threaded { Duration::ZERO } else { LOOKUP_TIMEOUT },
             Box::new(move |proven| match proven {

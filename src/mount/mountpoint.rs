@@ -8,6 +8,7 @@
 //! as its engine, and the *cover*. The cover is an empty read-only tmpfs beneath the others, which keeps programs from
 //! writing into the directory while the node is stopped.
 
+use std::fs::Metadata;
 use std::io;
 use std::os::fd::AsRawFd;
 use std::path::{Path, PathBuf};
@@ -20,7 +21,7 @@ use rustix::mount::{UnmountFlags, unmount};
 
 use litefs_py_base::procfs::{self, Mount};
 
-/// The source that `mount` shows. It identifies a mount of litefs-py.
+/// The source that `mount` shows for our mounts. They are recognised by it.
 pub(super) const SOURCE: &str = "litefs-py";
 /// The source of the read-only file system that may lie beneath the mount. It is never unmounted here.
 pub(super) const COVER: &str = "litefs-py-cover";
@@ -83,17 +84,18 @@ pub(super) fn prepare(path: &Path) -> Result<(), MountError> {
     let deadline = Instant::now() + EXIT_TIMEOUT;
     let mut cleared = 0;
     while cleared < STALE_MOUNTS_MAX {
-        // The flags with which the stale mount is removed. Without a stale mount, the function returns.
-        let flags = match stat(path)? {
-            Some(Ok(true)) => match check_unused(path) {
+        // Each round finds one stale mount, and chooses the flags that remove it. The arms for anything else return.
+        let flags = match stat_with_timeout(path)? {
+            // The directory answers. If another daemon is still mounted on it, that one gets some time to exit.
+            Some(Ok(metadata)) if metadata.is_dir() => match check_unused(path) {
                 Err(MountError::InUse { .. }) if Instant::now() < deadline => {
                     std::thread::sleep(POLL_INTERVAL);
                     continue;
                 }
                 checked => return checked,
             },
-            Some(Ok(false)) => return Err(MountError::NotADirectory { path: path.to_owned() }),
-            // fuse(4): the connection of a file system whose daemon has ended, or ends during the request.
+            Some(Ok(_)) => return Err(MountError::NotADirectory { path: path.to_owned() }),
+            // These errors mean that the mount's daemon has ended, before or during the request (fuse(4)).
             Some(Err(error))
                 if matches!(error.raw_os_error(), Some(libc::ENOTCONN | libc::ECONNABORTED)) =>
             {
@@ -103,8 +105,9 @@ pub(super) fn prepare(path: &Path) -> Result<(), MountError> {
                 return Err(MountError::Missing { path: path.to_owned() });
             }
             Some(Err(source)) => return Err(MountError::Look { path: path.to_owned(), source }),
-            // One of our daemons hangs, perhaps because it was killed and waits for its own answers. Aborting the
-            // connection lets it exit. Other file systems are never aborted.
+            // The `stat` has timed out. If the mount is ours, its daemon hangs, perhaps because it was killed and waits
+            // for its own answers. `FORCE` aborts the connection, which lets it exit. Other file systems are never
+            // aborted.
             None if is_ours(&mounts(path)?, path) => UnmountFlags::FORCE | UnmountFlags::DETACH,
             None => return Err(MountError::Unresponsive { path: path.to_owned() }),
         };
@@ -117,19 +120,19 @@ pub(super) fn prepare(path: &Path) -> Result<(), MountError> {
     Err(MountError::Stale { path: path.to_owned(), source })
 }
 
-/// Returns whether the path is a directory, or `None` after a timeout. The `stat` runs on its own thread, because a
-/// daemon that hangs never answers it.
-fn stat(path: &Path) -> Result<Option<io::Result<bool>>, MountError> {
-    let (answer, answered) = mpsc::channel();
-    let asked = path.to_owned();
-    let look = move || answer.send(std::fs::metadata(asked).map(|m| m.is_dir()));
+/// Returns the result of a `stat` of the path, or `None` after [`STAT_TIMEOUT`]. The `stat` runs on its own thread,
+/// because a daemon that hangs never answers it. The outer error means that the thread could not be started.
+fn stat_with_timeout(path: &Path) -> Result<Option<io::Result<Metadata>>, MountError> {
+    let (sender, receiver) = mpsc::channel();
+    let owned_path = path.to_owned();
     std::thread::Builder::new()
         .name("mount-point".into())
-        .spawn(look)
+        .spawn(move || _ = sender.send(std::fs::metadata(owned_path)))
         .map_err(|source| MountError::Look { path: path.to_owned(), source })?;
-    Ok(answered.recv_timeout(STAT_TIMEOUT).ok())
+    Ok(receiver.recv_timeout(STAT_TIMEOUT).ok())
 }
 
+/// Reads the kernel's whole mount table. `path` is only for the error.
 fn mounts(path: &Path) -> Result<Vec<Mount>, MountError> {
     procfs::mounts().map_err(|source| MountError::Look { path: path.to_owned(), source })
 }
@@ -147,7 +150,7 @@ fn check_unused(path: &Path) -> Result<(), MountError> {
 pub(super) fn resolve(path: &Path) -> PathBuf {
     let opened = rustix::fs::open(path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty()).ok();
     let link =
-        opened.and_then(|it| std::fs::read_link(format!("/proc/self/fd/{}", it.as_raw_fd())).ok());
+        opened.and_then(|fd| std::fs::read_link(format!("/proc/self/fd/{}", fd.as_raw_fd())).ok());
     link.unwrap_or_else(|| path.to_owned())
 }
 
@@ -239,6 +242,7 @@ fn abort_connection(path: &Path) -> io::Result<()> {
     std::fs::write(format!("{CONNECTIONS}/{minor}/abort"), "1")
 }
 
+/// Finds the topmost of our mounts on the path, and returns the minor number of its device.
 fn minor_of(table: &[Mount], path: &Path) -> Option<u32> {
     mounts_on(table, path).find(|mount| mount.source == SOURCE).map(|mount| mount.minor)
 }

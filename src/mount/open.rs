@@ -1,9 +1,10 @@
 //! Answers OPEN, CREATE, FLUSH and RELEASE for the files of a database, and for the generated text files.
 //!
 //! [`SharedState::answer`] calls these handlers. They assign file handles and report them to the *write path* (crate
-//! `commit`), which stores and replicates the databases. A [`Part`] is one of a database's files: the main file,
-//! `-journal`, `-wal`, `-shm`, or the generated `-pos`. A `slot` identifies one *incarnation* of a database, from its
-//! creation to its deletion. An [`Inode::Special`] is one of the generated files `.primary` and `.lag`.
+//! `commit`), which stores and replicates the databases, and whose interface to one of them is `database.files`. A
+//! [`Part`] is one of a database's files: the main file, `-journal`, `-wal`, `-shm`, or the generated `-pos`. A `slot`
+//! is the number of a database, and a later database of the same name gets another one. An [`Inode::Special`] is one of
+//! the generated files `.primary` and `.lag`.
 //!
 //! The `-shm` file needs special care, because the daemon and the applications have to map the same memory. With FUSE
 //! passthrough, the kernel is given a backing file. Without it, the daemon opens the file on its own mount before it
@@ -27,15 +28,15 @@ use litefs_py_fuse::{
     BackingId, Errno, FileHandle, FopenFlags, LockOwner, OpenFlags, Opened, Reply, Request,
 };
 
-/// Whether these flags may come from SQLite, which opens all files with `O_NOFOLLOW` (`unixOpen`, `os_unix.c`). So do
-/// rsync and other programs that copy files.
+/// Whether these flags may come from SQLite, which opens all files with `O_NOFOLLOW` and without `O_NONBLOCK`
+/// (`unixOpen`, `os_unix.c`). It is only a hint, because rsync and other programs that copy files do the same.
 pub(super) fn is_like_sqlite(flags: OpenFlags) -> bool {
     flags.has(libc::O_NOFOLLOW) && !flags.has(libc::O_NONBLOCK)
 }
 
 /// A file that was just created for an application.
 struct Created {
-    known: Arc<KnownDatabase>,
+    database: Arc<KnownDatabase>,
     part: Part,
     kind: FileKind,
 }
@@ -53,27 +54,28 @@ impl SharedState {
         if let Some(Inode::Part { slot, part: Part::Shm }) = inode {
             return self.open_shm(thread, slot, write, reply);
         }
-        let Some((known, FileKind::Database)) = self.file(inode) else {
+        let Some((database, FileKind::Database)) = self.database_file(inode) else {
             return self.answer_open(thread, inode, write, reply);
         };
         // Any program that opens the main file may be about to copy it. So the file first has to show the commits that
         // are only in the WAL, as a closed database on a local disk would.
         let shared = Arc::clone(self);
-        known.files.complete_main_file(Box::new(move |completed| match completed {
+        database.files.complete_main_file(Box::new(move |completed| match completed {
             Ok(()) => shared.answer_open(thread, inode, write, reply),
             Err(error) => reply.error(Errno::from_i32(error.0)),
         }));
     }
 
+    /// Answers the OPEN of any file but a `-shm`.
     fn answer_open(&self, thread: u32, inode: Option<Inode>, write: bool, reply: Reply) {
-        match self.open_other(thread, inode, write) {
+        match self.open_except_shm(thread, inode, write) {
             Ok((handle, flags)) => reply.opened(&Opened::new(handle, flags)),
             Err(error) => reply.error(error),
         }
     }
 
     /// Opens any file but a `-shm`, and returns its handle and the caching flags for the kernel.
-    fn open_other(
+    fn open_except_shm(
         &self,
         thread: u32,
         inode: Option<Inode>,
@@ -82,20 +84,24 @@ impl SharedState {
         match inode.ok_or(Errno::ESTALE)? {
             Inode::Directory => Err(Errno::EISDIR),
             Inode::Special(which) => {
+                // `.primary` does not exist on the leader.
                 special::content(which, self.inodes.databases.as_ref()).ok_or(Errno::ENOENT)?;
                 self.open_generated(write)
             }
             Inode::Part { slot, part } => {
-                let known = self.current(slot)?;
+                let database = self.current_database(slot)?;
                 let Some(kind) = part.file() else { return self.open_generated(write) };
-                if !known.files.exists(kind) {
+                // A journal may have been removed since the lookup. After ESTALE the kernel looks it up again, and may
+                // create it.
+                if !database.files.exists(kind) {
                     return Err(Errno::ESTALE);
                 }
-                let handle = self.open_file(&known, kind, write)?;
-                // A reader may be copying the database in order to move it, which is checked when it removes the original.
+                let handle = self.open_file(&database, kind, write)?;
+                // A reader may be `mv`, which copies the database and then removes it. Record the state that it sees, so
+                // that the removal can be refused if the copy lacks a commit.
                 if !write {
                     let process = process::of_thread(thread);
-                    known.copies.note_open(process, (kind, handle), &*known.files);
+                    database.copies.note_open(process, (kind, handle), &*database.files);
                 }
                 Ok((handle, open_flags(part)))
             }
@@ -106,22 +112,22 @@ impl SharedState {
         if write { Err(Errno::EACCES) } else { Ok((self.next_handle(), GENERATED_FILE)) }
     }
 
-    /// Returns the database in this slot, or ESTALE if its name no longer refers to it. After ESTALE the kernel resolves
-    /// the path again and retries. It then finds the incarnation that has the name, or creates a journal that has been
-    /// removed.
-    fn current(&self, slot: u64) -> Result<Arc<KnownDatabase>, Errno> {
-        let known = self.inodes.by_slot(slot).ok_or(Errno::ESTALE)?;
-        if self.inodes.is_current(&known) { Ok(known) } else { Err(Errno::ESTALE) }
+    /// Returns the database in this slot, or ESTALE if it was deleted or replaced. After ESTALE the kernel resolves the
+    /// path again, and so finds whatever has the name now.
+    fn current_database(&self, slot: u64) -> Result<Arc<KnownDatabase>, Errno> {
+        let database = self.inodes.by_slot(slot).ok_or(Errno::ESTALE)?;
+        if self.inodes.is_current(&database) { Ok(database) } else { Err(Errno::ESTALE) }
     }
 
+    /// Assigns a handle, and registers it with the write path.
     fn open_file(
         &self,
-        known: &KnownDatabase,
+        database: &KnownDatabase,
         kind: FileKind,
         write: bool,
     ) -> Result<FileHandle, Errno> {
         let handle = self.next_handle();
-        known
+        database
             .files
             .open(kind, Handle(handle.0), Access::writing_if(write))
             .map_err(|e| Errno::from_i32(e.0))?;
@@ -130,42 +136,46 @@ impl SharedState {
 
     /// Answers the OPEN of a `-shm` file, by an application or by the daemon itself.
     fn open_shm(self: &Arc<Self>, thread: u32, slot: u64, write: bool, reply: Reply) {
-        let known = match self.current(slot) {
-            Ok(known) => known,
+        let database = match self.current_database(slot) {
+            Ok(database) => database,
             Err(error) => return reply.error(error),
         };
         if self.passthrough() {
-            return self.pass_shm_through(&known, write, reply);
+            return self.pass_shm_through(&database, write, reply);
         }
-        if known.shm.is_opener(thread) {
+        // Without passthrough, the daemon's own open is answered at once. An application's open waits until the daemon
+        // has the file open.
+        if database.shm.is_opener(thread) {
             let handle = self.next_handle();
-            known.shm.set_own(handle);
+            database.shm.set_daemon_handle(handle);
             return reply.opened(&Opened::new(handle, OWN_SHM));
         }
-        if !known.files.exists(FileKind::Shm)
-            && let Err(error) = known.files.create_file(FileKind::Shm, process::of_thread(thread))
+        if !database.files.exists(FileKind::Shm)
+            && let Err(error) =
+                database.files.create_file(FileKind::Shm, process::of_thread(thread))
         {
             return reply.error(Errno::from_i32(error.0));
         }
         let shared = self.clone();
-        let opened = known.clone();
-        let then = move |ready: Result<(), Errno>| {
-            if let Err(error) = ready {
+        let database_for_answer = database.clone();
+        let answer = move |daemon_open: Result<(), Errno>| {
+            if let Err(error) = daemon_open {
                 return reply.error(error);
             }
-            match shared.open_file(&opened, FileKind::Shm, write) {
+            match shared.open_file(&database_for_answer, FileKind::Shm, write) {
                 Ok(handle) => reply.opened(&Opened::new(handle, open_flags(Part::Shm))),
                 Err(error) => reply.error(error),
             }
         };
-        shm::when_opened(self, &known, Box::new(then));
+        shm::when_opened(self, &database, Box::new(answer));
     }
 
-    fn pass_shm_through(&self, known: &KnownDatabase, write: bool, reply: Reply) {
-        if !known.files.exists(FileKind::Shm) {
+    /// Answers the OPEN of a `-shm` file with a backing file for passthrough.
+    fn pass_shm_through(&self, database: &KnownDatabase, write: bool, reply: Reply) {
+        if !database.files.exists(FileKind::Shm) {
             return reply.error(Errno::ESTALE);
         }
-        match self.open_backed_shm(known, write, |file| reply.open_backing(file)) {
+        match self.open_backed_shm(database, write, |file| reply.open_backing(file)) {
             Ok((handle, backing)) => {
                 let flags = FopenFlags::empty();
                 reply.opened(&Opened { handle, flags, backing: Some(&backing) });
@@ -177,14 +187,14 @@ impl SharedState {
     /// Opens a `-shm` file for passthrough. `register` makes the backing file known to the kernel if that is needed.
     fn open_backed_shm(
         &self,
-        known: &KnownDatabase,
+        database: &KnownDatabase,
         write: bool,
         register: impl FnOnce(&File) -> io::Result<BackingId>,
     ) -> Result<(FileHandle, Arc<BackingId>), Errno> {
-        let backing = known.shm.backing(known.files.as_ref(), register)?;
-        let opened = self.open_file(known, FileKind::Shm, write);
+        let backing = database.shm.acquire_backing(database.files.as_ref(), register)?;
+        let opened = self.open_file(database, FileKind::Shm, write);
         if opened.is_err() {
-            known.shm.closed(known.files.as_ref());
+            database.shm.release_backing(database.files.as_ref());
         }
         Ok((opened?, backing))
     }
@@ -198,20 +208,21 @@ impl SharedState {
         reply: Reply,
     ) {
         let write = flags.writes();
-        let made = match self.create_file(request, name, flags) {
-            Ok(made) => made,
+        let Created { database, part, kind } = match self.create_file(request, name, flags) {
+            Ok(created) => created,
             Err(error) => return reply.error(error),
         };
-        let Created { known, part, kind } = made;
-        let attributes = match self.ownership.part(&known, part, &self.inodes) {
+        let attributes = match self.ownership.part_attributes(&database, part, &self.inodes) {
             Ok(attributes) => attributes,
             Err(error) => return reply.error(error),
         };
         let ttl = NO_CACHING;
+        // A `-shm` gets this far only with passthrough. Like a lookup, a successful answer gives the kernel a reference
+        // to the inode, which has to be counted.
         if part == Part::Shm {
-            match self.open_backed_shm(&known, write, |file| reply.open_backing(file)) {
+            match self.open_backed_shm(&database, write, |file| reply.open_backing(file)) {
                 Ok((handle, backing)) => {
-                    known.add_reference();
+                    database.add_reference();
                     let flags = FopenFlags::empty();
                     let opened = Opened { handle, flags, backing: Some(&backing) };
                     reply.created(&ttl, &attributes, GENERATION, &opened);
@@ -220,9 +231,9 @@ impl SharedState {
             }
             return;
         }
-        match self.open_file(&known, kind, write) {
+        match self.open_file(&database, kind, write) {
             Ok(handle) => {
-                known.add_reference();
+                database.add_reference();
                 let opened = Opened::new(handle, open_flags(part));
                 reply.created(&ttl, &attributes, GENERATION, &opened);
             }
@@ -237,8 +248,8 @@ impl SharedState {
         name: &OsStr,
         flags: OpenFlags,
     ) -> Result<Created, Errno> {
-        let (base, part) = match names::parse(name) {
-            Ok(Name::File(base, part)) => (base, part),
+        let (database_name, part) = match names::parse(name) {
+            Ok(Name::File(database_name, part)) => (database_name, part),
             Ok(Name::Special(_)) => return Err(Errno::EACCES),
             Err(why) => {
                 self.refusals.log("create", &name, &why);
@@ -246,35 +257,36 @@ impl SharedState {
             }
         };
         let Some(kind) = part.file() else { return Err(Errno::EACCES) };
-        let Some(known) = self.inodes.find(&base) else {
+        let Some(database) = self.inodes.find(&database_name) else {
             let why = "it belongs to a database that does not exist; create the database first";
             self.refusals.log("create beside no database", &name, &why);
             return Err(Errno::ENOENT);
         };
-        // Another program than SQLite would write into the daemon's wal-index, which exists in every journal mode, and
-        // which only the daemon may initialise.
-        if part == Part::Shm && !known.files.exists(kind) && !is_like_sqlite(flags) {
+        // Behind the `-shm` name is the daemon's own wal-index, which the daemon keeps even while programs see no such
+        // file. A program other than SQLite, such as `cp`, would overwrite it.
+        if part == Part::Shm && !database.files.exists(kind) && !is_like_sqlite(flags) {
             let why = "only SQLite writes the files beside a database that is open; close the database first";
             self.refusals.log("create", &name, &why);
             return Err(Errno::EPERM);
         }
         if part == Part::Shm && !self.passthrough() {
-            // CREATE holds the directory's lock, which the daemon's own open needs. On the retry, the kernel finds the
-            // name and sends OPEN.
+            // The daemon has to open the file through its own mount first, which needs the directory's lock, and the
+            // kernel holds that during a CREATE. After ESTALE the kernel retries, finds the name, and sends OPEN.
             return Err(Errno::ESTALE);
         }
-        // The kernel resends a request if the previous daemon was killed before it answered, perhaps after creating the
-        // file. Nobody else can have created it: a journal exists only on this node, and the kernel has kept the
-        // directory locked since it found the name free.
-        if flags.is_exclusive() && known.files.exists(kind) && !request.is_resent() {
+        // `O_EXCL` is ignored for a request that the kernel resends after a restart, because the previous daemon may
+        // have created the file before it was killed. Nobody else can have: a journal exists only on this node, and the
+        // kernel has kept the directory locked since it found the name free.
+        if flags.is_exclusive() && database.files.exists(kind) && !request.is_resent() {
             return Err(Errno::EEXIST);
         }
         let pid = process::of_thread(request.thread);
-        known.files.create_file(kind, pid).map_err(|e| Errno::from_i32(e.0))?;
-        Ok(Created { known, part, kind })
+        database.files.create_file(kind, pid).map_err(|e| Errno::from_i32(e.0))?;
+        Ok(Created { database, part, kind })
     }
 
-    /// Handles each close of a file, which releases the owner's locks on it.
+    /// Handles each close of a file, which releases the owner's locks on it. The daemon's own handle of a `-shm` is
+    /// unknown to the write path, so it is skipped here and in [`Self::release`].
     pub(super) fn flush(
         &self,
         inode: Option<Inode>,
@@ -282,11 +294,11 @@ impl SharedState {
         owner: LockOwner,
         reply: Reply,
     ) {
-        if let Some((known, kind)) = self.file(inode)
-            && !known.shm.is_own(handle)
+        if let Some((database, kind)) = self.database_file(inode)
+            && !database.shm.is_daemon_handle(handle)
         {
-            known.copies.note_close(handle);
-            known.files.flush(kind, Handle(handle.0), Owner(owner.0));
+            database.copies.note_close(handle);
+            database.files.flush(kind, Handle(handle.0), Owner(owner.0));
         }
         reply.ok();
     }
@@ -299,14 +311,16 @@ impl SharedState {
         owner: Option<LockOwner>,
         reply: Reply,
     ) {
-        match self.file(inode) {
-            Some((known, kind)) if !known.shm.is_own(handle) => {
+        match self.database_file(inode) {
+            Some((database, _)) if database.shm.is_daemon_handle(handle) => {}
+            Some((database, kind)) => {
                 let owner = owner.map(|owner| Owner(owner.0));
-                if known.files.release(kind, Handle(handle.0), owner) && kind == FileKind::Shm {
-                    known.shm.closed(known.files.as_ref());
+                let was_open = database.files.release(kind, Handle(handle.0), owner);
+                if was_open && kind == FileKind::Shm {
+                    database.shm.release_backing(database.files.as_ref());
                 }
             }
-            Some(_) => {}
+            // For a generated file, drop the text that the handle was reading.
             None => self.texts.close(handle),
         }
         reply.ok();

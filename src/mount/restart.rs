@@ -10,8 +10,8 @@
 //!
 //! Programs wait for at most [`WAIT_MAX`], over all attempts to start a daemon. After that the mount is not resumed.
 //!
-//! This needs FUSE passthrough. Without it, the daemon itself has files of its mount open, and those are lost when it
-//! exits.
+//! This needs FUSE passthrough for SQLite's `-shm` files. Without it, the daemon shares those with applications by
+//! opening them through its own mount, and such open files are lost when it exits.
 
 use std::os::fd::RawFd;
 use std::path::Path;
@@ -54,6 +54,7 @@ impl InheritedMount {
         if connection.has_ended() || device != Some(record.device) {
             return Err(NotResumable::Ended);
         }
+        // The state of open files that a very old release has left cannot be taken over.
         if !litefs_py_files::is_resumable(&data.join("files")) {
             return Err(NotResumable::TooOld);
         }
@@ -74,7 +75,9 @@ impl InheritedMount {
     /// [`PausedMount::serve`].
     pub fn connect(self, config: MountConfig, databases: Arc<dyn Databases>) -> PausedMount {
         let shared = SharedState::new(&config, databases);
+        // Only a mount with passthrough is ever left to the next daemon.
         shared.set_shm_sharing(ShmSharing::Passthrough);
+        // The helper is a child process that keeps this daemon from hanging on its own mount if it is killed.
         start_helper(&self.connection, &config, &shared);
         shared.inodes.resume(&self.connection);
         PausedMount { connection: self.connection, shared, config }
@@ -106,9 +109,10 @@ impl PausedMount {
         let failed = |source| MountError::Mount { path: self.config.path.clone(), source };
         // Replaying the Raft log may have changed closed databases of which the kernel has cached pages.
         self.shared.inodes.invalidate_closed_databases();
-        // This has to happen before a worker reads the first request, or that request would be resent too.
+        // Have the kernel queue the unanswered requests again. That has to happen before a worker reads its first
+        // request, or that request would be resent too.
         Notifier::new(&self.connection).resend().map_err(failed)?;
-        // The previous daemon may have had another setting.
+        // The previous daemon may have had another value of the setting `mount.exec`.
         if let Err(error) = fuse::set_exec(&self.config.path, self.config.exec) {
             tracing::warn!(%error, "cannot change mount.exec; the old setting applies until the directory is mounted again");
         }
@@ -136,22 +140,23 @@ impl Mount {
     pub fn leave(mut self) {
         let Some(session) = self.session.take() else { return };
         self.connection.leave();
+        // The generated file `.lag` always exists, and its attributes are never cached, so each `stat` causes a request.
         let path = self.path.join(Special::Lag.name());
         while !session.is_finished() {
             // A worker that reads `/dev/fuse` exits only after its next request, so cause one. The `stat` needs its own
             // thread, because it may stay unanswered.
             if !self.connection.uses_io_uring() {
                 let connection = Arc::clone(&self.connection);
-                let asked = path.clone();
-                std::thread::spawn(move || connection.stat(&asked));
+                let path = path.clone();
+                std::thread::spawn(move || connection.stat(&path));
             }
             std::thread::sleep(POLL_INTERVAL);
         }
     }
 }
 
-/// The version of the whole restart state, which is the [`MountRecord`] and the saved state of each database. The
-/// records of formats 1 and 2 have the same fields.
+/// The version of the whole restart state, which is the [`MountRecord`] and the saved state of each database. The record
+/// itself has the same fields in the formats 1 and 2, so those are accepted too.
 const FORMAT: u32 = 3;
 
 /// The name of the file in the data directory that holds the [`MountRecord`].
@@ -167,8 +172,8 @@ struct MountRecord {
     device: u32,
     /// The size of the largest write that was agreed with the kernel, in bytes.
     max_write: u32,
-    /// False for a *flat* mount, which holds only databases. Its connection lacks the FUSE features that ordinary files
-    /// need, so it cannot be resumed.
+    /// False for a *flat* mount, which an earlier release has made with only databases in it. Its connection lacks the
+    /// FUSE features that ordinary files need, so it cannot be resumed.
     #[serde(default)]
     has_files: bool,
 }
@@ -213,9 +218,10 @@ fn read_record(data: &Path) -> Result<MountRecord, NotResumable> {
         }
         bytes => bytes?,
     };
-    let found: Version = serde_json::from_slice(&bytes).map_err(io::Error::from)?;
-    if !(1..=FORMAT).contains(&found.format) {
-        return Err(NotResumable::Format(found.format));
+    // The format is read by itself first, because the record of an unknown format may not parse.
+    let Version { format } = serde_json::from_slice(&bytes).map_err(io::Error::from)?;
+    if !(1..=FORMAT).contains(&format) {
+        return Err(NotResumable::Format(format));
     }
     let record: MountRecord = serde_json::from_slice(&bytes).map_err(io::Error::from)?;
     if record.boot != procfs::boot_id()? {
@@ -224,7 +230,7 @@ fn read_record(data: &Path) -> Result<MountRecord, NotResumable> {
     if record.has_files { Ok(record) } else { Err(NotResumable::Flat) }
 }
 
-/// Writes the record atomically.
+/// Writes the record atomically, and resets the time that programs have waited, since this daemon serves the mount.
 ///
 /// # Errors
 /// The file cannot be written.
@@ -238,9 +244,9 @@ fn write_record(data: &Path, device: u32, connection: &Connection) -> io::Result
         max_write,
         has_files: true,
     };
-    let beside = data.join("mount.new");
-    fs::write(&beside, serde_json::to_vec(&record)?)?;
-    fs::rename(beside, data.join(RECORD_FILE))
+    let temporary = data.join("mount.new");
+    fs::write(&temporary, serde_json::to_vec(&record)?)?;
+    fs::rename(temporary, data.join(RECORD_FILE))
 }
 
 /// Removes the record after a clean unmount, which leaves nothing to resume.
@@ -257,17 +263,23 @@ pub(super) const WAIT_MAX: Duration = Duration::from_secs(30);
 /// The file in the data directory that says when the wait began, in seconds since boot.
 const WAIT_FILE: &str = "mount-waits";
 
-/// Returns how much longer programs may be kept waiting for a daemon. The wait begins with the first call of this
-/// function after the previous daemon exited. `data` is the data directory.
+/// Returns how much longer programs may be kept waiting for a daemon. `data` is the data directory.
+///
+/// The first call after the previous daemon has exited starts the clock, by writing [`WAIT_FILE`]. So a daemon that
+/// keeps failing at its start does not get the full time at each attempt.
 pub fn time_left_to_resume(data: &Path) -> Duration {
     let path = data.join(WAIT_FILE);
     let now = since_boot().as_secs();
-    let written = fs::read_to_string(&path).ok().and_then(|text| text.trim().parse().ok());
-    let began = written.filter(|began| *began <= now).unwrap_or_else(|| {
-        // If this fails, each attempt gets the full time.
-        let _ = fs::write(&path, now.to_string());
-        now
-    });
+    let written = fs::read_to_string(&path).ok().and_then(|text| text.trim().parse::<u64>().ok());
+    let began = match written {
+        // A time in the future is from before a reboot.
+        Some(began) if began <= now => began,
+        _ => {
+            // If this fails, each attempt gets the full time.
+            let _ = fs::write(&path, now.to_string());
+            now
+        }
+    };
     WAIT_MAX.saturating_sub(Duration::from_secs(now - began))
 }
 

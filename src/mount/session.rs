@@ -3,10 +3,11 @@
 //! The node calls [`Mount::start`] with a [`MountConfig`] when it starts, and [`Mount::stop`] when it stops. The module
 //! `restart` has the other way to begin and to end, in which one daemon takes the mount over from another.
 //!
-//! Mounting settles two things with the kernel. The first is whether requests arrive through `/dev/fuse` or `io_uring`. The
-//! second is whether SQLite's `-shm` files use FUSE *passthrough*, with which the kernel maps a file of the data
-//! directory in their place. Otherwise the daemon has to open them on its own mount. A daemon that is killed could then
-//! wait for its own answer, so a *helper* process answers the kernel in its place.
+//! Mounting decides two things. The first is whether requests arrive through `/dev/fuse` or `io_uring`. The second is
+//! how the daemon shares SQLite's `-shm` files with applications. With FUSE *passthrough*, the kernel maps a file of
+//! the data directory in their place. Without it, the daemon has to open them on its own mount. If the daemon is then
+//! killed, the kernel sends it requests to close those files, and it can neither answer nor exit. So a child process,
+//! the *helper*, answers in its place.
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -53,6 +54,7 @@ pub struct MountConfig {
     pub data: PathBuf,
     /// The first file handle. It is higher than any that an earlier daemon of this node has used.
     pub first_handle: u64,
+    /// The replicated directories and ordinary files, which the mount serves beside the databases.
     pub files: Arc<Files>,
     /// How to start the helper process, which keeps a killed daemon from hanging on its own mount. It is `None` in a
     /// program other than `litefs-py`, such as a test, which cannot run the helper.
@@ -72,9 +74,10 @@ const WORKERS: usize = 2;
 const LIMITS: Limits = Limits {
     // SQLite writes one page at a time, but `cp` and VACUUM INTO gain from large writes.
     max_write: 1 << 20,
-    // This allows readahead for the scans of a few hundred readers, and still leaves both workers free for commits.
+    // The number of asynchronous requests, such as readahead, that the kernel may have outstanding. It is enough for the
+    // scans of a few hundred readers, and still leaves both workers free for commits.
     max_background: 64,
-    // With a depth of 2, the backing file may be on an overlay file system, as in a container.
+    // With a depth of 2, a backing file for passthrough may be on an overlay file system, as in a container.
     stack_depth: 2,
 };
 /// How long programs may take to close their files when unmounting. Those that still have one open then get ENOTCONN.
@@ -109,6 +112,8 @@ impl Mount {
     /// The mount point is not an empty directory or has an active mount, `/dev/fuse` is missing, or the kernel refuses.
     pub fn start(config: MountConfig, databases: Arc<dyn Databases>) -> Result<Self, MountError> {
         mountpoint::prepare(&config.path)?;
+        // This empties the directory beneath the mount, and keeps programs from writing there while nothing is mounted.
+        // The value has to live until the mount exists.
         let bare = BareDirectory::prepare(
             &config.path,
             &config.data,
@@ -116,9 +121,10 @@ impl Mount {
             IfForeign::Refuse,
         )?;
         let shared = SharedState::new(&config, databases);
-        // Without passthrough, the helper has to answer for a killed daemon, which it can only do through `/dev/fuse`.
-        let may_use_rings = config.passthrough && config.helper.is_some() && geteuid().is_root();
-        let transport = if may_use_rings { Transport::IoUring } else { Transport::Device };
+        // `io_uring` is used only together with passthrough. Without passthrough, the helper has to answer for a killed
+        // daemon, which it can only do through `/dev/fuse`.
+        let tries_io_uring = config.passthrough && config.helper.is_some() && geteuid().is_root();
+        let transport = if tries_io_uring { Transport::IoUring } else { Transport::Device };
         let mut connection = mount(&config, &shared, transport)?;
         // Whether passthrough works is known only after mounting. Without it, mount again without io_uring.
         if connection.uses_io_uring() && !shared.passthrough() {
@@ -142,30 +148,32 @@ impl Mount {
         let passthrough = shared.passthrough();
         let dispatcher = Dispatcher::new(shared, &connection).map_err(failed)?;
         let workers = fuse::serve(&connection, &Arc::new(dispatcher), &path).map_err(failed)?;
-        let (end, ended) = watch::channel(false);
-        let (finish, finished) = mpsc::channel();
-        let mounted = path.clone();
-        let served = Arc::clone(&connection);
-        let serve = move || {
+        // One further thread waits for the workers to exit, and then reports the end of the mount.
+        let (ended_sender, ended) = watch::channel(false);
+        let (finished_sender, finished) = mpsc::channel();
+        let mount_point = path.clone();
+        let thread_connection = Arc::clone(&connection);
+        let await_workers = move || {
             match workers.join() {
-                Ok(()) if served.is_left() => {
-                    return tracing::info!(path = ?mounted, "the mount is left to the next daemon");
+                // The mount lives on, so its end is not reported.
+                Ok(()) if thread_connection.is_left() => {
+                    return tracing::info!(path = ?mount_point, "the mount is left to the next daemon");
                 }
-                Ok(()) => tracing::info!(path = ?mounted, "the mount has ended"),
+                Ok(()) => tracing::info!(path = ?mount_point, "the mount has ended"),
                 Err(error) => {
-                    tracing::error!(path = ?mounted, %error, "the mount has failed");
+                    tracing::error!(path = ?mount_point, %error, "the mount has failed");
                     // No worker is left to answer requests.
-                    if let Err(error) = mountpoint::end_by_force(&mounted) {
-                        tracing::error!(path = ?mounted, %error, "cannot unmount; a stale mount remains");
+                    if let Err(error) = mountpoint::end_by_force(&mount_point) {
+                        tracing::error!(path = ?mount_point, %error, "cannot unmount; a stale mount remains");
                     }
                 }
             }
-            end.send_replace(true);
-            let _ = finish.send(());
+            ended_sender.send_replace(true);
+            let _ = finished_sender.send(());
         };
         let session = std::thread::Builder::new()
             .name("fuse".into())
-            .spawn(serve)
+            .spawn(await_workers)
             .map_err(|source| MountError::Mount { path: path.clone(), source })?;
         tracing::info!(?path, passthrough, io_uring = connection.uses_io_uring(), "mounted");
         Ok(Self {
@@ -199,6 +207,7 @@ impl Mount {
         self.end()
     }
 
+    /// Does the work of [`Self::stop`] and of the drop. A second call does nothing.
     fn end(&mut self) -> Result<(), MountError> {
         let Some(session) = self.session.take() else { return Ok(()) };
         if !session.is_finished() {
@@ -249,10 +258,11 @@ impl Drop for Mount {
 /// the mount or the data directory.
 pub(super) fn start_helper(connection: &Connection, config: &MountConfig, shared: &SharedState) {
     let Some(helper) = config.helper else { return };
-    // The next daemon counts `WAIT_MAX` only from its own start, so the helper has to allow more time.
+    // After this daemon has died, the helper allows the next one this long to take the mount over. That daemon keeps
+    // programs waiting for up to `WAIT_MAX`, counted from its own start, so the helper has to allow more.
     let resume_timeout = if helper.has_fd_store { WAIT_MAX * 2 } else { Duration::ZERO };
-    if let Err(error) = connection.start_helper(&config.path, resume_timeout, !shared.passthrough())
-    {
+    let maps_own_files = !shared.passthrough();
+    if let Err(error) = connection.start_helper(&config.path, resume_timeout, maps_own_files) {
         tracing::warn!(%error, "cannot start the mount's helper; the node may hang if it is killed");
     }
 }
@@ -272,6 +282,7 @@ fn mount(
 ) -> Result<Arc<Connection>, MountError> {
     let failed = |source| MountError::Mount { path: config.path.clone(), source };
     let passthrough = if config.passthrough { Features::PASSTHROUGH } else { Features(0) };
+    // An earlier mount has stored these for a daemon that would resume it. They mean nothing on a new mount.
     shared.inodes.bindings.clear().map_err(failed)?;
     shared.listings.clear().map_err(failed)?;
     // Ordinary files need these features. Without the first two, `> file` would empty the file on all nodes before the
@@ -315,11 +326,11 @@ fn mount(
 /// Whether the kernel accepts a file in the data directory for passthrough. That needs `CAP_SYS_ADMIN`, and a file
 /// system that is not stacked too deep.
 fn supports_passthrough(connection: &Arc<Connection>, data: &Path) -> bool {
-    let taken = temporary_file(data).and_then(|file| connection.open_backing(file));
-    if let Err(error) = &taken {
+    let registered = temporary_file(data).and_then(|file| connection.open_backing(file));
+    if let Err(error) = &registered {
         tracing::info!(%error, "passthrough is not available; the shm is shared through the mount");
     }
-    taken.is_ok()
+    registered.is_ok()
 }
 
 /// Creates a file without a name in a directory.

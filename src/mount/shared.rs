@@ -46,17 +46,19 @@ pub(super) struct SharedState {
     pub(super) ownership: Ownership,
     /// The attributes of the root directory as they were last read.
     pub(super) root_attributes: Mutex<FileAttr>,
+    /// The text that each open handle of a generated file is reading.
     pub(super) texts: GeneratedTexts,
     /// The directory listings that programs are reading.
     pub(super) listings: Listings,
+    /// The hidden files that this project's client library maps, in order to keep its locks without requests.
     pub(super) lock_caches: LockCacheOffers,
+    /// Logs why requests were refused, with a rate limit.
     pub(super) refusals: RefusalLog,
     /// The mount point, through which the daemon opens shm files.
     pub(super) path: PathBuf,
     /// The data directory. statfs(2) reports the space of its file system.
     pub(super) data: PathBuf,
-    /// The next file handle to give out.
-    handles: AtomicU64,
+    next_handle: AtomicU64,
     /// Whether FUSE passthrough is used. It starts as the setting, and is turned off if the kernel lacks passthrough or
     /// refuses a test file.
     passthrough: AtomicBool,
@@ -84,7 +86,7 @@ impl SharedState {
             refusals: RefusalLog::default(),
             path: config.path.clone(),
             data: config.data.clone(),
-            handles: AtomicU64::new(config.first_handle),
+            next_handle: AtomicU64::new(config.first_handle),
             passthrough: AtomicBool::new(config.passthrough),
         })
     }
@@ -100,7 +102,7 @@ impl SharedState {
 
     /// Returns a file handle that is unique for the life of the mount.
     pub(super) fn next_handle(&self) -> FileHandle {
-        FileHandle(self.handles.fetch_add(1, Ordering::Relaxed))
+        FileHandle(self.next_handle.fetch_add(1, Ordering::Relaxed))
     }
 
     pub(super) fn statfs(&self, reply: Reply) {
@@ -114,8 +116,9 @@ impl SharedState {
 impl SharedState {
     /// Passes a request about a file of a database, or about a generated file, to its handler.
     ///
-    /// `node` replaces the inode in the request. `path`, if given, replaces the name in the request with the file's
-    /// path from the root of the mount, because databases are named by their whole paths.
+    /// The caller passes the inode as `node`, which differs from the one in the request if a database uses the inode of
+    /// the ordinary file that it began as. `path`, if given, replaces the name in the request with the file's path from
+    /// the root of the mount, because databases are named by their whole paths. `node` is then the root directory.
     pub(super) fn answer(
         self: &Arc<Self>,
         node: INodeNo,
@@ -123,17 +126,19 @@ impl SharedState {
         request: &Request<'_>,
         reply: Reply,
     ) {
-        if let Some(key) = key_of(request) {
-            return self.lock_caches.answer(key, request, reply);
+        if let Some(lock_cache_key) = key_of(request) {
+            return self.lock_caches.answer(lock_cache_key, request, reply);
         }
         let thread = request.thread;
         let inode = Inode::from_number(node);
         match &request.operation {
+            // The root is the only directory that gets here, so any other inode is a file.
             Operation::Lookup { .. } if node != INodeNo::ROOT => {
                 reply.error(Errno::ENOTDIR);
             }
             Operation::Lookup { name } => self.lookup(thread, path.unwrap_or(name), reply),
             Operation::GetAttributes => self.get_attributes(thread, inode, reply),
+            // The module `directories` has answered each SETATTR that does not change the size.
             Operation::SetAttributes(wanted) => self.truncate(inode, wanted, reply),
             Operation::Unlink { name } => self.unlink(request, path.unwrap_or(name), reply),
             Operation::Open { flags } => self.open(thread, inode, *flags, reply),
@@ -151,8 +156,8 @@ impl SharedState {
             Operation::Flush { handle, owner } => self.flush(inode, *handle, *owner, reply),
             Operation::Sync { handle } => self.sync(inode, *handle, reply),
             Operation::Release { handle, owner } => self.release(inode, *handle, *owner, reply),
-            Operation::GetLock(asked) => self.get_lock(inode, asked, request, reply),
-            Operation::SetLock(asked) => self.set_lock(inode, asked, reply),
+            Operation::GetLock(lock) => self.get_lock(inode, lock, request, reply),
+            Operation::SetLock(lock) => self.set_lock(inode, lock, reply),
             Operation::FileSystem => self.statfs(reply),
             // After ENOSYS, the kernel would stop sending this request for all files.
             Operation::Allocate { .. } => reply.error(Errno::EOPNOTSUPP),
@@ -182,6 +187,7 @@ impl SharedState {
 
     /// Handles FORGET, with which the kernel gives back `count` references to an inode.
     pub(super) fn forget(&self, inode: INodeNo, count: u64) {
+        // Only databases are counted, each under its number (`slot`).
         if let Some(Inode::Part { slot, .. }) = Inode::from_number(inode) {
             self.inodes.forget(slot, count);
         }

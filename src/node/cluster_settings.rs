@@ -37,10 +37,10 @@ pub type AppliedSettings = BTreeMap<String, AppliedSetting>;
 /// The last change of one shared setting that this node has applied.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AppliedSetting {
-    /// Null means that the change was reverted.
+    /// The new value. Null means that the earlier changes of this setting were reverted.
     pub value: Value,
-    /// The id of the change. The node is 0, except in data from a cluster of version 4. There the pair is a time and
-    /// the node that made the change, and the higher pair wins.
+    /// The first element is the id of the change, and the second is always 0. The pair is the format of a cluster of
+    /// version 4, which had no settings in its log. There it is a time and the node that made the change.
     pub version: (u64, NodeId),
 }
 
@@ -51,7 +51,7 @@ pub struct ClusterSettings {
     path: PathBuf,
     config: Arc<RuntimeConfig>,
     applied: Mutex<AppliedSettings>,
-    /// Held during a change, which waits for the disk.
+    /// Held during [`Self::apply`], which waits for the disk. It is separate so that readers of `applied` do not wait.
     changing: Mutex<()>,
 }
 
@@ -77,16 +77,20 @@ impl ClusterSettings {
     /// Applies a JSON merge patch: its shared settings on all nodes, and the others only here. Only the shared ones
     /// need a quorum.
     pub async fn change(self: &Arc<Self>, mut patch: Value) -> Result<(), ChangeError> {
-        let checked = patch.clone();
-        let config = self.blocking(move |this| this.config.preview(&checked)).await?;
+        // Validate the whole patch before anything is changed.
+        let patch_to_check = patch.clone();
+        let new_config = self.blocking(move |this| this.config.preview(&patch_to_check)).await?;
         let values = shared_values(&patch);
-        // A node of the previous release does not know such a receiver of notifications, and would drop the change for
-        // good.
-        if values.contains_key("notify") && config.notify.iter().any(Receiver::needs_version_6) {
+        // A node of the previous release does not know the newer kinds of receivers of notifications. It would reject
+        // the change as invalid, and never try it again. So all nodes have to be upgraded first.
+        if values.contains_key("notify") && new_config.notify.iter().any(Receiver::needs_version_6)
+        {
             let required =
                 self.context.peers.require(ClusterVersion::V6, "this kind of receiver").await;
             required.map_err(ChangeError::UpgradeUnfinished)?;
         }
+
+        // Commit the shared settings to the log, and apply them here.
         if !values.is_empty() {
             let feature = "changing a setting on all nodes";
             let proposed =
@@ -96,7 +100,9 @@ impl ClusterSettings {
                 failure => ChangeError::NoQuorum(failure.to_string()),
             })?;
             self.follow_log(index).await?;
-            // The status tells where the change has not arrived yet.
+            // The other nodes follow the log by themselves. These calls only wait for that, so that the change is in
+            // effect when the command returns. Failures are ignored, because the status shows each node that lacks the
+            // change.
             let others = self
                 .context
                 .peers
@@ -106,54 +112,63 @@ impl ClusterSettings {
             let call = |node| SettingsCall::call(&self.context.peers, node, &index, ANSWER_TIMEOUT);
             join_all(others.map(call).collect::<Vec<_>>()).await;
         }
+
+        // Apply the rest of the patch to this node alone.
         if let Value::Object(sections) = &mut patch {
             sections.retain(|key, _| !is_shared(key));
         }
         self.blocking(move |this| this.config.change(&patch).map(drop)).await
     }
 
-    /// Applies the changes in the log, once this node has the entry `index`. That entry must be recent, because an
-    /// older state would bring older settings back.
+    /// Waits until this node has applied the log entry `index`, and then applies the log's changes that are new to it.
+    ///
+    /// `index` must be recent. A node that is still replaying its log has an older change of a setting in its state.
+    /// That change would count as new, because its id differs from the remembered one, and would bring the old value
+    /// back.
     pub async fn follow_log(self: &Arc<Self>, index: u64) -> Result<(), ChangeError> {
         self.context.raft.until_applied(index).await;
-        self.blocking(|this| {
-            this.apply(|applied| {
-                let settings = Arc::clone(this.context.raft.state().settings());
-                let is_new = |key: &str, id| applied.get(key).is_none_or(|own| own.version.0 != id);
-                let news = settings.iter().filter(|(key, setting)| is_new(key, setting.id));
-                news.filter_map(|(key, setting)| {
-                    let value = serde_json::from_str(&setting.json).ok()?;
-                    Some((key.clone(), AppliedSetting { value, version: (setting.id, NodeId(0)) }))
-                })
-                .collect()
-            })
-        })
-        .await
+        self.blocking(Self::apply).await
     }
 
-    /// Applies and remembers the changes that `find_new` returns. That function gets those that are applied already.
-    /// This call blocks.
-    fn apply(
-        &self,
-        find_new: impl FnOnce(&AppliedSettings) -> AppliedSettings,
-    ) -> Result<(), ChangeError> {
-        let _alone = self.changing.lock();
+    /// Returns the log's last change of each shared setting, unless `applied` has that change already.
+    fn new_changes(&self, applied: &AppliedSettings) -> AppliedSettings {
+        let in_log = Arc::clone(self.context.raft.state().settings());
+        let mut changes = AppliedSettings::new();
+        for (key, setting) in in_log.iter() {
+            let is_applied = applied.get(key).is_some_and(|last| last.version.0 == setting.id);
+            if !is_applied
+                && is_shared(key)
+                && let Ok(value) = serde_json::from_str(&setting.json)
+            {
+                changes.insert(
+                    key.clone(),
+                    AppliedSetting { value, version: (setting.id, NodeId(0)) },
+                );
+            }
+        }
+        changes
+    }
+
+    /// Applies the log's new changes to this node's configuration, and remembers them in the file. This call blocks.
+    fn apply(&self) -> Result<(), ChangeError> {
+        let _one_at_a_time = self.changing.lock();
         let mut applied = self.applied();
-        let mut news = find_new(&applied);
-        news.retain(|key, _| is_shared(key));
-        if news.is_empty() {
+        let changes = self.new_changes(&applied);
+        if changes.is_empty() {
             return Ok(());
         }
-        for (key, setting) in &news {
+        for (key, setting) in &changes {
             match self.config.change(&patch_of(key, setting.value.clone())) {
+                // The change could not be stored. It is not remembered, so the next call tries it again.
                 Err(error @ ChangeError::Failed(_)) => return Err(error),
+                // An invalid change counts as applied, because trying it again would not help.
                 Err(error) => {
                     tracing::error!(key, %error, "a setting of the cluster is not valid on this node");
                 }
                 Ok(_) => {}
             }
         }
-        applied.extend(news);
+        applied.extend(changes);
         let failed = |error: std::io::Error| {
             ChangeError::Failed(format!("cannot write {}: {error}", self.path.display()))
         };
@@ -163,6 +178,7 @@ impl ClusterSettings {
         Ok(())
     }
 
+    /// Runs `work` on a thread that may block.
     async fn blocking<T: Send + 'static>(
         self: &Arc<Self>,
         work: impl FnOnce(&Self) -> Result<T, ChangeError> + Send + 'static,
@@ -173,13 +189,14 @@ impl ClusterSettings {
     }
 }
 
-/// The shared settings that a patch changes, as JSON.
+/// Returns the shared settings that a patch changes, as JSON by their dotted keys, such as `backup.targets`.
 fn shared_values(patch: &Value) -> BTreeMap<String, String> {
-    let given = flat(patch);
-    let value = |key: &str| {
-        // Null for a section resets all its keys.
-        let section = key.split_once('.').and_then(|(section, _)| given.get(section));
-        Some((key.to_owned(), given.get(key).or(section)?.to_string()))
+    let patched = flat(patch);
+    let patched_value = |key: &str| {
+        // A patch can give a whole section as null, which resets each key in it.
+        let section = key.split_once('.').and_then(|(section, _)| patched.get(section));
+        Some((key.to_owned(), patched.get(key).or(section)?.to_string()))
     };
-    live_keys().filter(|key| is_shared(key)).filter_map(value).collect()
+    // `live_keys` are all settings that can be changed while the node runs.
+    live_keys().filter(|key| is_shared(key)).filter_map(patched_value).collect()
 }

@@ -10,7 +10,7 @@
 //! API.
 //!
 //! The file's first line is the kernel's boot id, because the counters mean nothing after a reboot. Three `u64` follow
-//! at byte 64.
+//! at byte 64: a random id of the file, *made* and *settled*.
 
 use std::fs::{self, File};
 use std::io;
@@ -23,7 +23,7 @@ use memmap2::{MmapOptions, MmapRaw};
 
 use litefs_py_base::procfs;
 
-/// The places of the three numbers, in words of 8 bytes.
+/// The indexes of the three numbers, with the file seen as an array of `u64`.
 const ID: usize = 8;
 const MADE: usize = 9;
 const SETTLED: usize = 10;
@@ -38,16 +38,22 @@ pub fn counters_path(socket: &Path, epoch: u64) -> PathBuf {
 /// reboot.
 pub fn find_counters(socket: &Path) -> Vec<(u64, CountersFile)> {
     let open = |entry: fs::DirEntry| {
-        let epoch = entry.file_name().to_str()?.rsplit_once('-')?.1.parse().ok()?;
+        // The directory has other files too. Ours are those whose name `counters_path` gives for the number at its end.
+        let file_name = entry.file_name();
+        let (_, last_part) = file_name.to_str()?.rsplit_once('-')?;
+        let epoch = last_part.parse().ok()?;
         let path = counters_path(socket, epoch);
         if path != entry.path() {
             return None;
         }
-        let found = CountersFile::open(path).inspect_err(|_| _ = fs::remove_file(entry.path()));
-        Some((epoch, found.ok()?))
+        let Ok(file) = CountersFile::open(path) else {
+            let _ = fs::remove_file(entry.path());
+            return None;
+        };
+        Some((epoch, file))
     };
-    let entries = socket.parent().and_then(|directory| fs::read_dir(directory).ok());
-    entries.into_iter().flatten().flatten().filter_map(open).collect()
+    let Some(Ok(entries)) = socket.parent().map(fs::read_dir) else { return Vec::new() };
+    entries.filter_map(Result::ok).filter_map(open).collect()
 }
 
 /// A mapping of the file, with read access to the counters.
@@ -122,15 +128,20 @@ impl CountersFile {
     /// The file system reports an error.
     pub fn create(path: &Path) -> io::Result<Self> {
         let mut content = procfs::boot_id()?.into_bytes();
+        // The boot id is padded up to the random id, and the two counters after that are zeros.
         content.resize(8 * ID, b'\n');
         content.extend(u64::from(rand::random::<u32>()).to_ne_bytes());
         content.resize(FILE_BYTES, 0);
         let file = File::create_new(path)?;
         // The guard may run as any user who can use the socket, and has to read the file.
-        let filled = file
+        let mapped = file
             .set_permissions(fs::Permissions::from_mode(0o644))
-            .and_then(|()| file.write_all_at(&content, 0));
-        filled.and_then(|()| Self::open(path.to_owned())).inspect_err(|_| _ = fs::remove_file(path))
+            .and_then(|()| file.write_all_at(&content, 0))
+            .and_then(|()| Self::open(path.to_owned()));
+        if mapped.is_err() {
+            let _ = fs::remove_file(path);
+        }
+        mapped
     }
 
     fn open(path: PathBuf) -> io::Result<Self> {

@@ -20,19 +20,20 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use super::OutputGate;
 
-/// How much one connection reads ahead while it holds bytes. Those wait for their own changes at the same time, so a
-/// large answer takes one wait for each such part, and not one for each read.
+/// How much one connection may read ahead while it holds bytes. Without reading ahead, each read of a large answer
+/// could wait for a round trip to the quorum in turn. With it, the waits of all held reads overlap.
 const HELD_BYTES_MAX: usize = 1 << 20;
 
 /// While all connections of the process together hold this much, none of them reads ahead.
 const ALL_HELD_BYTES_MAX: usize = 16 << 20;
 
+/// The number of bytes that all connections of this process hold.
 static ALL_HELD_BYTES: AtomicUsize = AtomicUsize::new(0);
 
 /// The result of one read that is held back. Empty bytes are the end of the stream.
 struct Held {
     read: io::Result<Bytes>,
-    /// The number of the newest change when the read ended.
+    /// The number of the newest change when the read ended. The result is handed out once a quorum has that change.
     mark: u64,
 }
 
@@ -41,33 +42,45 @@ struct Held {
 pub struct Gated<S> {
     pub stream: S,
     gate: Arc<dyn OutputGate>,
+    /// The reads that were not handed out yet, the oldest first.
     held: VecDeque<Held>,
     held_bytes: usize,
     /// The count of the bytes that all connections hold. Tests use their own.
     all_held_bytes: &'static AtomicUsize,
-    /// The pending wait for the mark of the first held read.
-    wait: Option<BoxFuture<'static, bool>>,
+    /// The wait until a quorum has reached the mark of the oldest held read. It yields false if the changes are lost.
+    quorum_wait: Option<BoxFuture<'static, bool>>,
 }
 
 impl<S: AsyncRead + Unpin> Gated<S> {
     pub fn new(stream: S, gate: Arc<dyn OutputGate>) -> Self {
         let all_held_bytes = &ALL_HELD_BYTES;
-        Self { stream, gate, held: VecDeque::new(), held_bytes: 0, all_held_bytes, wait: None }
+        Self {
+            stream,
+            gate,
+            held: VecDeque::new(),
+            held_bytes: 0,
+            all_held_bytes,
+            quorum_wait: None,
+        }
     }
 
-    /// Whether to read more. If bytes are held, that needs an open stream and room within both limits. It helps only
-    /// while the first of them wait for a quorum, and not when they wait for a slow client.
-    fn has_room(&self) -> bool {
-        let Some((first, last)) = self.held.front().zip(self.held.back()) else { return true };
-        last.read.as_ref().is_ok_and(|bytes| !bytes.is_empty())
+    /// Whether to read from the application now.
+    fn should_read(&self) -> bool {
+        let (Some(oldest), Some(newest)) = (self.held.front(), self.held.back()) else {
+            return true;
+        };
+        let is_stream_open = newest.read.as_ref().is_ok_and(|bytes| !bytes.is_empty());
+        // Reading ahead helps only while the oldest read waits for the quorum. Once that read may be handed out, it
+        // only waits for a slow client, and reading more would just fill the memory.
+        is_stream_open
             && self.held_bytes < HELD_BYTES_MAX
             && self.all_held_bytes.load(Relaxed) < ALL_HELD_BYTES_MAX
-            && first.mark > self.gate.settled()
+            && oldest.mark > self.gate.settled()
     }
 
-    /// Hands out the first of the held reads, as far as it fits.
-    fn release(&mut self, buffer: &mut ReadBuf<'_>) -> io::Result<()> {
-        self.wait = None;
+    /// Hands out the oldest held read. Bytes that do not fit into `buffer` stay at the front of the queue.
+    fn release_oldest(&mut self, buffer: &mut ReadBuf<'_>) -> io::Result<()> {
+        self.quorum_wait = None;
         let Some(Held { read, mark }) = self.held.pop_front() else { return Ok(()) };
         let mut bytes = read?;
         let len = bytes.len().min(buffer.remaining());
@@ -96,7 +109,8 @@ impl<S: AsyncRead + Unpin> AsyncRead for Gated<S> {
     ) -> Poll<io::Result<()>> {
         let this = self.get_mut();
         let start = buffer.filled().len();
-        while this.has_room() {
+        // First, read what the application has sent. The caller's buffer serves as scratch space for that.
+        while this.should_read() {
             let Poll::Ready(read) = Pin::new(&mut this.stream).poll_read(context, buffer) else {
                 break;
             };
@@ -105,22 +119,26 @@ impl<S: AsyncRead + Unpin> AsyncRead for Gated<S> {
             if this.held.is_empty() && mark <= this.gate.settled() {
                 return Poll::Ready(read);
             }
+            // The bytes have to wait, so move them from the caller's buffer into the queue.
             let bytes = Bytes::copy_from_slice(&buffer.filled()[start..]);
             buffer.set_filled(start);
             this.held_bytes += bytes.len();
             this.all_held_bytes.fetch_add(bytes.len(), Relaxed);
             this.held.push_back(Held { read: read.map(|()| bytes), mark });
         }
-        // With nothing held, the stream itself was pending, and will wake this task.
+        // Second, hand out the oldest held read as soon as a quorum has its changes. If nothing is held, the stream
+        // itself was pending, and will wake this task.
         let Some(&Held { mark, .. }) = this.held.front() else { return Poll::Pending };
         if mark > this.gate.settled() {
-            let wait = this.wait.get_or_insert_with(|| Arc::clone(&this.gate).until_settled(mark));
-            if !ready!(wait.poll_unpin(context)) {
-                this.wait = None;
+            let wait =
+                this.quorum_wait.get_or_insert_with(|| Arc::clone(&this.gate).until_settled(mark));
+            let is_replicated = ready!(wait.poll_unpin(context));
+            if !is_replicated {
+                this.quorum_wait = None;
                 return Poll::Ready(Err(io::ErrorKind::ConnectionAborted.into()));
             }
         }
-        Poll::Ready(this.release(buffer))
+        Poll::Ready(this.release_oldest(buffer))
     }
 }
 

@@ -1,11 +1,14 @@
 //! The types that all handlers for directories and ordinary files use: the shared context, a request, and its answer.
 //!
-//! These files are the *entries* of the *tree*, a replicated store in the crate `files`. Each version of an entry that is
-//! open on this node is an [`Instance`], and has its own inode in the kernel. A file that SQLite begins to use becomes a
-//! database, which is then *bound* to the file's inode.
+//! For each FUSE request, the module `routing` creates a [`Call`] that borrows the mount's [`TreeContext`]. The handlers
+//! in the other modules are methods of [`Call`], and return an [`Answer`], which `routing` sends to the kernel.
 //!
-//! For each request, the module `routing` creates a [`Call`] that borrows the [`TreeContext`]. The handlers in the other
-//! modules are methods of [`Call`], and return an [`Answer`], which `routing` sends to the kernel.
+//! Directories and ordinary files are the *entries* of the *tree*, a replicated store in the crate `files`. If another
+//! node replaces a file's content while a program here has it open, that program keeps its version. Each such version
+//! is a [`FileInstance`], with its own inode in the kernel. [`node_of`] and [`instance_of`] convert between the two.
+//!
+//! Databases are stored outside the tree, and have their own handlers. When SQLite begins to use an ordinary file, the
+//! file becomes a database, but the kernel keeps using the file's inode. The database is then *bound* to that inode.
 
 use std::collections::{HashMap, VecDeque};
 use std::io;
@@ -29,42 +32,49 @@ use litefs_py_files::{
 };
 use litefs_py_fuse::{Connection, FileAttr, FileHandle, INodeNo, OpenFlags, Request};
 
-/// The handle of an ordinary file consists of this bit and the number of the request that opened it. So if the daemon
-/// restarts and the kernel resends an OPEN, that leaves no second handle.
-const FILE_HANDLE: u64 = 1 << 62;
+/// The handle of an ordinary file consists of this bit and the number of the request that opened it. If the daemon
+/// restarts and the kernel resends an OPEN, the request gets the same handle again, so none is leaked.
+const FILE_HANDLE_BIT: u64 = 1 << 62;
 
-/// A reader's handle has this bit too if the kernel sends no FLUSH for it, which saves each `close` a request.
-const UNFLUSHED_HANDLE: u64 = 1 << 61;
+/// The handle of an ordinary file has this bit too if it is *unflushed*: it is read-only, and the kernel is told to send
+/// no FLUSH for it (`FOPEN_NOFLUSH`). That saves each `close` a request.
+const UNFLUSHED_HANDLE_BIT: u64 = 1 << 61;
 
-/// The maximum number of remembered threads whose `open` the kernel is retrying.
-const RETRYING_MAX: usize = 256;
+/// The maximum length of [`TreeContext::retrying_threads`].
+const RETRYING_THREADS_MAX: usize = 256;
 
 /// The result of a handler.
 pub type Result<T> = std::result::Result<T, FileError>;
 
 /// The state that all calls of one mount share.
 pub(crate) struct TreeContext {
+    /// The state of the mount as a whole, with the table of databases and their handlers.
     pub(super) shared: Arc<SharedState>,
     /// The tree.
     pub(super) files: Arc<Files>,
     pub(super) connection: Weak<Connection>,
-    /// Held while a database is bound to an inode, or unbound from it.
+    /// Held while a database is bound to an inode, or while that is undone because it becomes an ordinary file again.
     pub(super) binding: tokio::sync::Mutex<()>,
-    /// Inodes that were created for a database, and now refer to the ordinary file that it has become.
+    /// The reverse of a binding: inodes that were created for a database, and now stand for the ordinary file that the
+    /// database has become.
     pub(super) aliases: RwLock<HashMap<INodeNo, FileInstance>>,
-    /// The handles through which programs are being executed, with their files.
+    /// The files that are being executed as programs, by the handles that `execve` has opened.
     pub(super) executed: Mutex<HashMap<u64, FileInstance>>,
-    /// The threads whose `open` was answered ESTALE.
-    retrying: Mutex<VecDeque<u32>>,
+    /// The threads whose `open` the kernel is about to retry, with the newest first ([`Call::retry_open`]).
+    retrying_threads: Mutex<VecDeque<u32>>,
+    /// Tells a request that waits for a lock that its program has got a signal.
     pub interrupts: Interrupts,
+    /// Makes a `flock` on a directory hold for the whole cluster.
     pub directory_locks: Arc<DirectoryLocks>,
 }
 
 impl TreeContext {
     pub fn new(shared: Arc<SharedState>, connection: &Arc<Connection>) -> io::Result<Self> {
         let files = Arc::clone(&shared.inodes.files);
+        // `/proc` identifies the mount of a locked directory by the minor number of its device.
         let minor = mountpoint::device_of(&mountpoint::resolve(&shared.path))?;
         let minor = minor.ok_or(io::ErrorKind::NotFound)?;
+        // From now on, the tree invalidates the kernel's cache when a file changes without a request on this mount.
         let cache = FileCache::new(connection, shared.path.clone());
         files.notifier.attach(Arc::new(cache));
         Ok(Self {
@@ -75,7 +85,7 @@ impl TreeContext {
             binding: tokio::sync::Mutex::default(),
             aliases: RwLock::default(),
             executed: Mutex::default(),
-            retrying: Mutex::default(),
+            retrying_threads: Mutex::default(),
             interrupts: Interrupts::default(),
         })
     }
@@ -97,6 +107,7 @@ pub enum Answer {
     Written(u32),
     /// The result of `SEEK_DATA` or `SEEK_HOLE`.
     Offset(u64),
+    /// Attributes that the kernel may not cache, unless they are those of the root directory.
     Attributes(FileAttr),
     /// The kernel may cache the attributes for this time.
     CachedAttributes(FileAttr, Duration),
@@ -112,17 +123,17 @@ pub enum Answer {
     /// The value of an extended attribute, or a list of names. The number is the size of the caller's buffer.
     Xattr(Vec<u8>, u32),
     Created(FileAttr, FileHandle),
-    /// The result of `F_GETLK`.
+    /// The result of `F_GETLK`: a conflicting lock, or the `kind` `F_UNLCK` if there is none.
     Locked {
         start: u64,
         end: u64,
         kind: i32,
         pid: u32,
     },
-    /// The request is passed on to the handlers for database files.
-    Database,
-    /// Like `Database`, but this path from the root of the mount replaces the name in the request.
-    DatabaseAt(Vec<u8>),
+    /// There is no answer yet. The request is passed on to the handlers for the files of databases, which reply.
+    PassToDatabase,
+    /// Like `PassToDatabase`, but this path from the root of the mount replaces the name in the request.
+    PassToDatabaseAt(Vec<u8>),
 }
 
 /// Returns this error number as the result of a handler.
@@ -132,10 +143,11 @@ pub fn errno<T>(errno: i32) -> Result<T> {
 
 /// Whether this is the handle of a reader for which the kernel sends no FLUSH.
 pub fn is_unflushed(handle: u64) -> bool {
-    handle & (FILE_HANDLE | UNFLUSHED_HANDLE) == FILE_HANDLE | UNFLUSHED_HANDLE
+    handle & (FILE_HANDLE_BIT | UNFLUSHED_HANDLE_BIT) == FILE_HANDLE_BIT | UNFLUSHED_HANDLE_BIT
 }
 
-/// Returns the id of the entry that an inode stands for, or ENOTDIR if the inode is not in the tree.
+/// Returns the id of the directory that an inode stands for. Fails with ENOTDIR if the inode is not in the tree, and so
+/// is a file of a database or a generated file.
 pub fn directory_of(node: INodeNo) -> Result<FileId> {
     instance_of(node).map_or(errno(libc::ENOTDIR), |instance| Ok(instance.file))
 }
@@ -146,38 +158,45 @@ impl Call<'_> {
         RequestId { number: self.request.number(), is_resent: self.request.is_resent() }
     }
 
-    /// Returns the handle for a file that this request opens. It is the same on each call.
+    /// Returns the handle for a file that this request opens. Repeated calls return the same handle.
     pub fn new_handle(&self) -> FileHandle {
-        FileHandle(FILE_HANDLE | self.request.number())
+        FileHandle(FILE_HANDLE_BIT | self.request.number())
     }
 
     pub fn new_unflushed_handle(&self) -> FileHandle {
-        FileHandle(UNFLUSHED_HANDLE | self.new_handle().0)
+        FileHandle(UNFLUSHED_HANDLE_BIT | self.new_handle().0)
     }
 
     /// Describes the calling process as the opener of a file.
     pub fn opener(&self, flags: OpenFlags) -> Opener {
         Opener {
             pid: process::of_thread(self.request.thread),
+            // A writable shared mapping needs `O_RDWR`.
             may_map: flags.reads_and_writes(),
             rewrites: flags.truncates(),
         }
     }
 
-    /// Fails with ESTALE, so that the kernel looks the name up again. It does that at most once for each `open`
-    /// (`do_filp_open`), so the thread is remembered in order to recognise the retry.
+    /// Fails an `open` with ESTALE, so that the kernel looks the name up again and retries.
+    ///
+    /// The kernel does that only once for each `open` (`do_filp_open`), and a second ESTALE would reach the program. So
+    /// the thread is marked, and the handler of the retry can recognise it with [`Self::take_retry_mark`].
     pub fn retry_open<T>(&self) -> Result<T> {
-        let mut retrying = self.context.retrying.lock();
-        retrying.push_front(self.request.thread);
-        retrying.truncate(RETRYING_MAX);
+        let mut threads = self.context.retrying_threads.lock();
+        threads.push_front(self.request.thread);
+        threads.truncate(RETRYING_THREADS_MAX);
         errno(libc::ESTALE)
     }
 
-    /// Whether this request is the retry that [`Self::retry_open`] caused. It forgets the thread, so ask only once.
-    pub fn is_retry(&self) -> bool {
-        let mut retrying = self.context.retrying.lock();
-        let found = retrying.iter().position(|thread| *thread == self.request.thread);
-        found.and_then(|at| retrying.remove(at)).is_some()
+    /// Removes the mark that [`Self::retry_open`] has set on the calling thread. Returns whether there was one, which
+    /// means that this request is the retry.
+    pub fn take_retry_mark(&self) -> bool {
+        let mut threads = self.context.retrying_threads.lock();
+        let Some(index) = threads.iter().position(|thread| *thread == self.request.thread) else {
+            return false;
+        };
+        threads.remove(index);
+        true
     }
 
     /// Whether a database is bound to the inode of this instance.
@@ -185,44 +204,50 @@ impl Call<'_> {
         self.shared.inodes.bindings.slot_of(node_of(instance)).is_some()
     }
 
-    fn stat(&self, entry: Entry) -> Result<(FileInstance, Stat)> {
+    /// Chooses the instance that a program gets if it opens this entry now, and reads its attributes. An instance whose
+    /// inode is bound to a database is never chosen.
+    fn instance_and_stat(&self, entry: Entry) -> Result<(FileInstance, Stat)> {
         let instance =
             self.files.open_files.instance_of(&entry, |instance| self.is_database(instance))?;
         Ok((instance, self.files.attributes.stat_of(instance, Some(entry))?))
     }
 
-    /// The instance and the attributes that the kernel gets for an entry that it has looked up or created.
-    pub fn present(&self, entry: Entry) -> Result<(FileInstance, FileAttr)> {
-        let (instance, stat) = self.stat(entry)?;
+    /// Returns the instance and the attributes that the kernel gets for an entry that it has looked up or created.
+    pub fn instance_and_attributes(&self, entry: Entry) -> Result<(FileInstance, FileAttr)> {
+        let (instance, stat) = self.instance_and_stat(entry)?;
         Ok((instance, entry_attributes(instance, &stat)))
     }
 
-    /// Like [`Self::present`], but also returns for how long the kernel may cache the name and the attributes.
-    /// `revision` is the tree's revision before the entry was read, and `asked` is the kind of request.
-    pub fn present_cached(
+    /// Returns the attributes of an entry, and for how long the kernel may cache them and the name. The tree records
+    /// that the kernel has them, so that a change on another node can wait until they have expired.
+    ///
+    /// `revision` identifies the state of the tree before `entry` was read, and reveals a change since then.
+    pub fn attributes_to_cache(
         &self,
         entry: Entry,
         revision: Revision,
-        asked: EntryRequest,
+        request_kind: EntryRequest,
     ) -> Result<(FileAttr, CacheTimes)> {
-        let (instance, stat) = self.stat(entry)?;
+        let (instance, stat) = self.instance_and_stat(entry)?;
         Ok((
             entry_attributes(instance, &stat),
-            self.files.cache.allow_caching(instance, &stat.entry, revision, asked),
+            self.files.cache.allow_caching(instance, &stat.entry, revision, request_kind),
         ))
     }
 
-    /// Returns the present attributes of an instance.
+    /// Returns the current attributes of an instance.
     pub fn attributes(&self, instance: FileInstance) -> Result<FileAttr> {
-        let found =
+        let current =
             self.files.attributes.stat(instance).map(|stat| entry_attributes(instance, &stat));
         if instance.file != ROOT {
-            return found;
+            return current;
         }
-        // Databases in the root directory do not depend on the tree. While the tree cannot be read, the root directory
-        // keeps its last known attributes.
-        let mut last = self.shared.root_attributes.lock();
-        *last = found.unwrap_or(*last);
-        Ok(*last)
+        // The databases in the root directory have to stay reachable while the tree cannot be read. So the root
+        // directory keeps its last known attributes after an error.
+        let mut last_known = self.shared.root_attributes.lock();
+        if let Ok(attributes) = current {
+            *last_known = attributes;
+        }
+        Ok(*last_known)
     }
 }

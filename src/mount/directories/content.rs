@@ -1,14 +1,13 @@
 //! Answers the requests about the content, the attributes and the extended attributes of one file or directory.
 //!
-//! The module `routing` calls these handlers for an entry of the *tree*, the replicated store of directories and ordinary
-//! files (`self.files`). An [`Instance`] is one version of an entry that is open on this node, and has its own inode.
+//! The module `routing` calls these handlers for an entry of the *tree*, the replicated store of directories and
+//! ordinary files (`self.files`). Each version of a file that is open on this node is a [`FileInstance`], and has its
+//! own inode in the kernel. So a program keeps reading its version when another node replaces the content.
 //!
 //! A write first stays on this node. It is *published*, which means committed to a quorum, when the file is closed or
-//! synced, or after a short time. A node *announces* each change to the others before its caller is answered. Handlers
-//! that show state wait for the announced changes (`await_announced`), so that a program on another node sees them.
-//!
-//! A database that has become an ordinary file keeps the inode number that it had. For such an *alias*,
-//! `self.request.node` differs from `node_of(instance)`, and the kernel is not allowed to keep anything cached.
+//! synced, or after a short time. Before a change returns to its program, its node *announces* it to the other nodes.
+//! A handler that reads attributes first waits until this node has applied the announced changes (`await_announced`).
+//! So a program never sees the old state after the change has returned on another node.
 
 use std::os::unix::ffi::OsStrExt;
 
@@ -26,7 +25,7 @@ use litefs_py_files::{
 };
 use litefs_py_fuse::{Attributes, FileHandle, OpenFlags, Operation};
 
-/// Which attempt of an `open` a request is. After ESTALE the kernel looks the name up again, but only once.
+/// Which attempt of an `open` a request is. After ESTALE the kernel looks the name up again and retries, but only once.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Attempt {
     First,
@@ -34,30 +33,40 @@ pub enum Attempt {
 }
 
 impl Call<'_> {
+    /// Whether the request has come through the instance's own inode. It has not if the file used to be a database,
+    /// because the kernel then keeps using the database's inode. The tree tracks the kernel's cache only for the
+    /// instance's own inode, so nothing may stay cached under the other one.
+    fn uses_own_inode(&self, instance: FileInstance) -> bool {
+        self.request.node == node_of(instance)
+    }
+
     /// Handles the requests about an open file for which `routing` has no handler of its own.
     pub async fn on_content(&self, instance: FileInstance) -> Result<Answer> {
         let files = self.files;
         let thread = self.request.thread;
-        let done = match self.request.operation {
+        // An arm either returns its own answer, or yields a `Result<()>` that is answered with an empty reply.
+        let outcome = match self.request.operation {
             Operation::SetAttributes(wanted) => return self.set_attributes(instance, wanted).await,
             Operation::Open { flags } => {
-                let attempt = if self.is_retry() { Attempt::Last } else { Attempt::First };
+                let attempt = if self.take_retry_mark() { Attempt::Last } else { Attempt::First };
                 let handle = self.open_instance(instance, flags, attempt).await?;
-                // The pages that the kernel has cached of an alias are not those of the instance.
-                let keeps =
-                    files.cache.keeps_cache(instance) && self.request.node == node_of(instance);
-                return Ok(Answer::Opened { handle, keeps_cache: keeps });
+                let keeps_cache =
+                    files.cache.keeps_cache(instance) && self.uses_own_inode(instance);
+                return Ok(Answer::Opened { handle, keeps_cache });
             }
             Operation::Write { handle, offset, data, flags, is_mapped, clears_set_id, .. } => {
                 if clears_set_id {
                     self.clear_set_id(instance).await?;
                 }
-                let how = match (is_mapped, flags.appends()) {
-                    (true, _) => WriteMode::Mapped(handle.0),
-                    (false, true) => WriteMode::Append(self.request.number()),
-                    (false, false) => WriteMode::AtOffset,
+                let mode = if is_mapped {
+                    WriteMode::Mapped(handle.0)
+                } else if flags.appends() {
+                    // By its number, an append that the kernel resends after a restart is not made twice.
+                    WriteMode::Append(self.request.number())
+                } else {
+                    WriteMode::AtOffset
                 };
-                files.content.write(instance, offset, data, how, thread).await?;
+                files.content.write(instance, offset, data, mode, thread).await?;
                 return Ok(Answer::Written(data.len() as u32));
             }
             Operation::Allocate { offset, len, mode } => {
@@ -66,13 +75,14 @@ impl Call<'_> {
             Operation::Seek { offset, wants_hole } => {
                 return files.content.seek(instance, offset, wants_hole).await.map(Answer::Offset);
             }
-            // `until_decided` repeats the call while there is no quorum. An error would not be true, because the changes
-            // are published later.
+            // `until_decided` repeats the call for as long as there is no quorum. Failing instead would mislead the
+            // program, because the node keeps the writes and publishes them when the quorum is back.
             Operation::Sync { .. } => {
                 files.until_decided(|| files.content.sync(instance, thread)).await
             }
-            // This does not wait for a quorum to return, because the kernel keeps the directory locked (`fuse_dir_fsync`,
-            // fs/fuse/dir.c). It may fail instead, since it makes no change of its own that could still be committed.
+            // The sync of a directory is not repeated, because the kernel keeps the directory locked meanwhile
+            // (`fuse_dir_fsync`, fs/fuse/dir.c). Failing is harmless here: the call has no change of its own that could
+            // still be committed after the error.
             Operation::SyncDirectory => files.names.sync_directory(instance.file).await,
             Operation::SyncAll => self.sync_all().await,
             Operation::Flush { handle, owner } => {
@@ -82,19 +92,23 @@ impl Call<'_> {
                     Err(error) if error.errno() == libc::EINTR => errno(libc::EIO),
                     flushed => flushed,
                 };
-                flushed.and(self.unlock_owner(instance.file, owner).await)
+                // A close ends the locks even if it fails. The same holds for RELEASE.
+                let unlocked = self.unlock_owner(instance.file, owner).await;
+                flushed.and(unlocked)
             }
             Operation::Release { handle, .. } => {
-                self.note_opened(instance);
+                self.note_open_finished(instance);
                 self.context.executed.lock().remove(&handle.0);
                 let released = files.content.release(instance, handle.0).await;
-                released.and(self.unlock_handle(handle).await)
+                let unlocked = self.unlock_handle(handle).await;
+                released.and(unlocked)
             }
-            Operation::GetLock(asked) => return self.get_lock(instance.file, &asked).await,
-            Operation::SetLock(asked) => return self.lock_file(instance, &asked).await,
-            _ => return Ok(Answer::Database),
+            Operation::GetLock(lock) => return self.get_lock(instance.file, &lock).await,
+            Operation::SetLock(lock) => return self.lock_file(instance, &lock).await,
+            // The handlers for databases also answer STATFS, and refuse the requests that the mount does not support.
+            _ => return Ok(Answer::PassToDatabase),
         };
-        done.map(|()| Answer::Done)
+        outcome.map(|()| Answer::Done)
     }
 
     /// Answers SYNCFS. The daemon itself calls `syncfs` every second while a file is mapped, only to make the kernel
@@ -110,11 +124,14 @@ impl Call<'_> {
         self.files.syncer.sync_all(thread).await
     }
 
+    /// Answers GETATTR.
     pub async fn get_attributes(&self, instance: FileInstance) -> Result<Answer> {
         self.files.await_announced(Subject::Entry(instance.file)).await;
-        if instance.file == ROOT || self.request.node != node_of(instance) {
+        // The root directory has a fixed cache time, which `routing` adds.
+        if instance.file == ROOT || !self.uses_own_inode(instance) {
             return self.attributes(instance).map(Answer::Attributes);
         }
+        // The tree's revision is read first, so that `allow_caching` notices a change during the `stat`.
         let revision = self.files.revision();
         let stat = self.files.attributes.stat(instance)?;
         let times = self.files.cache.allow_caching(
@@ -127,13 +144,14 @@ impl Call<'_> {
     }
 
     pub async fn read(&self, instance: FileInstance, offset: u64, len: u32) -> Result<Answer> {
-        self.note_opened(instance);
+        self.note_open_finished(instance);
         self.files.content.read(instance, offset, len).await.map(Answer::Data)
     }
 
-    /// Tells the cache that the kernel has finished an open, and has dropped the pages that it was not allowed to keep.
-    fn note_opened(&self, instance: FileInstance) {
-        if self.request.node == node_of(instance) {
+    /// Records that the kernel has finished opening the instance, which a READ or a RELEASE proves. The kernel drops
+    /// outdated pages only at the end of an open, so only from now on may a further open keep the cached pages.
+    fn note_open_finished(&self, instance: FileInstance) {
+        if self.uses_own_inode(instance) {
             self.files.cache.note_opened(instance);
         }
     }
@@ -147,43 +165,52 @@ impl Call<'_> {
         attempt: Attempt,
     ) -> Result<FileHandle> {
         let files = self.files;
-        let writes = flags.writes() || flags.truncates();
+        let changes_file = flags.writes() || flags.truncates();
         // A program that is being executed must not be truncated. With `O_RDONLY | O_TRUNC`, the kernel would refuse that
         // only after the file is empty (`handle_truncate`, fs/namei.c).
         let executed = &self.context.executed;
-        if writes && !flags.writes() && executed.lock().values().any(|it| *it == instance) {
+        let truncates_read_only = flags.truncates() && !flags.writes();
+        if truncates_read_only && executed.lock().values().any(|program| *program == instance) {
             return errno(libc::ETXTBSY);
         }
-        // Some readers need no FLUSH, which saves each `close` a request.
-        let is_unflushed =
-            !writes && files.content.may_skip_flush(instance.file, is_like_sqlite(flags));
-        let (handle, opener) = if is_unflushed {
-            // The file does not change beneath this reader, so it is not worth reading `/proc` to find its process.
+
+        // Choose the handle. For a reader, FLUSH only releases locks. So if the file has none and no other node can
+        // write it, the kernel is told to send no FLUSH, which saves each `close` a request.
+        let skips_flush =
+            !changes_file && files.content.may_skip_flush(instance.file, is_like_sqlite(flags));
+        let (handle, opener) = if skips_flush {
+            // The thread id stands in for the process id. No other node can change the file beneath this reader, so it
+            // is not worth reading `/proc` to find its process.
             (self.new_unflushed_handle(), Opener { pid: self.request.thread, ..Opener::default() })
         } else {
             (self.new_handle(), self.opener(flags))
         };
-        // A writer starts from the newest version, so that it does not undo another node's changes. Appends and
-        // `O_TRUNC` do not depend on what the file holds.
+
+        // A writer has to start from the newest version, or it would undo another node's changes. So wait until this
+        // node has applied all earlier commits. Appends and `O_TRUNC` do not depend on what the file holds.
         let needs_newest = flags.writes() && !flags.truncates() && !flags.appends();
         if needs_newest {
             files.catch_up_with(instance.file).await;
         }
-        // The kernel may have found an outdated version by a cached name, because a node that catches up has missed the
-        // announcements. A program that has read a row about the new version must not get the old one (file-before-row).
-        let checks_name = flags.writes() || files.cache.has_older_name_cached(instance.file);
-        if checks_name && attempt != Attempt::Last && files.content.is_superseded(instance)? {
+        // If a lookup would by now give a newer instance, make the kernel repeat it. That is checked for each writer,
+        // and for a reader if the kernel may have used an outdated cached name, as on a node that is catching up.
+        // Otherwise a program could read a database row that refers to a new version of a file, and then get the old.
+        let may_be_outdated = flags.writes() || files.cache.has_older_name_cached(instance.file);
+        if may_be_outdated && attempt == Attempt::First && files.content.is_superseded(instance)? {
             return self.retry_open();
         }
-        files.content.open(instance, handle.0, Access::writing_if(writes), opener)?;
+
+        files.content.open(instance, handle.0, Access::writing_if(changes_file), opener)?;
         if needs_newest {
-            // Without a quorum the program gets what this node has, and its `close` fails.
+            // Bring the open instance up to the newest version. An error is ignored: without a quorum, the program gets
+            // the version that this node has, and learns of the problem at its `close`.
             let _ = files.publisher.refresh(instance).await;
         }
         if flags.truncates()
-            && let Err(error) = self.empty(instance).await
+            && let Err(error) = self.truncate_on_open(instance).await
         {
-            return files.content.release(instance, handle.0).await.and(Err(error));
+            files.content.release(instance, handle.0).await?;
+            return Err(error);
         }
         if flags.executes() {
             executed.lock().insert(handle.0, instance);
@@ -195,19 +222,20 @@ impl Call<'_> {
     /// (`setattr_should_drop_suidgid`).
     async fn clear_set_id(&self, instance: FileInstance) -> Result<()> {
         let mode = self.files.attributes.mode(instance)?;
+        // Without the group's execute bit, the set-group-ID bit gives no privilege, and stays.
         let group_bit = if mode & libc::S_IXGRP == 0 { 0 } else { libc::S_ISGID };
-        let without = mode & !(libc::S_ISUID | group_bit);
-        if without == mode {
+        let cleared_mode = mode & !(libc::S_ISUID | group_bit);
+        if cleared_mode == mode {
             return Ok(());
         }
-        let new = NewAttributes { mode: Some(without), ..NewAttributes::default() };
+        let new = NewAttributes { mode: Some(cleared_mode), ..NewAttributes::default() };
         self.files.attributes.set_attributes(instance, new).await?;
         self.files.notifier.drop_attributes(instance);
         Ok(())
     }
 
     /// Empties a file for `O_TRUNC`.
-    async fn empty(&self, instance: FileInstance) -> Result<()> {
+    async fn truncate_on_open(&self, instance: FileInstance) -> Result<()> {
         if self.request.uid != 0 {
             self.clear_set_id(instance).await?;
         }
@@ -238,6 +266,7 @@ impl Call<'_> {
             .await
     }
 
+    /// Answers SETATTR: first a new size, and then the mode, the owner and the modification time.
     async fn set_attributes(&self, instance: FileInstance, wanted: Attributes) -> Result<Answer> {
         let files = self.files;
         let thread = self.request.thread;
@@ -245,8 +274,10 @@ impl Call<'_> {
             self.clear_set_id(instance).await?;
         }
         match (wanted.size, wanted.handle) {
+            // This is ftruncate(2).
             (Some(size), Some(_)) => files.content.truncate(instance, size, thread).await?,
-            // This is truncate(2), so no close follows that would publish the change.
+            // This is truncate(2), so no close follows that would publish the change. Open, truncate, sync and close
+            // the file here, as a program would.
             (Some(size), None) => {
                 let handle = self.new_handle().0;
                 files.catch_up_with(instance.file).await;
@@ -256,7 +287,9 @@ impl Call<'_> {
                     files.content.truncate(instance, size, thread).await?;
                     files.until_decided(|| files.content.sync(instance, thread)).await
                 };
-                truncate.await.and(files.content.release(instance, handle).await)?;
+                let truncated = truncate.await;
+                let released = files.content.release(instance, handle).await;
+                truncated.and(released)?;
             }
             (None, _) => {}
         }
@@ -289,8 +322,8 @@ pub fn is_unsupported_xattr(operation: &Operation<'_>) -> bool {
 }
 
 impl Call<'_> {
-    /// Answers a request about extended attributes. `file` is `None` for a file without an entry in the tree, which has
-    /// no attributes.
+    /// Answers a request about extended attributes. `file` is `None` for a file without an entry in the tree, such as a
+    /// database's `-wal`, which has no extended attributes.
     pub async fn on_xattrs(&self, file: Option<FileId>) -> Result<Answer> {
         let Some(file) = file else {
             return match self.request.operation {
@@ -308,14 +341,16 @@ impl Call<'_> {
                 let mut names = self.files.xattrs.xattr_names(file)?;
                 // xattr(7): only privileged processes see these.
                 names.retain(|name| self.request.uid == 0 || !name.starts_with(b"trusted."));
-                let ended = names.into_iter().flat_map(|name| name.into_iter().chain([0]));
-                Ok(Answer::Xattr(ended.collect(), len))
+                let terminated = names.into_iter().flat_map(|name| name.into_iter().chain([0]));
+                Ok(Answer::Xattr(terminated.collect(), len))
             }
             Operation::SetXattr { name, value, flags } => {
                 let flags = XattrFlags::from_bits_retain(flags);
-                // `Some` demands that the attribute exists, or that it does not. No value means a removal.
+                // A `value` of `None` removes the attribute. With `Some(true)` here, the attribute must exist already,
+                // and with `Some(false)` it must not. With `None`, either is fine.
                 let must_exist = if self.request.is_resent() {
-                    // The previous daemon may have made the change already.
+                    // The kernel has resent the request after a restart, and the previous daemon may have made the
+                    // change.
                     None
                 } else if value.is_none() || flags.contains(XattrFlags::REPLACE) {
                     Some(true)

@@ -1,14 +1,24 @@
 //! Turns a database back into an ordinary file when a program turns out to use it without SQLite.
 //!
-//! A name has one of three *forms*: an ordinary file, a database, or an *empty database*. The last is an empty file that
-//! SQLite has locked but not committed to, so the other nodes still see the file. The pure state machine in
-//! [`life_cycle`] says which [`Step`] a lock or a write on the main file requires. For example, SQLCipher writes a header
-//! that is not SQLite's, and Turso takes a lock that SQLite never takes. Both need an ordinary file.
+//! A name has one of three *forms*:
 //!
-//! This module carries out the steps that begin at a database. `routing` asks [`keeps_form`] on its fast path, and
-//! otherwise [`Call::follow_life_cycle`] runs before the request is handled. Here, `known.files` are the database's
-//! files, and `self.files` is the *tree*, the replicated store of ordinary files. The tree keeps the *entry* of the
-//! original file beneath each database.
+//! - An ordinary file. It is an *entry* of the *tree*, the replicated store of directories and files (`self.files`).
+//! - A database, which is replicated by its transactions and stored outside the tree (`database.files`). The entry of
+//!   the file that it began as stays in the tree, hidden *beneath* the database.
+//! - An *empty database*: an empty file that SQLite has locked, but not committed to. Only this node treats it as a
+//!   database, and the other nodes still see the file.
+//!
+//! Some programs look like SQLite at first, and need an ordinary file after all. SQLCipher takes SQLite's locks, and
+//! then writes a header that is not SQLite's. Turso takes a lock that SQLite never takes. So each lock or write on a
+//! main file goes through these steps:
+//!
+//! 1. [`life_cycle_event`] classifies the request for the pure state machine in [`life_cycle`].
+//! 2. The fast path of `routing` asks [`keeps_form`], which says yes for SQLite's ordinary transactions.
+//! 3. Otherwise [`Call::follow_life_cycle`] carries out the [`Step`] that the state machine demands.
+//!
+//! A [`Call`] is the FUSE request that is being handled, and is unrelated to [`life_cycle::Call`], the state machine's
+//! input, which is named `event` here. After a conversion, the handler returns ESTALE although it has succeeded. That
+//! error does not reach the program: it makes `routing` send the request to the ordinary file.
 
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
@@ -32,13 +42,14 @@ const CHUNK_BYTES: u32 = 1 << 20;
 /// A lock that waits for the connections of a database to close is tried again after this time.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
+/// The reason that is logged when a conversion is refused.
 const SHARED_USE: &str = "one program uses this file as a database, and another as an ordinary file; let one of them close it";
 
 /// Translates a request on a main file into the state machine's input. Returns `None` if it cannot change the form.
-pub(super) fn call_of(operation: &Operation<'_>) -> Option<life_cycle::Call> {
+pub(super) fn life_cycle_event(operation: &Operation<'_>) -> Option<life_cycle::Call> {
     match operation {
-        Operation::SetLock(asked) if !asked.is_flock => {
-            let (kind, range) = crate::locks::kind_and_range(asked).ok()?;
+        Operation::SetLock(lock) if !lock.is_flock => {
+            let (kind, range) = crate::locks::kind_and_range(lock).ok()?;
             life_cycle::Call::from_lock(kind, range)
         }
         Operation::Write { offset, data, .. } => Some(life_cycle::Call::from_write(*offset, data)),
@@ -48,64 +59,74 @@ pub(super) fn call_of(operation: &Operation<'_>) -> Option<life_cycle::Call> {
     }
 }
 
-/// Whether it is certain, without reading the tree, that a request leaves the database's form as it is. For an empty
-/// database, it assumes that other nodes use the file.
-pub(super) fn keeps_form(known: &KnownDatabase, operation: &Operation<'_>) -> bool {
-    call_of(operation).is_none_or(|call| {
-        let used = known.files.database_use();
-        let form = if known.files.is_only_here() {
-            Form::EmptyDatabase(FileUse::Used, used)
-        } else {
-            Form::Database(used)
-        };
-        form.step(call) == Step::Stay
-    })
+/// Whether it is certain, without reading the tree, that a request leaves the database's form as it is.
+pub(super) fn keeps_form(database: &KnownDatabase, operation: &Operation<'_>) -> bool {
+    let Some(event) = life_cycle_event(operation) else { return true };
+    let local_use = database.files.database_use();
+    let is_empty_database = database.files.is_only_here();
+    let form = if is_empty_database {
+        // Only the tree knows whether programs use the file beneath, so assume the worse case, that they do.
+        Form::EmptyDatabase(FileUse::Used, local_use)
+    } else {
+        Form::Database(local_use)
+    };
+    form.step(event) == Step::Stay
 }
 
 impl Call<'_> {
-    /// Takes the step that a call on the main file needs. A blocking lock request repeats a step that fails with EAGAIN,
-    /// until its program gets a signal.
+    /// Changes the database's form if `event` demands it, with the results of [`Self::take_step`]. If other programs are
+    /// in the way, a blocking lock request (`F_SETLKW`) keeps trying until its program gets a signal.
     pub async fn follow_life_cycle(
         &self,
-        known: &KnownDatabase,
-        call: life_cycle::Call,
+        database: &KnownDatabase,
+        event: life_cycle::Call,
     ) -> Result<Answer> {
-        if !self.shared.inodes.is_current(known) {
-            return Ok(Answer::Database);
+        // The database was deleted or replaced, so there is nothing to convert.
+        if !self.shared.inodes.is_current(database) {
+            return Ok(Answer::PassToDatabase);
         }
-        let waits = matches!(&self.request.operation, Operation::SetLock(asked) if asked.wait);
+        let is_blocking_lock =
+            matches!(&self.request.operation, Operation::SetLock(lock) if lock.wait);
         let mut interrupt = pin!(self.context.interrupts.until_raised(self.request.number()));
         loop {
-            match self.take_step(known, call).await {
-                Err(error) if waits && error.errno() == libc::EAGAIN => {}
+            match self.take_step(database, event).await {
+                Err(error) if is_blocking_lock && error.errno() == libc::EAGAIN => {}
                 answer => return answer,
             }
-            if tokio::time::timeout(RETRY_DELAY, &mut interrupt).await.is_ok() {
+            let is_interrupted = tokio::time::timeout(RETRY_DELAY, &mut interrupt).await.is_ok();
+            if is_interrupted {
                 return errno(libc::EINTR);
             }
-            if !self.shared.inodes.is_current(known) {
+            if !self.shared.inodes.is_current(database) {
                 return errno(libc::ESTALE);
             }
         }
     }
 
-    /// Returns [`Answer::Database`] if the database's handlers can answer the request, and ESTALE if the database has
-    /// become a file, so that the request has to be routed again.
-    async fn take_step(&self, known: &KnownDatabase, call: life_cycle::Call) -> Result<Answer> {
-        let is_empty = known.files.is_only_here();
-        let used = known.files.database_use();
-        let step = if is_empty {
-            self.files.to_database.step_of_empty(&known.name, used, call).await?
+    /// Asks the state machine what `event` demands, and does that. The result is [`Answer::PassToDatabase`] if the name
+    /// stays a database, ESTALE if it has become an ordinary file, and EAGAIN if other programs are in the way.
+    async fn take_step(&self, database: &KnownDatabase, event: life_cycle::Call) -> Result<Answer> {
+        let is_empty_database = database.files.is_only_here();
+        let local_use = database.files.database_use();
+        let step = if is_empty_database {
+            // This also looks up in the tree whether programs have used the file beneath meanwhile.
+            self.files.to_database.step_of_empty(&database.name, local_use, event).await?
         } else {
-            Form::Database(used).step(call)
+            Form::Database(local_use).step(event)
         };
         match step {
-            Step::Stay | Step::ToDatabase | Step::ToEmptyDatabase => Ok(Answer::Database),
+            // `step_of_empty` has already prepared a step towards a database, and the first commit completes it.
+            Step::Stay | Step::ToDatabase | Step::ToEmptyDatabase => Ok(Answer::PassToDatabase),
             Step::Wait | Step::Refuse => Err(FileError::refused(libc::EAGAIN, SHARED_USE)),
-            Step::ToFile if is_empty => self.revert_empty_database(known, used).await,
-            Step::ToFile => match self.unbind(known).await {
+            Step::ToFile if is_empty_database => {
+                self.revert_empty_database(database, local_use).await
+            }
+            // `unbind` converts a database that has commits. It fails with EBUSY while a program on any node has the
+            // database open. For a lock request, that has to look like a conflicting lock.
+            Step::ToFile => match self.unbind(database).await {
                 Err(error)
-                    if call == life_cycle::Call::OtherWriteLock && error.errno() == libc::EBUSY =>
+                    if event == life_cycle::Call::OtherWriteLock
+                        && error.errno() == libc::EBUSY =>
                 {
                     Err(FileError::refused(libc::EAGAIN, SHARED_USE))
                 }
@@ -115,38 +136,50 @@ impl Call<'_> {
     }
 
     /// Turns an empty database back into the file beneath it, even in the middle of its first transaction. The file takes
-    /// over the locks, the journal, the handles and the pages written so far. The locks move first, so that nobody makes
-    /// a database of the file again meanwhile.
+    /// over the locks, the journal, the handles and the pages written so far. Returns ESTALE on success.
     async fn revert_empty_database(
         &self,
-        known: &KnownDatabase,
-        used: DatabaseUse,
+        database: &KnownDatabase,
+        local_use: DatabaseUse,
     ) -> Result<Answer> {
-        let files = self.files;
-        let entry = files.entry_at(known.name.as_str().as_bytes())?;
+        let tree = self.files;
+        let entry = tree.entry_at(database.name.as_str().as_bytes())?;
         let entry = entry.ok_or(FileError::Errno(libc::ESTALE))?;
-        files.to_file.await_conversion(&known.name).await?;
-        for lock in known.files.main_locks() {
-            files.locks.adopt(entry.id, lock).await?;
+
+        // Move the locks first, because a locked file cannot become a database again meanwhile. A conversion to a
+        // database locks the whole file, so wait until none is under way.
+        tree.to_file.await_conversion(&database.name).await?;
+        for lock in database.files.main_locks() {
+            tree.locks.adopt(entry.id, lock).await?;
         }
-        let is_writing = used == DatabaseUse::Locked && known.files.exists(FileKind::Journal);
-        let journal = if is_writing { Some(read(known, FileKind::Journal, 0)?) } else { None };
-        if !files.to_file.discard_empty(&known.name, IgnoredUsers::Anybody) {
+
+        // Save the journal, and remove the database from its name, whoever has it open. Its main file stays readable.
+        let is_in_transaction =
+            local_use == DatabaseUse::Locked && database.files.exists(FileKind::Journal);
+        let journal = if is_in_transaction {
+            Some(read_chunk(database, FileKind::Journal, 0)?)
+        } else {
+            None
+        };
+        let is_discarded = tree.to_file.discard_empty(&database.name, IgnoredUsers::Anybody);
+        if !is_discarded {
             return Err(FileError::refused(
                 libc::EAGAIN,
                 "the database has just got its first commit",
             ));
         }
         if let Some(journal) = journal {
-            self.take_over_journal(known, &entry, &journal).await?;
+            self.take_over_journal(database, &entry, &journal).await?;
         }
+
+        // Open the file under the database's handles, copy the pages into it, and send all further requests there.
         let _binding_guard = self.context.binding.lock().await;
-        let ReopenedFile { instance, handles } = self.open_beneath(known, &entry)?;
-        if is_writing {
-            // A large transaction may have written other pages before it writes page 1, which has the header.
+        let ReopenedFile { instance, handles } = self.reopen_as_file(database, &entry)?;
+        if is_in_transaction {
+            // The header on page 1 reveals the other program, but a large transaction writes other pages before that.
             let mut offset = 0;
             loop {
-                let pages = read(known, FileKind::Database, offset)?;
+                let pages = read_chunk(database, FileKind::Database, offset)?;
                 if pages.is_empty() {
                     break;
                 }
@@ -154,32 +187,39 @@ impl Call<'_> {
                 offset += pages.len() as u64;
             }
         }
-        self.route_to(known, ReopenedFile { instance, handles }).await
+        self.redirect_to_file(database, ReopenedFile { instance, handles }).await
     }
 
-    /// Creates an ordinary file with the journal's `bytes`, and leads the journal's inode and open handles to that file.
-    /// The journal of an empty database has only headers, so it fits into one chunk.
+    /// Creates an ordinary `-journal` file with these `bytes` beside the file `main`, and redirects the inode and the
+    /// open handles of the database's journal to it. The journal of an empty database has only headers, so one chunk is
+    /// all of it.
     async fn take_over_journal(
         &self,
-        known: &KnownDatabase,
+        database: &KnownDatabase,
         main: &Entry,
         bytes: &[u8],
     ) -> Result<()> {
         let name = [&main.name, Part::Journal.suffix().as_bytes()].concat();
         let mode = main.permissions.mode;
+        let no_link_target = OsStr::new("");
         let (instance, _) =
-            self.make(main.parent, OsStr::from_bytes(&name), mode, "".as_ref()).await?;
+            self.make(main.parent, OsStr::from_bytes(&name), mode, no_link_target).await?;
         let opener =
             Opener { pid: crate::process::of_thread(self.request.thread), ..Opener::default() };
-        let handles = known.files.handles_of(FileKind::Journal);
+        let handles = database.files.handles_of(FileKind::Journal);
         for handle in &handles {
             self.files.content.open(instance, handle.0, Access::Write, opener)?;
         }
         self.write_at(instance, 0, bytes).await?;
-        let node = Inode::Part { slot: known.slot, part: Part::Journal }.number();
-        self.context.aliases.write().extend(node.map(|node| (node, instance)));
+        // The kernel keeps using the inode of the database's journal, so make that an alias of the new file.
+        if let Some(journal_inode) =
+            (Inode::Part { slot: database.slot, part: Part::Journal }).number()
+        {
+            self.context.aliases.write().insert(journal_inode, instance);
+        }
+        let lock_owner = None;
         for handle in handles {
-            known.files.release(FileKind::Journal, handle, None);
+            database.files.release(FileKind::Journal, handle, lock_owner);
         }
         Ok(())
     }
@@ -190,7 +230,7 @@ impl Call<'_> {
     }
 }
 
-/// Reads one chunk of a file of the database.
-fn read(known: &KnownDatabase, kind: FileKind, offset: u64) -> Result<Vec<u8>> {
-    known.files.read(kind, Handle(0), offset, CHUNK_BYTES).or_else(|error| errno(error.0))
+/// Reads up to [`CHUNK_BYTES`] of a file of the database. The daemon has no handle of its own, and passes 0.
+fn read_chunk(database: &KnownDatabase, kind: FileKind, offset: u64) -> Result<Vec<u8>> {
+    database.files.read(kind, Handle(0), offset, CHUNK_BYTES).or_else(|error| errno(error.0))
 }

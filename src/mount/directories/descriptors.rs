@@ -4,9 +4,12 @@
 //! it. The module `directory_locks` has to know these locks before most requests, in order to take them in the cluster. A
 //! process *works under* a lock if it or one of its ancestors holds it, as with `flock DIR command`.
 //!
-//! Reading all descriptors for each request would be slow. So the descriptors of a process are *scanned* at its first
-//! request, and again when it has opened a directory ([`Descriptors::scan`]). After that, [`Descriptors::survey`] reads
-//! one small file for each directory that the process and its ancestors have open, and usually none.
+//! Reading all descriptors for each request would be slow, so the work has two levels:
+//!
+//! - [`Descriptors::scan`] reads all descriptors of one process, and remembers those that may be directories of the
+//!   mount. It is needed at the first request of a process, and again after the process has opened a directory.
+//! - [`Descriptors::survey`] runs for each request. It reads only the remembered descriptors of the process and its
+//!   ancestors, which are usually none, and says which of these processes need a scan.
 //!
 //! `/proc` shows nothing of the processes outside the daemon's PID namespace, not even their locks (`locks_show`,
 //! fs/locks.c). FUSE reports their thread id as 0. So each directory that one of them has open may be locked.
@@ -19,12 +22,12 @@ use parking_lot::Mutex;
 use litefs_py_base::procfs::{Descriptor, Flock, process_and_parent};
 use litefs_py_fuse::FileHandle;
 
-/// For how long the process of a thread is remembered. A later thread can get the same id.
-const THREAD_TIME: Duration = Duration::from_secs(1);
+/// For how long the process of a thread is remembered. The time is short because a later thread can get the same id.
+const THREAD_CACHE_TIME: Duration = Duration::from_secs(1);
 
 /// A process gets its descriptor only after OPENDIR is answered, so a scan may come too early. If no scan finds the
 /// descriptor within this time, the process is assumed not to have it any more.
-const INSTALL_TIMEOUT: Duration = Duration::from_secs(1);
+const DESCRIPTOR_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// When this many threads are remembered, everything that can be read from `/proc` again is forgotten.
 const THREADS_MAX: usize = 8192;
@@ -44,17 +47,19 @@ enum Scan {
     Hidden,
 }
 
-/// A directory that a process has opened itself.
+/// A directory that a process has opened itself, as opposed to one that it has inherited.
 struct OpenDirectory {
     inode: u64,
-    /// When the directory was opened. It becomes `None` once a scan has found its descriptor, or has given up.
-    unscanned_since: Option<Instant>,
+    /// When the directory was opened, for as long as its descriptor has still to be found. It becomes `None` once a scan
+    /// has found the descriptor, or [`DESCRIPTOR_TIMEOUT`] has passed. Until then, the process needs another scan.
+    awaited_since: Option<Instant>,
 }
 
 /// What is remembered of one process.
 #[derive(Default)]
 struct Process {
     parent: u32,
+    /// The directories for which the mount has seen this process's OPENDIR, and no RELEASEDIR yet.
     opened: HashMap<FileHandle, OpenDirectory>,
     scan: Scan,
 }
@@ -78,10 +83,11 @@ struct Processes {
 }
 
 impl Processes {
-    /// Returns the id and the state of a thread's process, or `None` if `/proc` does not show the thread.
+    /// Returns the id and the state of a thread's process, and adds the process if it is new. Returns `None` if `/proc`
+    /// does not show the thread.
     fn process_of(&mut self, thread: u32) -> Option<(u32, &mut Process)> {
         if let Some(cached) = self.threads.get(&thread)
-            && cached.read_at.elapsed() < THREAD_TIME
+            && cached.read_at.elapsed() < THREAD_CACHE_TIME
         {
             return self.all.get_mut(&cached.pid).map(|process| (cached.pid, process));
         }
@@ -92,8 +98,9 @@ impl Processes {
         }
         self.threads.insert(thread, CachedThread { pid, read_at: Instant::now() });
         let process = self.all.entry(pid).or_default();
-        if std::mem::replace(&mut process.parent, parent) != parent {
+        if process.parent != parent {
             // With another parent, this may be a later process that has got the same id.
+            process.parent = parent;
             process.scan = Scan::Missing;
         }
         Some((pid, process))
@@ -117,7 +124,8 @@ pub struct LockSurvey {
     pub locks: Vec<ObservedLock>,
     /// The processes that may hold further locks, and have to be [scanned](Descriptors::scan).
     pub unscanned: Vec<u32>,
-    /// The processes whose descriptors are hidden, each with the inode of a directory that it has opened.
+    /// The processes whose descriptors the daemon may not read, each as its id and the inode of a directory that it has
+    /// opened. The oldest ancestor comes first.
     pub hidden: Vec<(u32, u64)>,
 }
 
@@ -133,9 +141,7 @@ impl Descriptors {
             processes.outside_namespace.insert(handle, inode);
         }
         let Some((pid, process)) = processes.process_of(thread) else { return };
-        process
-            .opened
-            .insert(handle, OpenDirectory { inode, unscanned_since: Some(Instant::now()) });
+        process.opened.insert(handle, OpenDirectory { inode, awaited_since: Some(Instant::now()) });
         processes.openers.insert(handle, pid);
     }
 
@@ -157,11 +163,13 @@ impl Descriptors {
     /// have found, but scans no process.
     pub fn survey(&self, thread: u32) -> LockSurvey {
         let mut survey = LockSurvey::default();
-        for (pid, scanned) in self.scanned_for(thread, &mut survey).into_iter().rev() {
+        let remembered = self.walk_ancestors(thread, &mut survey);
+        for (pid, scanned) in remembered.into_iter().rev() {
             match Descriptor::read(pid, scanned.number) {
                 Ok(Descriptor { number, inode, flock, .. }) if inode == scanned.inode => {
-                    let seen = |flock| ObservedLock { flock, pid, descriptor: Some(number) };
-                    survey.locks.extend(flock.map(seen));
+                    if let Some(flock) = flock {
+                        survey.locks.push(ObservedLock { flock, pid, descriptor: Some(number) });
+                    }
                 }
                 // The descriptor was closed or reused. The process may have the directory under another number.
                 _ => survey.unscanned.push(pid),
@@ -172,64 +180,71 @@ impl Descriptors {
         survey
     }
 
-    /// Returns the scanned descriptors of a thread's process and its ancestors, each with its process. The processes
-    /// whose scans are missing, outdated or hidden are added to `survey`.
-    fn scanned_for(&self, thread: u32, survey: &mut LockSurvey) -> Vec<(u32, Descriptor)> {
+    /// Walks from a thread's process up through its ancestors. Returns the descriptors that their last scans have found,
+    /// each with the id of its process, and fills in `survey.unscanned` and `survey.hidden`.
+    fn walk_ancestors(&self, thread: u32, survey: &mut LockSurvey) -> Vec<(u32, Descriptor)> {
         let mut processes = self.0.lock();
         let mut scanned = Vec::new();
-        let mut next = thread;
+        // The id of a process is also that of its main thread, so `process_of` accepts both.
+        let mut next_id = thread;
         for _ in 0..ANCESTORS_MAX {
-            let Some((pid, process)) = processes.process_of(next) else { break };
-            let has_opened =
-                process.opened.values().any(|directory| directory.unscanned_since.is_some());
+            let Some((pid, process)) = processes.process_of(next_id) else { break };
+            let awaits_descriptor =
+                process.opened.values().any(|directory| directory.awaited_since.is_some());
             match &process.scan {
                 Scan::Missing => survey.unscanned.push(pid),
                 Scan::Known(descriptors) => {
-                    if has_opened {
+                    if awaits_descriptor {
                         survey.unscanned.push(pid);
                     }
                     scanned.extend(descriptors.iter().map(|descriptor| (pid, *descriptor)));
                 }
                 Scan::Hidden => {
-                    survey.hidden.splice(
-                        ..0,
-                        process.opened.values().map(|directory| (pid, directory.inode)),
-                    );
+                    // They go to the front, so that ancestors come before their descendants.
+                    let directories =
+                        process.opened.values().map(|directory| (pid, directory.inode));
+                    survey.hidden.splice(..0, directories);
                 }
             }
-            next = process.parent;
+            next_id = process.parent;
             // Process 1 is everybody's ancestor, and is left out.
-            if next <= 1 {
+            if next_id <= 1 {
                 break;
             }
         }
         scanned
     }
 
-    /// Reads all descriptors of a process, and keeps those for whose inode `may_be_directory` holds. It blocks.
+    /// Reads all descriptors of a process, and remembers those for whose inode `may_be_directory` holds. It blocks.
     pub fn scan(&self, pid: u32, may_be_directory: impl Fn(u64) -> bool) {
-        let began = Instant::now();
-        let mut found = Descriptor::all_of(pid);
-        if let Ok(found) = &mut found {
-            found.retain(|descriptor| may_be_directory(descriptor.inode));
+        let scan_began = Instant::now();
+        // An error means that the daemon is not allowed to see the descriptors.
+        let mut descriptors = Descriptor::all_of(pid);
+        if let Ok(descriptors) = &mut descriptors {
+            descriptors.retain(|descriptor| may_be_directory(descriptor.inode));
         }
         let mut processes = self.0.lock();
         let Some(process) = processes.all.get_mut(&pid) else { return };
-        // Count for each directory how many of the process's opens have no descriptor yet. It may be open several times.
-        let mut missing: HashMap<u64, isize> = HashMap::new();
-        for opened in process.opened.values() {
-            *missing.entry(opened.inode).or_default() += 1;
+
+        // A directory may be open several times. So count, by inode, the opens minus the descriptors that were found.
+        let mut missing_descriptors: HashMap<u64, isize> = HashMap::new();
+        for directory in process.opened.values() {
+            *missing_descriptors.entry(directory.inode).or_default() += 1;
         }
-        for descriptor in found.iter().flatten() {
-            *missing.entry(descriptor.inode).or_default() -= 1;
+        for descriptor in descriptors.as_deref().unwrap_or_default() {
+            *missing_descriptors.entry(descriptor.inode).or_default() -= 1;
         }
-        // An open needs no further scan if its descriptor was found, or if it had time enough to appear.
-        for opened in process.opened.values_mut() {
-            let is_found = missing.get(&opened.inode).is_none_or(|count| *count <= 0);
-            let time = if is_found { Duration::ZERO } else { INSTALL_TIMEOUT };
-            opened.unscanned_since.take_if(|since| *since + time <= began);
+        // An open needs no further scan if it preceded this one and its descriptor was found, or if the descriptor has
+        // had time enough to appear.
+        for directory in process.opened.values_mut() {
+            let is_found =
+                missing_descriptors.get(&directory.inode).is_none_or(|count| *count <= 0);
+            let age_min = if is_found { Duration::ZERO } else { DESCRIPTOR_TIMEOUT };
+            if directory.awaited_since.is_some_and(|opened_at| opened_at + age_min <= scan_began) {
+                directory.awaited_since = None;
+            }
         }
-        process.scan = found.map_or(Scan::Hidden, Scan::Known);
+        process.scan = descriptors.map_or(Scan::Hidden, Scan::Known);
     }
 }
 

@@ -1,20 +1,20 @@
 //! Makes a `flock` on a directory hold for the whole cluster, although the kernel grants it without asking the daemon.
 //!
-//! The daemon finds such locks in `/proc` ([`Descriptors`]). A process *works under* a lock if it or one of its ancestors
-//! holds it. Before a request that relies on locks, the module `routing` asks [`DirectoryLocks::has_all_of`], and calls
-//! [`DirectoryLocks::acquire_for`] if the answer is no. That takes the lock in the cluster's replicated lock table
-//! (`files.locks`), where a [`Locker`] identifies one owner's lock on one file. If another node has the lock, the
-//! program's call fails. A background task releases the lock when the kernel no longer shows it.
+//! With `flock DIR command` on two machines, both kernels grant the lock, and both commands would write. So before a
+//! process finds a name, takes another lock or changes anything, its node takes the same lock in the cluster:
 //!
-//! The daemon cannot see the locks of processes outside its PID namespace, whose requests have the thread id 0. Before one
-//! of them changes anything, it takes the lock of each directory that they have open, and keeps it until that is closed.
-//! Their reads take no lock, and so need no quorum.
+//! 1. The module `routing` asks [`DirectoryLocks::has_all_of`]. That looks in `/proc` ([`Descriptors`]) for the locks
+//!    that the process *works under*, which are those that it or one of its ancestors holds.
+//! 2. If the node lacks one of them, [`DirectoryLocks::acquire_for`] takes it in the cluster's replicated lock table
+//!    (`files.locks`). If another node keeps the lock for too long, the program's call fails.
+//! 3. The background task [`DirectoryLocks::watch`] releases the lock in the table when the kernel no longer shows it.
 //!
-//! # Rules
+//! A lock is a [`Flock`] as the kernel shows it, an [`ObservedLock`] together with the descriptor that it was found on,
+//! and a [`Locker`] as the key in the cluster's table.
 //!
-//! - **A directory's lock is taken before it is relied on.** Before a process that works under `flock` on a directory
-//!   finds a name, takes another lock or changes anything, its node takes that lock in the cluster. Without that, the
-//!   kernels of two machines grant the lock, and both programs write.
+//! The daemon cannot see the locks of processes outside its PID namespace, whose requests have the thread id 0. So
+//! before such a process changes anything, the node locks each directory that any of them has open, until that
+//! directory is closed. Their reads take no lock, and so need no quorum.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -31,12 +31,16 @@ use litefs_py_files::{FileError, FileInstance, Files, Holder, LockRequest, Locke
 use litefs_py_fuse::{FileHandle, Operation, Request};
 
 /// The file handle under which all locks of directories are entered in the lock table. No open file has it.
-const HANDLE: u64 = 1 << 60;
+const DIRECTORY_LOCK_HANDLE: u64 = 1 << 60;
 
-/// How long a call waits for another node to release the lock. The kernel may keep a directory locked meanwhile.
+/// The thread id that FUSE reports for any process outside the daemon's PID namespace.
+const OUTSIDE_NAMESPACE: u32 = 0;
+
+/// How long a call waits for another node to release the lock. The wait is short, because the kernel may keep a
+/// directory's inode locked until the call is answered.
 const ACQUIRE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The same for a request that must not block. SQLite repeats that for as long as its program wants to wait.
+/// The same for a call that is itself a non-blocking lock request. SQLite repeats those until its busy timeout.
 const NONBLOCKING_ACQUIRE_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// How often the daemon checks whether its locks are still held, because `LOCK_UN` causes no request.
@@ -46,7 +50,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const SIGHTING_TIME: Duration = Duration::from_mins(1);
 
 /// The range that the kernel gives for the `flock` of a file.
-const WHOLE: ByteRange = ByteRange { start: 0, end: i64::MAX.cast_unsigned() };
+const WHOLE_FILE: ByteRange = ByteRange { start: 0, end: i64::MAX.cast_unsigned() };
 
 /// Where a lock was last seen, and when a call last relied on it.
 #[derive(Clone, Copy)]
@@ -57,19 +61,27 @@ struct Sighting {
 
 /// Mirrors the `flock`s that local processes hold on directories into the cluster's lock table.
 pub struct DirectoryLocks {
+    /// The replicated store of directories and ordinary files, which has the cluster's lock table.
     files: Arc<Files>,
     /// The minor number of the mount's device.
     minor: u32,
     descriptors: Descriptors,
-    seen: Mutex<BTreeMap<Locker, Sighting>>,
+    /// The last sighting of each lock. It tells the task that releases locks where to look, and which ones are in use.
+    sightings: Mutex<BTreeMap<Locker, Sighting>>,
     /// Wakes [`Self::watch`] when a lock was taken, or may have ended.
     changed: Notify,
 }
 
 impl DirectoryLocks {
     pub fn new(files: Arc<Files>, minor: u32) -> Self {
-        let seen = Mutex::default();
-        Self { files, minor, descriptors: Descriptors::default(), seen, changed: Notify::new() }
+        let sightings = Mutex::default();
+        Self {
+            files,
+            minor,
+            descriptors: Descriptors::default(),
+            sightings,
+            changed: Notify::new(),
+        }
     }
 
     pub fn note_opened(&self, handle: FileHandle, inode: u64, thread: u32) {
@@ -78,15 +90,16 @@ impl DirectoryLocks {
 
     pub fn note_closed(&self, handle: FileHandle) {
         self.descriptors.note_closed(handle);
-        if !self.seen.lock().is_empty() {
+        if !self.sightings.lock().is_empty() {
             self.changed.notify_one();
         }
     }
 
     /// Returns the identity of a kernel lock in the lock table, or `None` if the lock is not on an entry of this mount.
     ///
-    /// The owner is made of the pid, which is the same for all descriptors that share a lock, and of the kind of lock. So
-    /// a conversion between shared and exclusive makes a new lock, as in flock(2).
+    /// The table needs one number for the owner. It is twice the pid that took the lock, plus 1 for an exclusive lock.
+    /// That pid is the same for all descriptors that share the lock. A conversion between shared and exclusive changes
+    /// the owner, and so releases one lock and takes another, as in flock(2).
     fn locker_of(&self, flock: Flock) -> Option<Locker> {
         if flock.minor != self.minor {
             return None;
@@ -96,101 +109,108 @@ impl DirectoryLocks {
         Some(Locker { file, is_flock: true, owner })
     }
 
-    /// Records that a call relies on this lock, and returns its locker if the node has not taken it yet. A lock that the
-    /// node has taken and then lost still counts as taken.
-    fn locker_if_missing(&self, seen: ObservedLock) -> Option<Locker> {
-        let locker = self.locker_of(seen.flock)?;
+    /// Records that a call relies on this lock. Returns its locker if the node has still to take it in the cluster, and
+    /// `None` if the node has it or it is on another file system.
+    ///
+    /// A lock that the node has taken and then lost, as in a network partition, is not taken again. The changes of its
+    /// process fail instead.
+    fn note_use_and_find_missing(&self, lock: ObservedLock) -> Option<Locker> {
+        let locker = self.locker_of(lock.flock)?;
         // The sighting is stored before the table is read. So a concurrent release either sees that a call relies on the
         // lock, or has already happened, in which case the lock is taken again.
-        self.seen.lock().insert(locker, Sighting { lock: seen, relied_on_at: Instant::now() });
-        (!self.files.locks.has_lock(|other, _| *other == locker)).then_some(locker)
+        self.sightings.lock().insert(locker, Sighting { lock, relied_on_at: Instant::now() });
+        let is_taken = self.files.locks.has_lock(|other, _| *other == locker);
+        if is_taken { None } else { Some(locker) }
     }
 
     /// Returns the locks that are assumed for the processes outside the daemon's PID namespace: an exclusive one on each
     /// directory that they have open.
     fn assumed_locks(&self) -> Vec<ObservedLock> {
-        let flock = |inode| Flock { is_exclusive: true, pid: 0, minor: self.minor, inode };
+        let pid = OUTSIDE_NAMESPACE;
+        let flock = |inode| Flock { is_exclusive: true, pid, minor: self.minor, inode };
         let inodes = self.descriptors.opened_outside_namespace().into_iter();
-        inodes.map(|inode| ObservedLock { flock: flock(inode), pid: 0, descriptor: None }).collect()
+        inodes.map(|inode| ObservedLock { flock: flock(inode), pid, descriptor: None }).collect()
     }
 
-    /// Whether the node certainly has all locks of directories that this request needs. It is false if a process would
-    /// have to be scanned first.
+    /// Whether the node certainly has all locks of directories that this request needs. This is the quick check: it is
+    /// false whenever the answer needs a slow search of `/proc`. It also marks the locks that it checks as in use.
     pub fn has_all_of(&self, request: &Request<'_>) -> bool {
-        let is_taken = |seen| self.locker_if_missing(seen).is_none();
-        if request.thread == 0 {
+        let is_taken = |lock| self.note_use_and_find_missing(lock).is_none();
+        if request.thread == OUTSIDE_NAMESPACE {
+            // This warns the operator, once.
             self.files.locks.note_unseen_program();
             return !may_write(&request.operation)
                 || self.assumed_locks().into_iter().all(is_taken);
         }
         let survey = self.descriptors.survey(request.thread);
-        survey.unscanned.is_empty()
-            && survey.hidden.is_empty()
-            && survey.locks.into_iter().all(is_taken)
+        let is_survey_complete = survey.unscanned.is_empty() && survey.hidden.is_empty();
+        is_survey_complete && survey.locks.into_iter().all(is_taken)
     }
 
     /// Takes in the cluster all locks of directories that the caller works under. Fails with ENOLCK if another node does
     /// not release one in time.
     pub async fn acquire_for(self: &Arc<Self>, request: &Request<'_>) -> Result<(), FileError> {
         let thread = request.thread;
-        let waits = !matches!(&request.operation, Operation::SetLock(asked) if !asked.wait);
-        let locks = Arc::clone(self);
-        for seen in self.files.listing_pool.try_run(move || locks.search(thread)).await? {
-            let Some(locker) = self.locker_if_missing(seen) else { continue };
+        let is_nonblocking = matches!(&request.operation, Operation::SetLock(lock) if !lock.wait);
+        let timeout = if is_nonblocking { NONBLOCKING_ACQUIRE_TIMEOUT } else { ACQUIRE_TIMEOUT };
+        // Reading `/proc` blocks, so it runs on the threads that also read directory listings.
+        let this = Arc::clone(self);
+        let observed = self.files.listing_pool.try_run(move || this.find_all_locks(thread)).await?;
+        for lock in observed {
+            let Some(locker) = self.note_use_and_find_missing(lock) else { continue };
             let wanted = LockRequest {
                 locker,
-                holder: Holder::new(HANDLE, seen.pid),
-                range: WHOLE,
-                kind: if seen.flock.is_exclusive { LockKind::Exclusive } else { LockKind::Shared },
-                waits,
+                holder: Holder::new(DIRECTORY_LOCK_HANDLE, lock.pid),
+                range: WHOLE_FILE,
+                kind: if lock.flock.is_exclusive { LockKind::Exclusive } else { LockKind::Shared },
+                waits: !is_nonblocking,
                 number: request.number(),
                 thread,
             };
+            // The wait for the lock fails with the errno that this future yields. So EINTR below means the timeout.
             let give_up = async {
-                tokio::time::sleep(if waits {
-                    ACQUIRE_TIMEOUT
-                } else {
-                    NONBLOCKING_ACQUIRE_TIMEOUT
-                })
-                .await;
+                tokio::time::sleep(timeout).await;
                 libc::EINTR
             };
-            // The node may still have the lock for a process that has released it, so wake the task that checks that.
+            // Wake `watch` before the wait, because this node itself may be in the way with a lock whose process has
+            // released it. Wake it afterwards too, so that it begins to poll the new lock.
             self.changed.notify_one();
             let taken = self.files.locks.lock_directory(wanted, give_up).await;
             self.changed.notify_one();
-            taken.map_err(
-                |error| if error.errno() == libc::EINTR { refusal(thread) } else { error },
-            )?;
+            match taken {
+                Err(error) if error.errno() == libc::EINTR => return Err(refusal(thread)),
+                taken => taken?,
+            }
         }
         Ok(())
     }
 
-    /// Returns all locks that a thread works under, and scans its processes if necessary. It blocks.
-    fn search(&self, thread: u32) -> Result<Vec<ObservedLock>, FileError> {
-        if thread == 0 {
+    /// Returns all locks that a thread works under. Where the descriptors of its process or an ancestor are not known
+    /// yet, it reads all of them. It blocks.
+    fn find_all_locks(&self, thread: u32) -> Result<Vec<ObservedLock>, FileError> {
+        if thread == OUTSIDE_NAMESPACE {
             return Ok(self.assumed_locks());
         }
-        let is_directory = |file| {
-            let mode = self.files.attributes.mode(FileInstance { file, number: 0 });
-            // When in doubt, the descriptor is watched.
-            mode.map_or(true, |mode| mode & libc::S_IFMT == libc::S_IFDIR)
+        let may_be_directory = |file| {
+            // `number` tells the open versions of a file apart, which all have the same type.
+            match self.files.attributes.mode(FileInstance { file, number: 0 }) {
+                Ok(mode) => mode & libc::S_IFMT == libc::S_IFDIR,
+                Err(_) => true,
+            }
         };
         for pid in self.descriptors.survey(thread).unscanned {
-            self.descriptors.scan(pid, |inode| file_of_inode(inode).is_some_and(is_directory));
+            self.descriptors.scan(pid, |inode| file_of_inode(inode).is_some_and(may_be_directory));
         }
+        // The second survey includes the descriptors that the scans have found.
         let mut survey = self.descriptors.survey(thread);
         if !survey.hidden.is_empty() {
             // The descriptors of these processes cannot be read. If one has opened a directory that `/proc/locks` shows as
             // locked, it counts as the holder of that lock.
             let flocks = Flock::all()?;
             for (pid, inode) in survey.hidden {
-                let of_directory = flocks.iter().filter(|flock| flock.inode == inode);
-                survey.locks.extend(of_directory.map(|&flock| ObservedLock {
-                    flock,
-                    pid,
-                    descriptor: None,
-                }));
+                for &flock in flocks.iter().filter(|flock| flock.inode == inode) {
+                    survey.locks.push(ObservedLock { flock, pid, descriptor: None });
+                }
             }
         }
         Ok(survey.locks)
@@ -200,47 +220,57 @@ impl DirectoryLocks {
     /// daemon has taken.
     pub async fn watch(self: Arc<Self>) {
         loop {
-            let lockers = self.files.locks.lockers(|holder| holder.handle == Some(HANDLE));
-            self.seen.lock().retain(|locker, sighting| {
-                lockers.contains(locker) || sighting.relied_on_at.elapsed() < SIGHTING_TIME
+            let held =
+                self.files.locks.lockers(|holder| holder.handle == Some(DIRECTORY_LOCK_HANDLE));
+            self.sightings.lock().retain(|locker, sighting| {
+                held.contains(locker) || sighting.relied_on_at.elapsed() < SIGHTING_TIME
             });
-            if lockers.is_empty() {
+            if held.is_empty() {
                 self.changed.notified().await;
                 continue;
             }
-            if let Err(error) = self.release_ended(lockers).await {
+            if let Err(error) = self.release_ended(held).await {
                 tracing::debug!(%error, "the lock of a directory is not released yet");
             }
             let _ended_by_time = tokio::time::timeout(POLL_INTERVAL, self.changed.notified()).await;
         }
     }
 
-    /// Releases those of `lockers` that no local process holds any more.
-    async fn release_ended(&self, mut lockers: BTreeSet<Locker>) -> Result<(), FileError> {
-        let began = Instant::now();
-        for locker in self.assumed_locks().into_iter().filter_map(|seen| self.locker_of(seen.flock))
-        {
-            lockers.remove(&locker);
+    /// Releases those of the node's locks that no local process holds any more. `candidates` begins as all of them, and
+    /// each check removes those that are still held, with the cheap checks first.
+    async fn release_ended(&self, mut candidates: BTreeSet<Locker>) -> Result<(), FileError> {
+        let check_began = Instant::now();
+        for lock in self.assumed_locks() {
+            if let Some(locker) = self.locker_of(lock.flock) {
+                candidates.remove(&locker);
+            }
         }
-        lockers.retain(|locker| !self.is_where_it_was_seen(*locker));
-        if lockers.is_empty() {
+        candidates.retain(|locker| !self.is_where_it_was_seen(*locker));
+        if candidates.is_empty() {
             return Ok(());
         }
-        // Another process may have inherited the lock.
+        // Another process may have inherited a lock, so read all locks of the machine from `/proc/locks`.
         let flocks = self.files.listing_pool.run(Flock::all).await??;
         for locker in flocks.into_iter().filter_map(|flock| self.locker_of(flock)) {
-            lockers.remove(&locker);
+            candidates.remove(&locker);
         }
-        // The process may have locked the directory again meanwhile.
+        // A process may have locked the directory again during these checks, and a call may already rely on that.
         let is_unused = |locker: &Locker| {
-            self.seen.lock().get(locker).is_none_or(|sighting| sighting.relied_on_at < began)
+            self.sightings
+                .lock()
+                .get(locker)
+                .is_none_or(|sighting| sighting.relied_on_at < check_began)
         };
-        self.files.locks.unlock(|locker, _| lockers.contains(locker) && is_unused(locker), 0).await
+        let has_ended =
+            |locker: &Locker, _: &Holder| candidates.contains(locker) && is_unused(locker);
+        // The release is not made on behalf of any program's thread.
+        let no_thread = 0;
+        self.files.locks.unlock(has_ended, no_thread).await
     }
 
     /// Whether the descriptor on which the lock was last seen still holds it.
     fn is_where_it_was_seen(&self, locker: Locker) -> bool {
-        let sighting = self.seen.lock().get(&locker).copied();
+        let sighting = self.sightings.lock().get(&locker).copied();
         let Some(Sighting { lock, .. }) = sighting else { return false };
         let Some(number) = lock.descriptor else { return false };
         let flock = Descriptor::read(lock.pid, number).ok().and_then(|descriptor| descriptor.flock);
@@ -250,7 +280,7 @@ impl DirectoryLocks {
 
 /// Returns the error for a call whose directory is locked by another node.
 fn refusal(thread: u32) -> FileError {
-    let why = if thread == 0 {
+    let why = if thread == OUTSIDE_NAMESPACE {
         "the program may have a flock on a directory that another node has locked, and is outside this node's PID \
          namespace; give the node's container the host's, with pid: host or --pid host"
     } else {

@@ -30,25 +30,30 @@ struct TreeDirectory {
 }
 
 /// Returns the entry for a regular file, or `None` if it has no inode number.
-fn file(inode: Option<INodeNo>, name: String) -> Option<ListingEntry> {
+fn regular_file(inode: Option<INodeNo>, name: String) -> Option<ListingEntry> {
     Some(ListingEntry { inode: inode?, kind: FileType::RegularFile, name: name.into() })
 }
 
 impl TreeDirectory {
-    /// Returns the files of a database that are listed, in their order. The companions that a copy needs come before the
-    /// main file, because a program that moves the files one by one deletes them together with the main file. The root
-    /// directory lists the other companions too, as LiteFS does.
+    /// Returns the files of a database that are listed, in their order.
+    ///
+    /// A program such as `mv` copies and deletes the files one by one, and deleting the main file deletes its companions
+    /// too. So a companion without which the copy would be incomplete comes before the main file. The other companions
+    /// come after it, and only in the root directory, where LiteFS lists them too.
     fn parts_of(&self, database: &dyn DatabaseFiles) -> impl Iterator<Item = Part> {
-        let is_wal_needed = database.is_used() && database.has_frames();
-        let is_wal_shown = self.id == ROOT
-            && self.shared.inodes.by_slot(database.slot()).is_none_or(|known| shows_wal(&known));
+        // While SQLite does not use a database, its main file reads as if the WAL were checkpointed.
+        let copy_needs_wal = database.is_used() && database.has_frames();
+        let is_root = self.id == ROOT;
+        // `shows_wal` is false after a program has removed the `-wal` or `-shm` of a closed database.
+        let lists_wal_and_shm = is_root
+            && self.shared.inodes.by_slot(database.slot()).is_none_or(|state| shows_wal(&state));
         let parts = [
             (Part::Journal, database.exists(FileKind::Journal)),
-            (Part::Wal, is_wal_needed),
+            (Part::Wal, copy_needs_wal),
             (Part::Database, true),
-            (Part::Wal, !is_wal_needed && is_wal_shown && database.exists(FileKind::Wal)),
-            (Part::Shm, is_wal_shown && database.exists(FileKind::Shm)),
-            (Part::Position, self.id == ROOT),
+            (Part::Wal, !copy_needs_wal && lists_wal_and_shm && database.exists(FileKind::Wal)),
+            (Part::Shm, lists_wal_and_shm && database.exists(FileKind::Shm)),
+            (Part::Position, is_root),
         ];
         parts.into_iter().filter_map(|(part, is_listed)| is_listed.then_some(part))
     }
@@ -59,24 +64,26 @@ impl TreeDirectory {
         let mut entries = Vec::new();
         for name in inodes.files.names.databases_in(self.id)? {
             let Some(database) = inodes.databases.get(&name) else { continue };
+            let (_, file_name) = name.split();
             entries.extend(self.parts_of(&*database).filter_map(|part| {
                 let inode = Inode::Part { slot: database.slot(), part }.number();
-                file(inode, format!("{}{}", name.split().1, part.suffix()))
+                regular_file(inode, format!("{file_name}{}", part.suffix()))
             }));
         }
-        // If the tree has an entry of the same name, its inode number is listed. A main file shares the number of the
-        // file that it began as, and an ordinary file named `DB-pos` hides the generated one.
-        let is_of_tree = |entry: &&mut ListingEntry| {
+        // Two of these names may be in the tree as well, and are then listed with the tree's inode number, as `stat`
+        // shows them. A main file keeps the number of the ordinary file that it began as, and an ordinary file named
+        // `DB-pos` hides the generated one.
+        let may_be_in_tree = |entry: &&mut ListingEntry| {
             matches!(
                 Inode::from_number(entry.inode),
                 Some(Inode::Part { part: Part::Database | Part::Position, .. })
             )
         };
-        let of_tree: Vec<_> = entries.iter_mut().filter(is_of_tree).collect();
-        let names: Vec<_> = of_tree.iter().map(|entry| entry.name.as_bytes()).collect();
-        let found = inodes.files.names.files_named(self.id, &names)?;
-        for (entry, found) in of_tree.into_iter().zip(found) {
-            if let Some((id, mode)) = found {
+        let candidates: Vec<_> = entries.iter_mut().filter(may_be_in_tree).collect();
+        let names: Vec<_> = candidates.iter().map(|entry| entry.name.as_bytes()).collect();
+        let tree_files = inodes.files.names.files_named(self.id, &names)?;
+        for (entry, tree_file) in candidates.into_iter().zip(tree_files) {
+            if let Some((id, mode)) = tree_file {
                 entry.inode = number_of(id);
                 entry.kind = FileType::from_mode(mode).unwrap_or(entry.kind);
             }
@@ -86,30 +93,41 @@ impl TreeDirectory {
 }
 
 impl ListingSource for TreeDirectory {
+    /// Returns the entries that a listing begins with: `.`, `..`, the files of databases, and in the root directory the
+    /// generated files `.primary` and `.lag`.
     fn head(&self) -> Result<Vec<ListingEntry>> {
         let inodes = &self.shared.inodes;
-        let parent =
-            inodes.files.attributes.stat(FileInstance { file: self.id, number: 0 })?.entry.parent;
-        let mut head = Vec::from([(".", self.id), ("..", parent.max(ROOT))].map(|(name, id)| {
-            ListingEntry { inode: number_of(id), kind: FileType::Directory, name: name.into() }
+        // `number` tells the open versions of a file apart, and a directory has only one.
+        let stat = inodes.files.attributes.stat(FileInstance { file: self.id, number: 0 })?;
+        // The root directory has no parent, and its `..` is the root itself, which has the lowest id.
+        let parent = stat.entry.parent.max(ROOT);
+        let mut head = Vec::from([(".", self.id), ("..", parent)].map(|(name, id)| ListingEntry {
+            inode: number_of(id),
+            kind: FileType::Directory,
+            name: name.into(),
         }));
         head.extend(self.files_of_databases()?);
-        let is_there = |which: &Special| {
-            self.id == ROOT && special::content(*which, inodes.databases.as_ref()).is_some()
-        };
-        let generated = Special::ALL.into_iter().filter(is_there);
-        head.extend(
-            generated.filter_map(|special| {
-                file(Inode::Special(special).number(), special.name().into())
-            }),
-        );
+        if self.id == ROOT {
+            for generated in Special::ALL {
+                let exists = special::content(generated, inodes.databases.as_ref()).is_some();
+                if exists {
+                    head.extend(regular_file(
+                        Inode::Special(generated).number(),
+                        generated.name().into(),
+                    ));
+                }
+            }
+        }
         Ok(head)
     }
 
+    /// Returns the tree's name in this directory that sorts last. The listing ends there.
     fn last_name(&self) -> Result<Vec<u8>> {
         self.shared.inodes.files.names.last_name(self.id)
     }
 
+    /// Returns the next entries of the tree whose names are above `after` and at most `last`, and the `after` for the
+    /// next batch, if there is one.
     fn batch(&self, after: &[u8], last: &[u8]) -> Result<(Vec<ListingEntry>, Option<Vec<u8>>)> {
         let names = &self.shared.inodes.files.names;
         let (listed, next) = names.list(self.id, (after, last), BATCH_NAMES)?;
@@ -122,17 +140,21 @@ impl ListingSource for TreeDirectory {
 }
 
 impl Call<'_> {
+    /// Answers OPENDIR.
     pub fn open_directory(&self, directory: FileId) -> Answer {
         let handle = self.shared.next_handle();
         self.shared.listings.open(handle);
         let inode = number_of(directory).0;
+        // The process may go on to `flock` the directory, which the kernel does not report, so it has to be watched.
         self.context.directory_locks.note_opened(handle, inode, self.request.thread);
         Answer::Opened { handle, keeps_cache: false }
     }
 
+    /// Answers RELEASEDIR.
     pub fn close_directory(&self, handle: FileHandle) -> Answer {
         self.context.directory_locks.note_closed(handle);
         let listing = self.shared.listings.close(handle);
+        // A long listing is kept in a file, which `rewind` deletes. That blocks, so it runs on another thread.
         if listing.lock().has_file() {
             self.files.listing_pool.start(move || listing.lock().rewind());
         }
@@ -150,16 +172,17 @@ impl Call<'_> {
     ) -> Result<Vec<(ListingEntry, u64)>> {
         match offset {
             END => return Ok(Vec::new()),
-            // A new listing first waits for the changes of this directory that other nodes have announced.
+            // Before a change returns to its program, its node announces it to the others. A new listing waits until
+            // this node has applied the announced changes of this directory, so that it shows them.
             0 => self.files.await_announced(Subject::Listing(directory)).await,
             _ => {}
         }
         let listing = self.shared.listings.for_handle(handle);
-        let listed = TreeDirectory { id: directory, shared: Arc::clone(&self.context.shared) };
+        let source = TreeDirectory { id: directory, shared: Arc::clone(&self.context.shared) };
         // Reading blocks, so it runs on another thread. The FUSE workers are needed for commits.
         self.files
             .listing_pool
-            .try_run(move || listing.lock().read(&listed, offset, len, len_of))
+            .try_run(move || listing.lock().read(&source, offset, len, len_of))
             .await
     }
 
@@ -173,14 +196,16 @@ impl Call<'_> {
     ) -> Result<Answer> {
         let mut answer = DirectoryListing::new(len);
         let len_of = DirectoryListing::plain_len;
-        for (entry, next) in self.next_entries(directory, handle, (offset, len), len_of).await? {
-            answer.add(entry.inode, next, entry.kind, &entry.name);
+        for (entry, next_offset) in
+            self.next_entries(directory, handle, (offset, len), len_of).await?
+        {
+            answer.add(entry.inode, next_offset, entry.kind, &entry.name);
         }
         Ok(Answer::Data(answer.bytes().to_vec()))
     }
 
-    /// Answers READDIRPLUS, which also gives the attributes of each name. A name that the kernel may not cache is listed
-    /// without them.
+    /// Answers READDIRPLUS, which also gives the attributes of each name, and so saves the kernel a lookup. A name that
+    /// the kernel may not cache is listed without them.
     pub async fn list_plus(
         &self,
         directory: FileId,
@@ -189,27 +214,36 @@ impl Call<'_> {
         len: u32,
     ) -> Result<Answer> {
         let len_of = DirectoryListing::plus_len;
-        let part = self.next_entries(directory, handle, (offset, len), len_of).await?;
-        if part.is_empty() {
+        let entries = self.next_entries(directory, handle, (offset, len), len_of).await?;
+        if entries.is_empty() {
             return Ok(Answer::Data(Vec::new()));
         }
+        // The tree's revision is read before the attributes, so that a change in between is noticed.
         let revision = self.files.revision();
         let mut answer = DirectoryListing::new(len);
-        let names: Vec<_> = part.iter().map(|(entry, _)| entry.name.as_bytes()).collect();
-        // The names are listed even if the tree cannot be read now.
-        let mut found =
+        let names: Vec<_> = entries.iter().map(|(entry, _)| entry.name.as_bytes()).collect();
+        // There is one `Option` for each name. If the tree cannot be read now, there are none, and all names are listed
+        // without attributes.
+        let mut tree_entries =
             self.files.names.entries_named(directory, &names).unwrap_or_default().into_iter();
-        for (listed, next) in &part {
-            let entry = found.next().flatten();
-            let entry =
-                entry.filter(|entry| number_of(entry.id) == listed.inode && !entry.is_tombstone());
-            let shown = entry
-                .and_then(|entry| self.present_cached(entry, revision, EntryRequest::Listing).ok());
-            let cached = shown.as_ref().filter(|(_, times)| !times.name.is_zero());
-            let lookup =
-                cached.map(|(attributes, times)| (attributes, times.name, times.attributes));
+        for (listed, next_offset) in &entries {
+            // The name may stand for another file since it was listed, or only for the tombstone that a database leaves
+            // in the tree while it is being deleted.
+            let current = match tree_entries.next().flatten() {
+                Some(entry) if number_of(entry.id) == listed.inode && !entry.is_tombstone() => {
+                    self.attributes_to_cache(entry, revision, EntryRequest::Listing).ok()
+                }
+                _ => None,
+            };
+            let lookup = match &current {
+                Some((attributes, times)) if !times.name.is_zero() => {
+                    Some((attributes, times.name, times.attributes))
+                }
+                _ => None,
+            };
+            // Each entry of the answer consists of the result of a lookup, which may be empty, and then the name.
             answer.add_lookup(lookup, GENERATION);
-            answer.add(listed.inode, *next, listed.kind, &listed.name);
+            answer.add(listed.inode, *next_offset, listed.kind, &listed.name);
         }
         Ok(Answer::Data(answer.bytes().to_vec()))
     }

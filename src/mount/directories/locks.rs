@@ -4,12 +4,17 @@
 //! there is one owner of locks on one file. A request that waits for a lock ends when its program gets a signal
 //! ([`Interrupts`]). SQLite's first lock on an ordinary file is also the moment at which that file becomes a database.
 //!
-//! # Rules
+//! # Locks that end a moment after `close`
 //!
-//! - **A conflicting request waits for a late RELEASE.** In the directory of an application that only this node may write,
-//!   readers get *unflushed* handles, for which the kernel does not report `close` with FLUSH. Their record locks end only
-//!   with the RELEASE that follows a moment later. A request that conflicts with such a lock waits up to 100 ms for that.
-//!   Without the wait, a program closes a file, and the next one finds it locked.
+//! The kernel reports each `close` with FLUSH, and waits for the answer. It reports the last close of a handle again
+//! with RELEASE, but only after `close` has returned. Two kinds of lock end only with RELEASE:
+//!
+//! - a `flock`,
+//! - an `fcntl` lock through an *unflushed* handle. That is a read-only handle for which the daemon has turned FLUSH off
+//!   to save a request, which it does in directories that only this node may write.
+//!
+//! So one program could close a file, and the next one still find it locked. To prevent that, a non-blocking request
+//! that may conflict with such a lock waits up to [`RELEASE_TIMEOUT`] before it fails.
 
 use std::collections::{HashMap, VecDeque};
 use std::time::{Duration, Instant};
@@ -24,53 +29,57 @@ use litefs_py_commit::file_api::life_cycle;
 use litefs_py_files::{FileError, FileId, FileInstance, Holder, LockRequest, Locker, SqliteCaller};
 use litefs_py_fuse::{FileHandle, Lock, LockOwner};
 
-/// The kernel releases a `flock`, and the record locks of an unflushed handle, only after `close` has returned. A
-/// non-blocking request waits this long for that.
+/// How long a non-blocking request waits for a conflicting lock whose RELEASE may be on its way.
 const RELEASE_TIMEOUT: Duration = Duration::from_millis(100);
 const RELEASE_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// Converts the kernel's lock request into its owner, its range and its kind.
-fn decode_lock(file: FileId, asked: &Lock) -> Result<(Locker, ByteRange, LockKind)> {
-    let locker = Locker { file, is_flock: asked.is_flock, owner: asked.owner.0.cast_signed() };
-    let kind = kind_of(asked.kind).map_err(|error| FileError::Errno(error.code()))?;
-    Ok((locker, ByteRange { start: asked.start, end: asked.end }, kind))
+fn decode_lock(file: FileId, lock: &Lock) -> Result<(Locker, ByteRange, LockKind)> {
+    let locker = Locker { file, is_flock: lock.is_flock, owner: lock.owner.0.cast_signed() };
+    let kind = kind_of(lock.kind).map_err(|error| FileError::Errno(error.code()))?;
+    Ok((locker, ByteRange { start: lock.start, end: lock.end }, kind))
 }
 
 impl Call<'_> {
-    /// Whether another owner has locked the file through an unflushed handle, which it may have closed already. Such a
-    /// lock must not keep the next program out.
-    fn may_await_release(&self, asking: Locker) -> bool {
+    /// Whether an owner other than `requester` has a lock on the same file through an unflushed handle. Its program may
+    /// have closed the file already.
+    fn has_unflushed_rival(&self, requester: Locker) -> bool {
         self.files.locks.has_lock(|locker, holder| {
-            locker.file == asking.file
-                && *locker != asking
+            locker.file == requester.file
+                && *locker != requester
                 && holder.handle.is_some_and(is_unflushed)
         })
     }
 
     /// Answers `F_GETLK`.
-    pub async fn get_lock(&self, file: FileId, asked: &Lock) -> Result<Answer> {
-        let (locker, range, kind) = decode_lock(file, asked)?;
-        let may_end = self.may_await_release(locker);
+    pub async fn get_lock(&self, file: FileId, lock: &Lock) -> Result<Answer> {
+        let (locker, range, kind) = decode_lock(file, lock)?;
+        let awaits_release = self.has_unflushed_rival(locker);
         let deadline = Instant::now() + RELEASE_TIMEOUT;
-        let mut held = self.files.locks.conflict(locker, range, kind)?;
-        while held.is_some() && may_end && Instant::now() < deadline {
+        let mut conflict = self.files.locks.conflict(locker, range, kind)?;
+        while conflict.is_some() && awaits_release && Instant::now() < deadline {
             tokio::time::sleep(RELEASE_POLL_INTERVAL).await;
-            held = self.files.locks.conflict(locker, range, kind)?;
+            conflict = self.files.locks.conflict(locker, range, kind)?;
         }
-        let (range, kind, pid) =
-            held.map_or((range, LockKind::Unlock, 0), |held| (held.range, held.kind, held.pid));
+        let (range, kind, pid) = match conflict {
+            Some(held) => (held.range, held.kind, held.pid),
+            None => (range, LockKind::Unlock, 0),
+        };
         Ok(Answer::Locked { start: range.start, end: range.end, kind: type_of(kind), pid })
     }
 
     /// Answers a lock request on an ordinary file. If the file is or becomes a database, the result is
     /// [`FileError::IsDatabase`], and the caller routes the request to that database.
-    pub async fn lock_file(&self, instance: FileInstance, asked: &Lock) -> Result<Answer> {
-        let (_, range, kind) = decode_lock(instance.file, asked)?;
-        if life_cycle::Call::from_lock(kind, range) == Some(life_cycle::Call::SqliteLock) {
+    pub async fn lock_file(&self, instance: FileInstance, lock: &Lock) -> Result<Answer> {
+        let (_, range, kind) = decode_lock(instance.file, lock)?;
+        // SQLite is recognised by the bytes that it locks.
+        let is_from_sqlite =
+            life_cycle::Call::from_lock(kind, range) == Some(life_cycle::Call::SqliteLock);
+        if is_from_sqlite {
             let caller = SqliteCaller {
                 uid: self.request.uid,
                 thread: self.request.thread,
-                handle: asked.handle.0,
+                handle: lock.handle.0,
             };
             match self.files.to_database.turn_into_database(instance, caller).await {
                 // The file stays an ordinary one.
@@ -83,34 +92,33 @@ impl Call<'_> {
                 Err(error) => return Err(error),
             }
         }
-        let answer = self.set_lock(instance.file, asked).await?;
-        // The file may have become a database while this lock was waiting. A lock on the file would then exclude nobody.
+        let answer = self.set_lock(instance.file, lock).await?;
+        // The file may have become a database while this request was waiting. A database keeps its `fcntl` locks in a
+        // table of its own, so the lock on the file would exclude nobody. Give it back, and let the database handle the
+        // request.
         if kind != LockKind::Unlock
-            && !asked.is_flock
+            && !lock.is_flock
             && let Some(name) = self.files.to_database.database_of(instance.file)?
         {
-            self.unlock_owner(instance.file, asked.owner).await?;
+            self.unlock_owner(instance.file, lock.owner).await?;
             return Err(FileError::IsDatabase(name));
         }
         Ok(answer)
     }
 
     /// Takes or releases a lock in the replicated table.
-    pub async fn set_lock(&self, file: FileId, asked: &Lock) -> Result<Answer> {
-        let (locker, range, kind) = decode_lock(file, asked)?;
+    pub async fn set_lock(&self, file: FileId, lock: &Lock) -> Result<Answer> {
+        let (locker, range, kind) = decode_lock(file, lock)?;
         let thread = self.request.thread;
         if kind == LockKind::Unlock {
-            return self
-                .files
-                .locks
-                .unlock_range(locker, range, thread)
-                .await
-                .map(|()| Answer::Done);
+            self.files.locks.unlock_range(locker, range, thread).await?;
+            return Ok(Answer::Done);
         }
-        let awaits_release = asked.is_flock || self.may_await_release(locker);
-        // This future ends the wait for the lock, and gives the error number.
+        let awaits_release = lock.is_flock || self.has_unflushed_rival(locker);
+        // If the lock is not free, the table waits for it until this future completes, and then fails with the errno
+        // that the future yields. For most non-blocking requests, the future is complete at once.
         let give_up = async {
-            if asked.wait {
+            if lock.wait {
                 self.context.interrupts.until_raised(self.request.number()).await;
                 return libc::EINTR;
             }
@@ -119,20 +127,21 @@ impl Call<'_> {
             }
             libc::EAGAIN
         };
-        let holder = Holder::new(asked.handle.0, asked.pid);
+        let holder = Holder::new(lock.handle.0, lock.pid);
         let request = LockRequest {
             locker,
             holder,
             range,
             kind,
-            waits: asked.wait,
+            // The kernel's request numbers rise, so they give the order of the waiting requests.
+            waits: lock.wait,
             number: self.request.number(),
             thread,
         };
         self.files.locks.lock(request, give_up).await.map(|()| Answer::Done)
     }
 
-    /// Releases the record locks of a process that has closed the file.
+    /// Releases the `fcntl` locks of a process that has closed the file.
     pub async fn unlock_owner(&self, file: FileId, owner: LockOwner) -> Result<()> {
         let locker = Locker { file, is_flock: false, owner: owner.0.cast_signed() };
         self.files.locks.unlock(|other, _| *other == locker, self.request.thread).await
@@ -149,7 +158,7 @@ impl Call<'_> {
 
 /// The maximum number of remembered interrupts that no request waits for. An interrupt may arrive before its request
 /// has begun to wait.
-const EARLY_MAX: usize = 4096;
+const EARLY_INTERRUPTS_MAX: usize = 4096;
 
 /// Passes FUSE interrupts, which the kernel sends when a program gets a signal, to the requests that wait for a lock.
 #[derive(Default)]
@@ -163,12 +172,15 @@ struct InterruptState {
     early: VecDeque<u64>,
 }
 
-/// Removes the request with this number from the waiting ones when it is dropped.
-struct Registration<'a>(&'a Interrupts, u64);
+/// Removes a request from the waiting ones when it is dropped.
+struct Registration<'a> {
+    interrupts: &'a Interrupts,
+    request: u64,
+}
 
 impl Drop for Registration<'_> {
     fn drop(&mut self) {
-        self.0.0.lock().waiting.remove(&self.1);
+        self.interrupts.0.lock().waiting.remove(&self.request);
     }
 }
 
@@ -176,10 +188,11 @@ impl Interrupts {
     /// Handles the interrupt of the request with this number.
     pub(crate) fn raise(&self, request: u64) {
         let mut state = self.0.lock();
-        // The receiver wakes when its sender is dropped.
-        if state.waiting.remove(&request).is_none() {
+        // Removing the sender drops it, which wakes the waiting request.
+        let was_waiting = state.waiting.remove(&request).is_some();
+        if !was_waiting {
             state.early.push_front(request);
-            state.early.truncate(EARLY_MAX);
+            state.early.truncate(EARLY_INTERRUPTS_MAX);
         }
     }
 
@@ -193,7 +206,7 @@ impl Interrupts {
             }
             state.waiting.insert(request, sender);
         }
-        let _registration = Registration(self, request);
+        let _registration = Registration { interrupts: self, request };
         let _ = raised.await;
     }
 }

@@ -1,14 +1,19 @@
 //! Answers the requests about the names in a directory: lookup, create, mkdir, symlink, link, unlink, rmdir and rename.
 //!
 //! The module `routing` calls these handlers. Directories and ordinary files are the *entries* of the *tree*, a replicated
-//! store (`self.files`), and an [`Instance`] is one open version of an entry. A name may also be a database, or the
-//! *companion* of one (`-journal`, `-wal`, `-shm` or `-pos`). Such a request is mostly passed on to the handlers for
-//! databases, with [`Answer::Database`] or [`Answer::DatabaseAt`].
+//! store (`self.files`), and a [`FileInstance`] is one open version of an entry. A name may also be a database, which is
+//! stored outside the tree, or the *companion* of one (`-journal`, `-wal`, `-shm` or `-pos`). A request about those is
+//! mostly passed on to the handlers for databases ([`Answer::PassToDatabase`]).
 //!
-//! Other nodes change the same directories, so a name can appear between the kernel's lookup and its CREATE. A node
-//! *announces* each change to the others before its caller is answered, and a lookup waits for the announced changes of
-//! its name. After a restart of the daemon, the kernel *resends* the unanswered requests, which may already have had
-//! their effect.
+//! Three things set these handlers apart from those of a local file system:
+//!
+//! - Other nodes change the same directories, so a name can appear between the kernel's lookup and its CREATE. Before a
+//!   change returns to its program, its node *announces* it to the others. A lookup waits until this node has applied
+//!   the announced changes of its name, so it never finds the old state after the change has returned.
+//! - If a program creates a companion beside a closed database, that program is not SQLite. It may be copying a WAL
+//!   there. So the database first becomes an ordinary file (`turn_into_file_if_closed`).
+//! - After a restart of the daemon, the kernel *resends* the unanswered requests, which may already have had their
+//!   effect. `self.id()` identifies a request, so that the tree makes its change only once.
 
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
@@ -31,13 +36,13 @@ use litefs_py_files::{
 };
 use litefs_py_fuse::{FileAttr, FileType, INodeNo, OpenFlags, Operation, Request};
 
-/// Whether the name is that of the tree's own database, or of a generated file such as `.lag`.
+/// Whether the name is that of the internal database that stores the tree, or of a generated file such as `.lag`.
 fn is_reserved(directory: FileId, name: &OsStr) -> bool {
     directory == ROOT
         && (name == DatabaseName::TREE || Special::ALL.iter().any(|special| name == special.name()))
 }
 
-fn check_name(directory: FileId, name: &OsStr) -> Result<()> {
+fn check_not_reserved(directory: FileId, name: &OsStr) -> Result<()> {
     if is_reserved(directory, name) {
         return Err(FileError::refused(
             libc::EPERM,
@@ -72,11 +77,15 @@ fn may_open(
 }
 
 impl Call<'_> {
+    /// Answers LOOKUP.
     pub async fn lookup(&self, directory: FileId, name: &OsStr) -> Result<Answer> {
         if is_reserved(directory, name) {
-            return Ok(Answer::Database);
+            // The handlers for databases also serve the generated files.
+            return Ok(Answer::PassToDatabase);
         }
         self.files.await_announced(Subject::Name(directory, name.as_bytes())).await;
+        // `revision` identifies the state of the tree that was searched. The time for which the kernel may cache the
+        // result depends on whether that is still current.
         let (mut found, mut revision) =
             self.files.names.look_up(directory, name.as_bytes()).await?;
         // A change of a file with hard links is announced under only one of its names, so wait for the file itself.
@@ -87,13 +96,14 @@ impl Call<'_> {
             (found, revision) = self.files.names.look_up(directory, name.as_bytes()).await?;
         }
         match found {
+            // `bind` chooses the inode of the database's main file, if it has none yet.
             Found::Database(name) => {
-                self.bind(&name, None).await.map(|()| Answer::DatabaseAt(path_of(&name, "")))
+                self.bind(&name, None).await.map(|()| Answer::PassToDatabaseAt(path_of(&name, "")))
             }
             Found::Companion(name, suffix) => self.find_companion(&name, suffix),
             Found::Entry(entry) => {
                 let (attributes, times) =
-                    self.present_cached(entry, revision, EntryRequest::Lookup)?;
+                    self.attributes_to_cache(entry, revision, EntryRequest::Lookup)?;
                 Ok(Answer::Entry(attributes, times))
             }
             Found::Nothing => {
@@ -125,22 +135,24 @@ impl Call<'_> {
                 self.check_removal(directory, name)?;
                 self.remove(directory, name, ExpectedKind::Directory).await
             }
-            Operation::Rename { from, directory: other, to, flags } => {
-                self.rename((directory, from), (other, to), flags).await
+            Operation::Rename { from, directory: to_directory, to, flags } => {
+                self.rename(directory, from, to_directory, to, flags).await
             }
             Operation::Link { file, name } => self.link(file, directory, name).await,
             _ => errno(libc::ENOSYS),
         }
     }
 
+    /// Answers LINK, which gives `file` a further name.
     async fn link(&self, file: INodeNo, directory: FileId, name: &OsStr) -> Result<Answer> {
-        check_name(directory, name)?;
+        check_not_reserved(directory, name)?;
+        // A database is not in the tree, and cannot have hard links.
         let instance = instance_of(self.context.resolve(file)).ok_or_else(Links::no_link)?;
         if let Found::Companion(database, _) = self.files.names.find(directory, name.as_bytes())? {
             self.turn_into_file_if_closed(&database).await?;
         }
-        let to = (directory, name.as_bytes());
-        self.files.links.link(instance, to, self.id(), self.request.thread).await?;
+        let new_name = (directory, name.as_bytes());
+        self.files.links.link(instance, new_name, self.id(), self.request.thread).await?;
         // The kernel expects the inode that it named in the request (`fuse_link`).
         let attributes = FileAttr { node: file, ..self.attributes(instance)? };
         Ok(Answer::Entry(attributes, CacheTimes::default()))
@@ -154,11 +166,15 @@ impl Call<'_> {
         mode: u32,
     ) -> Result<Answer> {
         let permissions = Permissions { mode, uid: self.request.uid, gid: self.request.gid };
-        let user = (self.new_handle().0, self.opener(flags));
-        let instance =
-            self.files.creator.make_unnamed(directory, permissions, user, self.id()).await?;
+        let handle = self.new_handle();
+        let opener = self.opener(flags);
+        let instance = self
+            .files
+            .creator
+            .make_unnamed(directory, permissions, (handle.0, opener), self.id())
+            .await?;
         // The link count is reported as 1, because the kernel subtracts one (`d_tmpfile`).
-        Ok(Answer::Created(FileAttr { nlink: 1, ..self.attributes(instance)? }, self.new_handle()))
+        Ok(Answer::Created(FileAttr { nlink: 1, ..self.attributes(instance)? }, handle))
     }
 
     /// Adds a new entry to the tree. `mode` includes the kind of file, and `target` is empty except for a symbolic link.
@@ -170,9 +186,10 @@ impl Call<'_> {
         target: &OsStr,
     ) -> Result<(FileInstance, FileAttr)> {
         let new = self.new_entry(directory, name, mode, target)?;
-        self.present(self.files.names.make(directory, name.as_bytes(), new).await?)
+        self.instance_and_attributes(self.files.names.make(directory, name.as_bytes(), new).await?)
     }
 
+    /// Checks the name and the kind of a new entry, and describes the entry with the caller as its owner.
     fn new_entry(
         &self,
         directory: FileId,
@@ -180,7 +197,7 @@ impl Call<'_> {
         mode: u32,
         target: &OsStr,
     ) -> Result<NewEntry> {
-        check_name(directory, name)?;
+        check_not_reserved(directory, name)?;
         if FileType::from_mode(mode).is_none() {
             return Err(FileError::refused(libc::EPERM, "the mount has no devices"));
         }
@@ -196,55 +213,81 @@ impl Call<'_> {
         flags: OpenFlags,
         mode: u32,
     ) -> Result<Answer> {
-        // All threads outside the daemon's PID namespace have the id 0, so any call of theirs may be a retry.
-        let is_retry = self.is_retry() || self.request.thread == 0;
+        // After ESTALE the kernel retries an `open` once, and this handler has to know whether this is that retry. All
+        // threads outside the daemon's PID namespace have the id 0, so any call of theirs may be one.
+        let is_retry = self.take_retry_mark() || self.request.thread == 0;
+
         // The companion of an open database is SQLite's, and the handlers for databases create it.
-        if let Found::Companion(database, suffix) =
+        if let Found::Companion(database_name, suffix) =
             self.files.names.find(directory, name.as_bytes())?
-            && !self.turn_into_file_if_closed(&database).await?
         {
-            if let Some(known) = self.shared.inodes.find(&database)
-                && suffix == Part::Journal.suffix()
-            {
-                known.journal_creator.store(self.request.uid, Ordering::Relaxed);
+            let was_converted = self.turn_into_file_if_closed(&database_name).await?;
+            if !was_converted {
+                if let Some(database) = self.shared.inodes.find(&database_name)
+                    && suffix == Part::Journal.suffix()
+                {
+                    // The creator is shown as the journal's owner, so that it may remove it in a sticky directory.
+                    database.journal_creator.store(self.request.uid, Ordering::Relaxed);
+                }
+                return Ok(Answer::PassToDatabaseAt(path_of(&database_name, suffix)));
             }
-            return Ok(Answer::DatabaseAt(path_of(&database, suffix)));
         }
+        // SQLite uses a super-journal to commit to several databases at once, which cannot be replicated atomically.
         if let Some(database) = name.to_str().and_then(database_of_super_journal)
             && let Found::Database(_) = self.files.names.find(directory, database.as_bytes())?
         {
             return Err(FileError::refused(libc::EPERM, BadName::SuperJournal.to_string()));
         }
-        let new = self.new_entry(directory, name, mode, "".as_ref())?;
-        let place = (directory, name.as_bytes());
-        let user = (self.new_handle().0, self.opener(flags));
-        // Where possible, the file is created without a commit of its own, and its name is replicated with its content.
+
+        // In the directory of an application that runs on this node, `create_ahead` creates and opens the file without a
+        // commit, and its name is replicated later, with its content. Where that is not possible, it returns `None`.
+        let no_link_target = OsStr::new("");
+        let new = self.new_entry(directory, name, mode, no_link_target)?;
+        let handle = self.new_handle();
+        let opener = self.opener(flags);
         if flags.writes()
-            && let Some(instance) =
-                self.files.creator.create_ahead(place, &new, user, self.request.thread).await?
+            && let Some(instance) = self
+                .files
+                .creator
+                .create_ahead(
+                    (directory, name.as_bytes()),
+                    &new,
+                    (handle.0, opener),
+                    self.request.thread,
+                )
+                .await?
         {
-            return Ok(Answer::Created(self.attributes(instance)?, self.new_handle()));
+            return Ok(Answer::Created(self.attributes(instance)?, handle));
         }
+
+        // Otherwise the name is committed now.
         let (instance, attributes) = loop {
-            match self.make(directory, name, mode, "".as_ref()).await {
+            match self.make(directory, name, mode, no_link_target).await {
                 Err(FileError::Errno(libc::EEXIST)) if !flags.is_exclusive() => {}
                 made => break made?,
             }
-            // Another node has created the file first. After ESTALE the kernel looks it up, checks its permissions and opens
-            // it. But it retries only once, so on a retry the file is opened here. If the file is gone again, try anew.
-            match self.files.names.look_up(directory, name.as_bytes()).await?.0 {
+            // Another node has created the name first, and without `O_EXCL` the program has to get that file.
+            let (found, _revision) = self.files.names.look_up(directory, name.as_bytes()).await?;
+            match found {
+                // The name is gone again, so try to create it anew.
                 Found::Nothing => {}
+                // The kernel will not retry a second time, so the file has to be opened here.
                 Found::Entry(entry) if is_retry && entry.is_file() => {
                     return self.open_instead_of_creating(entry, flags).await;
                 }
+                // After this ESTALE, the kernel looks the name up, checks its permissions and opens it.
                 _ => return self.retry_open(),
             }
         };
-        match self.files.content.open(instance, user.0, Access::writing_if(flags.writes()), user.1)
-        {
-            // SQLite on another node has already found the new file.
+        match self.files.content.open(
+            instance,
+            handle.0,
+            Access::writing_if(flags.writes()),
+            opener,
+        ) {
+            // SQLite on another node has already made a database of the new file.
             Err(FileError::IsDatabase(_)) => self.retry_open(),
-            opened => opened.map(|()| Answer::Created(attributes, self.new_handle())),
+            opened => opened.map(|()| Answer::Created(attributes, handle)),
         }
     }
 
@@ -257,12 +300,13 @@ impl Call<'_> {
     ) -> Result<Answer> {
         let Request { uid, gid, thread, .. } = *self.request;
         let groups = [groups_of(thread), vec![gid]].concat();
+        // `number` tells the open versions of a file apart, and a directory has only one.
         let directory =
             self.files.attributes.stat(FileInstance { file: entry.parent, number: 0 })?;
         if !may_open(entry.permissions, directory.entry.permissions, (uid, &groups), flags) {
             return errno(libc::EACCES);
         }
-        let (instance, _) = self.present(entry)?;
+        let (instance, _) = self.instance_and_attributes(entry)?;
         let handle = self.open_instance(instance, flags, Attempt::Last).await?;
         Ok(Answer::Created(self.attributes(instance)?, handle))
     }
@@ -271,7 +315,7 @@ impl Call<'_> {
         self.check_removal(directory, name)?;
         match self.files.names.find(directory, name.as_bytes())? {
             Found::Companion(database, suffix) => self.unlink_companion(&database, suffix).await,
-            Found::Database(database) => self.unless_done_before(self.delete(&database).await),
+            Found::Database(database) => self.answer_removal(self.delete(&database).await),
             Found::Entry(_) | Found::Nothing => {
                 self.remove(directory, name, ExpectedKind::File).await
             }
@@ -284,32 +328,35 @@ impl Call<'_> {
         name: &OsStr,
         expected: ExpectedKind,
     ) -> Result<Answer> {
-        check_name(directory, name)?;
-        self.unless_done_before(self.files.names.remove(directory, name.as_bytes(), expected).await)
+        check_not_reserved(directory, name)?;
+        self.answer_removal(self.files.names.remove(directory, name.as_bytes(), expected).await)
     }
 
     async fn rename(
         &self,
-        from: (FileId, &OsStr),
-        to: (INodeNo, &OsStr),
+        from_directory: FileId,
+        from_name: &OsStr,
+        to_directory: INodeNo,
+        to_name: &OsStr,
         flags: u32,
     ) -> Result<Answer> {
-        let how = match RenameFlags::from_bits_retain(flags) {
+        let mode = match RenameFlags::from_bits_retain(flags) {
             flags if flags.is_empty() => RenameMode::Replace,
             RenameFlags::NOREPLACE => RenameMode::NoReplace,
             RenameFlags::EXCHANGE => RenameMode::Exchange(self.id()),
             // rename(2) gives this error for a flag that the file system does not support.
             _ => return errno(libc::EINVAL),
         };
-        let directory = directory_of(to.0)?;
+        let to_directory = directory_of(to_directory)?;
         let thread = self.request.thread;
-        check_name(from.0, from.1).and(check_name(directory, to.1))?;
-        self.check_removal(from.0, from.1).and(self.check_removal(directory, to.1))?;
-        let from = (from.0, from.1.as_bytes());
-        let to = (directory, to.1.as_bytes());
-        self.unless_done_before(
-            self.files.names.rename(from, to, how, (thread, process::of_thread(thread))).await,
-        )
+        check_not_reserved(from_directory, from_name)?;
+        check_not_reserved(to_directory, to_name)?;
+        self.check_removal(from_directory, from_name)
+            .and(self.check_removal(to_directory, to_name))?;
+        let source = (from_directory, from_name.as_bytes());
+        let destination = (to_directory, to_name.as_bytes());
+        let caller = (thread, process::of_thread(thread));
+        self.answer_removal(self.files.names.rename(source, destination, mode, caller).await)
     }
 
     /// Refuses to let a user remove or rename what another user has in the root directory.
@@ -319,10 +366,10 @@ impl Call<'_> {
 
     /// Answers a removal or a rename, and treats ENOENT as a success if the request was resent. The kernel had found the
     /// name, so the previous daemon must have completed the request and been killed before it answered.
-    fn unless_done_before(&self, done: Result<()>) -> Result<Answer> {
-        match done {
+    fn answer_removal(&self, outcome: Result<()>) -> Result<Answer> {
+        match outcome {
             Err(FileError::Errno(libc::ENOENT)) if self.request.is_resent() => Ok(Answer::Done),
-            done => done.map(|()| Answer::Done),
+            outcome => outcome.map(|()| Answer::Done),
         }
     }
 }

@@ -4,6 +4,10 @@
 //! files ([`entry_attributes`]). The files of a database get their sizes from the database, and their owner and mode from
 //! the tree's entry at the database's path. If there is no such entry, and for the generated files `.primary` and
 //! `.lag`, the owner and the mode come from the settings ([`Ownership`]).
+//!
+//! A [`FileAttr`] has two inode numbers. `node` is the one by which the kernel refers to the file, and `ino` is the one
+//! that programs see in `st_ino`. They differ for the tree: each open version of a file (a [`FileInstance`]) is a
+//! separate inode for the kernel ([`node_of`]), but programs see one number for all versions ([`number_of`]).
 
 use std::sync::atomic::Ordering;
 use std::time::{Duration, SystemTime};
@@ -17,9 +21,9 @@ use litefs_py_files::{FileInstance, Permissions, Stat, database_mtime_ns};
 use litefs_py_fuse::{Errno, FileAttr, FileType, INodeNo};
 
 /// The preferred size of a read of a database or a generated file in bytes, which SQLite and `cp` use.
-const BLOCK: u32 = 4096;
+const DATABASE_BLOCK_BYTES: u32 = 4096;
 /// The same for ordinary files.
-const FILE_BLOCK: u32 = 64 << 10;
+const FILE_BLOCK_BYTES: u32 = 64 << 10;
 /// `st_blocks` counts these, whatever the block size is (stat(2)).
 const SECTOR: u64 = 512;
 const READ_BITS: u16 = 0o444;
@@ -42,19 +46,23 @@ fn time(ns: i64) -> SystemTime {
     if ns < 0 { SystemTime::UNIX_EPOCH - distance } else { SystemTime::UNIX_EPOCH + distance }
 }
 
-/// Returns the attributes of a directory or an ordinary file. `instance` is the version of the file that the kernel asks
-/// about. Each version is a separate inode for the kernel (`node`), but programs see one number for all (`ino`).
+/// Returns the attributes of a directory or an ordinary file.
 pub(crate) fn entry_attributes(instance: FileInstance, stat: &Stat) -> FileAttr {
     let entry = &stat.entry;
-    let own = Ownership::from_permissions(stat.entry.permissions);
+    let ownership = Ownership::from_permissions(stat.entry.permissions);
     FileAttr {
         node: node_of(instance),
         kind: FileType::from_mode(entry.permissions.mode).unwrap_or(FileType::RegularFile),
         ctime: time(entry.ctime_ns),
         nlink: stat.links,
         blocks: stat.stored_bytes.div_ceil(SECTOR),
-        blksize: FILE_BLOCK,
-        ..own.attributes(number_of(entry.id), own.mode, entry.size, time(entry.mtime_ns))
+        blksize: FILE_BLOCK_BYTES,
+        ..ownership.attributes(
+            number_of(entry.id),
+            ownership.mode,
+            entry.size,
+            time(entry.mtime_ns),
+        )
     }
 }
 
@@ -65,86 +73,91 @@ impl Ownership {
 
     /// Returns the default attributes of the root directory. Each read permission also gives the right to enter it.
     pub(crate) fn directory(&self) -> FileAttr {
-        let enter = (self.mode & READ_BITS) >> 2;
+        // This moves each read bit onto the execute bit of the same class of users.
+        let execute_bits = (self.mode & READ_BITS) >> 2;
         FileAttr {
             kind: FileType::Directory,
             nlink: 2,
-            ..self.attributes(INodeNo::ROOT, self.mode | enter, 0, self.since)
+            ..self.attributes(INodeNo::ROOT, self.mode | execute_bits, 0, self.since)
         }
     }
 
     /// Returns the attributes of `.primary` or `.lag`.
-    pub(crate) fn special(&self, which: Special, inodes: &InodeTable) -> Result<FileAttr, Errno> {
+    pub(crate) fn special_attributes(
+        &self,
+        which: Special,
+        inodes: &InodeTable,
+    ) -> Result<FileAttr, Errno> {
         let number = Inode::Special(which).number().ok_or(Errno::EOVERFLOW)?;
         let content = special::content(which, inodes.databases.as_ref()).ok_or(Errno::ENOENT)?;
         Ok(self.attributes(number, self.mode & READ_BITS, len(&content), SystemTime::now()))
     }
 
-    /// Returns the attributes of one file (*part*) of a database.
-    ///
-    /// A file that was removed and is still open has a link count of 0. SQLite checks for that, and the kernel forgets
-    /// the inode at the last close.
-    pub(crate) fn part(
+    /// Returns the attributes of one file (*part*) of a database: the main file, `-journal`, `-wal`, `-shm`, or `-pos`.
+    /// The last is a read-only text that the mount generates, and the only part for which `part.file()` is `None`.
+    pub(crate) fn part_attributes(
         &self,
-        known: &KnownDatabase,
+        database: &KnownDatabase,
         part: Part,
         inodes: &InodeTable,
     ) -> Result<FileAttr, Errno> {
-        let inode = Inode::Part { slot: known.slot, part };
-        let number = inode.number().ok_or(Errno::EOVERFLOW)?;
-        // These two have a link even if they are not stored: without passthrough the shm is shown before it exists, and
-        // the `-pos` file is generated.
-        let is_always_linked = matches!(part, Part::Shm | Part::Position);
-        let exists = part.file().is_some_and(|kind| known.files.exists(kind));
-        // The main file of a closed database shows the size that it has with the WAL's pages, because a program that
-        // opens it reads those too.
-        let is_closed = || part == Part::Database && !known.files.is_used();
+        let part_inode =
+            Inode::Part { slot: database.slot, part }.number().ok_or(Errno::EOVERFLOW)?;
+
+        // The size.
+        let is_stored = part.file().is_some_and(|kind| database.files.exists(kind));
         let size = match part.file() {
-            Some(_)
-                if exists
-                    && is_closed()
-                    && let Some(size) = known.files.complete_size() =>
-            {
-                size
-            }
-            Some(kind) if exists => known.files.size(kind).map_err(|e| Errno::from_i32(e.0))?,
+            Some(kind) if is_stored => stored_size(database, kind)?,
             Some(_) => 0,
-            None => len(&special::position(known)),
+            None => len(&special::position(database)),
         };
         // The database was deleted after the kernel looked its name up. After ESTALE the kernel retries (`vfs_statx`).
         // This is checked after the size was read, so that a deleted database is never shown as an empty file.
         if part == Part::Database
-            && !known.files.exists(FileKind::Database)
-            && !known.files.is_open()
+            && !database.files.exists(FileKind::Database)
+            && !database.files.is_open()
         {
             return Err(Errno::ESTALE);
         }
-        let entry = inodes.entry(known)?;
-        let mut own =
+
+        // The owner and the mode. In a sticky directory only its owner may remove a journal, and that is how SQLite
+        // commits. So the journal belongs to the user who created it, unless that was root (0).
+        let entry = inodes.entry(database)?;
+        let mut ownership =
             entry.as_ref().map_or(*self, |entry| Self::from_permissions(entry.permissions));
-        // In a sticky directory only its owner may remove a journal, and that is how SQLite commits.
-        let creator = known.journal_creator.load(Ordering::Relaxed);
-        if part == Part::Journal && creator != 0 {
-            own.owner = creator;
+        let journal_creator = database.journal_creator.load(Ordering::Relaxed);
+        if part == Part::Journal && journal_creator != 0 {
+            ownership.owner = journal_creator;
         }
-        let perm = if part.file().is_some() { own.mode } else { own.mode & READ_BITS };
-        let nlink = u32::from((exists || is_always_linked) && inodes.is_current(known));
-        // A database that began as an ordinary file keeps that file's inode.
-        let node = match known.main.get() {
-            Some(main) if part == Part::Database => *main,
-            _ => number,
+        let perm = if part == Part::Position { ownership.mode & READ_BITS } else { ownership.mode };
+
+        // The link count is 0 for a file that was removed, or whose database was deleted or replaced. SQLite checks for
+        // that, and the kernel forgets the inode at the last close. `-pos` is never stored, and without FUSE passthrough
+        // lookups find `-shm` before it is stored, so those two count as present.
+        let is_present = is_stored || matches!(part, Part::Shm | Part::Position);
+        let nlink = u32::from(is_present && inodes.is_current(database));
+
+        // The inode numbers. A database that began as an ordinary file keeps both numbers of that file.
+        let node = match database.main_inode.get() {
+            Some(main_inode) if part == Part::Database => *main_inode,
+            _ => part_inode,
         };
-        let number = instance_of(node).map_or(number, |instance| number_of(instance.file));
-        let mtime_ns = database_mtime_ns(known.files.as_ref(), entry.as_deref());
-        let mtime = mtime_ns.map_or_else(|| known.modified(), time);
+        let ino = instance_of(node).map_or(part_inode, |instance| number_of(instance.file));
+
+        // The times. The mtime is that of the last commit, or the one that a program has set in the entry since. If
+        // neither is known, it is the time at which this mount first saw the last commit.
+        let mtime_ns = database_mtime_ns(database.files.as_ref(), entry.as_deref());
+        let mtime = mtime_ns.map_or_else(|| database.modified(), time);
         let ctime = match entry {
+            // The mtime is the entry's, so no commit has followed the entry's last change.
             Some(entry) if Some(entry.mtime_ns) == mtime_ns => time(entry.ctime_ns),
             Some(entry) => mtime.max(time(entry.ctime_ns)),
             None => mtime,
         };
-        Ok(FileAttr { node, ctime, nlink, ..own.attributes(number, perm, size, mtime) })
+        Ok(FileAttr { node, ctime, nlink, ..ownership.attributes(ino, perm, size, mtime) })
     }
 
+    /// Returns the attributes of a regular file with this owner. The callers override the fields that differ.
     fn attributes(&self, ino: INodeNo, perm: u16, size: u64, modified: SystemTime) -> FileAttr {
         FileAttr {
             node: ino,
@@ -159,9 +172,23 @@ impl Ownership {
             nlink: 1,
             uid: self.owner,
             gid: self.group,
-            blksize: BLOCK,
+            blksize: DATABASE_BLOCK_BYTES,
         }
     }
+}
+
+/// Returns the size of an existing file of a database.
+///
+/// While SQLite does not use the database, its main file reads as if the WAL were checkpointed, so that a copy of that
+/// one file is complete. It then shows the size that it would have after the checkpoint.
+fn stored_size(database: &KnownDatabase, kind: FileKind) -> Result<u64, Errno> {
+    if kind == FileKind::Database
+        && !database.files.is_used()
+        && let Some(size) = database.files.complete_size()
+    {
+        return Ok(size);
+    }
+    database.files.size(kind).map_err(|e| Errno::from_i32(e.0))
 }
 
 fn len(text: &str) -> u64 {

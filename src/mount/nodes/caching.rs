@@ -8,15 +8,16 @@
 //! | shm | passthrough, or page cache | The daemon shares the mapping. |
 //! | `-pos`, `.primary`, `.lag` | never | They are generated on each read. |
 //!
-//! The attributes of these files are never cached. A cached size of a database could be from before the last checkpoint,
-//! and one of a shm makes SQLite zero a hash table that is in use. `FUSE_WRITEBACK_CACHE` is never used, because a COMMIT
-//! would return before the daemon has seen its writes.
+//! The attributes of these files are never cached. A cached size of a database could be from before the last checkpoint.
+//! An outdated size of a shm makes SQLite extend the file, which zeroes a hash table that is in use.
+//! `FUSE_WRITEBACK_CACHE` is never used, because a COMMIT would return before the daemon has seen its writes.
 //!
 //! Changes from other nodes do not go through the mount, so the kernel has to be told of them. The crate `commit` does
 //! that through a [`DatabaseCache`], and the crate `files` through the [`FileCache`] for ordinary files. A database's
-//! pages are invalidated before any program can reach the change, or a reader would get a stale page. That must not
-//! happen on a FUSE worker, or under a lock that a reader needs: the kernel waits for pages that are being read, and the
-//! workers answer those reads.
+//! pages are invalidated before any program can reach the change, or a reader would get a stale page.
+//!
+//! Never invalidate pages on a FUSE worker, or under a lock that a reader needs. The kernel waits for pages that are
+//! being read, and the workers answer those reads, so that would deadlock.
 
 use std::ffi::OsStr;
 use std::path::PathBuf;
@@ -40,7 +41,8 @@ pub(crate) const DIRECTORY_TTL: Duration = Duration::from_secs(1);
 /// Reads from the page cache do not ask for attributes, so they stay fast.
 pub(crate) const NO_CACHING: Duration = Duration::ZERO;
 
-/// The flags for a file that is generated on each read. It has no locks, so it needs no FLUSH.
+/// The flags for a file that is never cached and has no locks, so that it needs no FLUSH. They serve the generated
+/// files, and the journal too.
 pub(crate) const GENERATED_FILE: FopenFlags =
     FopenFlags::FOPEN_DIRECT_IO.union(FopenFlags::FOPEN_NOFLUSH);
 
@@ -49,8 +51,8 @@ pub(crate) fn open_flags(part: Part) -> FopenFlags {
     match part {
         // Both need FLUSH, because it releases POSIX locks.
         Part::Database | Part::Shm => FopenFlags::FOPEN_KEEP_CACHE,
-        // Without the parallel flag each write would wait for the one before it, which may be withheld until the cluster
-        // has committed its transaction.
+        // Without the parallel flag, each write would wait for the one before it. The write that completes a
+        // transaction is answered only when the cluster has committed that.
         Part::Wal => {
             FopenFlags::FOPEN_DIRECT_IO
                 | FopenFlags::FOPEN_PARALLEL_DIRECT_WRITES
@@ -60,8 +62,9 @@ pub(crate) fn open_flags(part: Part) -> FopenFlags {
     }
 }
 
-/// The flags for the daemon's own open of a shm through the mount. With FLUSH, closing the file would wait for an
-/// answer from this very process. A killed daemon cannot give one, and would hang in the kernel forever.
+/// The flags for the daemon's own open of a shm through the mount, by which it shares the page cache with applications
+/// if there is no passthrough. With FLUSH, closing the file would wait for an answer from this very process. A killed
+/// daemon cannot give one, and would hang in the kernel forever.
 pub(crate) const OWN_SHM: FopenFlags =
     FopenFlags::FOPEN_KEEP_CACHE.union(FopenFlags::FOPEN_NOFLUSH);
 
@@ -72,58 +75,68 @@ const DROP_TIMEOUT: Duration = Duration::from_millis(100);
 pub(crate) struct DatabaseCache {
     pub(crate) notifier: Notifier,
     pub(crate) inode: INodeNo,
-    /// The number of this incarnation of the database, from which the inode numbers of its files are derived.
+    /// The database's number, from which the inode numbers of its files are derived. A later database of the same name
+    /// gets another one.
     pub(crate) slot: u64,
     pub(crate) name: DatabaseName,
-    pub(crate) removals: Removals,
+    pub(crate) name_changes: NameChanges,
 }
 
-/// Counts the unanswered requests that remove or otherwise change a name. The kernel keeps the directory locked during
-/// each one.
+/// Counts the unanswered requests that add, remove or rename a name. The kernel keeps the directory locked during each
+/// one, so a notification that needs the same lock has to be put off.
 #[derive(Clone, Default)]
-pub(crate) struct Removals(Arc<AtomicUsize>);
+pub(crate) struct NameChanges {
+    count: Arc<AtomicUsize>,
+}
 
-impl Removals {
-    /// Counts one removal until the returned guard is dropped.
-    pub(crate) fn begin(&self) -> Removal {
-        self.0.fetch_add(1, Ordering::AcqRel);
-        Removal(self.clone())
+impl NameChanges {
+    /// Counts one request until the returned guard is dropped.
+    pub(crate) fn begin(&self) -> NameChangeGuard {
+        self.count.fetch_add(1, Ordering::AcqRel);
+        NameChangeGuard(self.clone())
+    }
+
+    fn is_any_unanswered(&self) -> bool {
+        self.count.load(Ordering::Acquire) > 0
     }
 }
 
-/// The guard that [`Removals::begin`] returns.
-pub(crate) struct Removal(Removals);
+/// The guard that [`NameChanges::begin`] returns.
+pub(crate) struct NameChangeGuard(NameChanges);
 
-impl Drop for Removal {
+impl Drop for NameChangeGuard {
     fn drop(&mut self) {
-        self.0.0.fetch_sub(1, Ordering::AcqRel);
+        self.0.count.fetch_sub(1, Ordering::AcqRel);
     }
 }
 
 impl DatabaseCache {
-    /// Drops the bytes of a write that was refused, and then calls `answer`. Returns at once.
+    /// Drops the bytes of a refused write from the kernel's cache, and calls `answer`, which sends the error. Both
+    /// happen on other threads, so this returns at once.
     ///
-    /// The kernel copies a write into its cache before it asks, and Linux 7.3 keeps it there after an error. It may
-    /// hold a page locked until the answer: then the answer goes first, and the page is dropped as soon as it is
-    /// unlocked.
+    /// The kernel copies a write into its cache before it sends the request, and Linux 7.3 keeps it there after an
+    /// error. So the bytes should be gone before the program gets the answer. But the kernel may keep the page locked
+    /// until that answer, and the invalidation then blocks. So a second thread answers when the invalidation has
+    /// finished, or else after [`DROP_TIMEOUT`], which unlocks the page and lets the invalidation finish.
     pub(crate) fn drop_refused(
         self,
         offset: u64,
         len: u64,
         answer: impl FnOnce() + Send + 'static,
     ) {
-        let (dropping, dropped) = channel::<()>();
+        // No message is ever sent. Dropping the sender ends the receiver's wait.
+        let (invalidating, invalidated) = channel::<()>();
         let invalidate = move || {
             self.invalidate(offset, len);
-            drop(dropping);
+            drop(invalidating);
         };
-        let wait = move || {
-            let _ = dropped.recv_timeout(DROP_TIMEOUT);
+        let wait_and_answer = move || {
+            let _ = invalidated.recv_timeout(DROP_TIMEOUT);
             answer();
         };
-        if let Err(error) =
-            thread::Builder::new().spawn(invalidate).and(thread::Builder::new().spawn(wait))
-        {
+        let invalidating_thread = thread::Builder::new().spawn(invalidate);
+        let answering_thread = thread::Builder::new().spawn(wait_and_answer);
+        if let Err(error) = invalidating_thread.and(answering_thread) {
             tracing::error!(%error, "the kernel may keep the bytes of a write that was refused");
         }
     }
@@ -142,23 +155,27 @@ impl KernelCache for DatabaseCache {
         }
     }
 
-    /// Tells the kernel the new size of a file that has grown.
+    /// Tells the kernel the new size of a file that has grown, and now ends with `bytes` at `offset`.
     ///
     /// Invalidating is not enough for that. A read beyond the known size makes the kernel ask for the size (GETATTR). If
     /// the attributes are invalidated meanwhile, the kernel discards the answer and reads only up to the old size.
     /// SQLite then takes the missing bytes for zeros, and reports a malformed database. Storing the last byte sets the
     /// size at once.
     fn announce_growth(&self, offset: u64, bytes: &[u8]) {
-        let Some((last, before)) = bytes.split_last() else { return };
-        if let Err(error) = self.notifier.store(self.inode, offset + before.len() as u64, *last) {
+        let Some(&last_byte) = bytes.last() else { return };
+        let last_offset = offset + (bytes.len() - 1) as u64;
+        if let Err(error) = self.notifier.store(self.inode, last_offset, last_byte) {
             report(&error);
         }
     }
 
-    /// Tells the kernel that the database's files are gone, and returns true. That locks the directory, and could block
-    /// while a removal is in progress. So it does nothing then, and returns false.
+    /// Tells the kernel that the database's files are gone, so that it frees their inodes. Returns whether that was
+    /// done.
+    ///
+    /// The notification needs the directory's lock, and could block while a request that changes a name is unanswered.
+    /// So it is not sent then, and the caller tries again later.
     fn deleted(&self) -> bool {
-        if self.removals.0.load(Ordering::Acquire) > 0 {
+        if self.name_changes.is_any_unanswered() {
             return false;
         }
         let slot = self.slot;
@@ -182,7 +199,7 @@ pub(crate) fn report(error: &io::Error) {
     }
 }
 
-/// The kernel's cache of ordinary files. Each open version of a file is an [`Instance`], and has its own inode.
+/// The kernel's cache of ordinary files. Each open version of a file is a [`FileInstance`], and has its own inode.
 pub(crate) struct FileCache {
     notifier: Notifier,
     connection: Arc<Connection>,
@@ -204,14 +221,20 @@ impl Kernel for FileCache {
         self.notifier.drop_attributes(node_of(instance)).unwrap_or_else(|error| report(&error));
     }
 
-    /// Drops the cached pages of a file. The kernel writes a changed page before it drops it (`fuse_launder_folio`).
+    /// Drops the cached pages of a file, whose new size is `size` if that is given. The kernel writes a changed page
+    /// back before it drops it (`fuse_launder_folio`).
     fn drop_cache(&self, instance: FileInstance, size: Option<u64>) {
         let node = node_of(instance);
         // The kernel appends at the size that it knows, so tell it the new one first.
         let grown = size.map_or(Ok(()), |size| self.notifier.grow(node, size));
-        grown.and(self.notifier.drop_pages(&[(node, 0, 0)])).unwrap_or_else(|error| report(&error));
+        // A length of 0 means "to the end of the file".
+        let dropped = self.notifier.drop_pages(&[(node, 0, 0)]);
+        if let Err(error) = grown.and(dropped) {
+            report(&error);
+        }
     }
 
+    /// Makes the kernel start writing back the changed pages of all mapped files.
     fn write_back(&self) -> io::Result<()> {
         self.connection.write_back(&self.mount_point)
     }

@@ -7,7 +7,7 @@
 //! that database's owner and mode.
 //!
 //! The kernel counts how often it was given an inode, and returns that count with FORGET. A database leaves the table
-//! when the kernel holds none of its inodes, and its name refers to another incarnation or to none.
+//! when the kernel holds none of its inodes, no program has it open, and it was deleted or replaced.
 
 use std::collections::HashMap;
 use std::path::PathBuf;
@@ -18,7 +18,7 @@ use std::{fs, io};
 
 use parking_lot::{Mutex, RwLock};
 
-use crate::nodes::caching::{DatabaseCache, Removals, report};
+use crate::nodes::caching::{DatabaseCache, NameChanges, report};
 use crate::nodes::copies::CopyTracker;
 use crate::nodes::inodes::{self, Inode};
 use crate::nodes::names::Part;
@@ -53,21 +53,25 @@ pub(crate) struct KnownDatabase {
     pub(crate) files: Arc<dyn DatabaseFiles>,
     pub(crate) name: DatabaseName,
     pub(crate) slot: u64,
+    /// How the daemon and the applications share the memory of the `-shm` file.
     pub(crate) shm: Shm,
-    /// The inode of the main file: that of the ordinary file which the database began as, or else the slot's own. It is
-    /// chosen when a program first asks for the database.
-    pub(crate) main: OnceLock<INodeNo>,
+    /// The inode of the main file: that of the ordinary file which the database began as, or else the one that is
+    /// derived from the slot. It is chosen when a program first asks for the database.
+    pub(crate) main_inode: OnceLock<INodeNo>,
     /// The processes that may be copying the database without SQLite.
     pub(crate) copies: CopyTracker,
-    /// Whether a program has removed the `-wal` or `-shm` since the database was last opened, which only hides them.
+    /// Whether a program has unlinked the `-wal` or `-shm` since the database was last opened. Such an unlink only
+    /// hides the two files.
     pub(crate) is_wal_removed: AtomicBool,
-    /// The user who last created the journal, and who is shown as its owner. The value 0 is ignored, because root sets
-    /// the journal's owner itself (`robustFchown`, `os_unix.c`).
+    /// The user who last created the journal, and who is shown as its owner. With the value 0, the journal has the
+    /// database's owner, which is also what SQLite sets when it runs as root (`robustFchown`, `os_unix.c`).
     pub(crate) journal_creator: AtomicU32,
-    entry: Mutex<Option<CachedEntry>>,
-    /// The total number of references that the kernel holds to its inodes.
+    /// The cache behind [`InodeTable::entry`].
+    cached_entry: Mutex<Option<CachedEntry>>,
+    /// The total number of references that the kernel holds to the inodes of all files of this database.
     references: Mutex<u64>,
-    modified: Mutex<ObservedPosition>,
+    /// The state behind [`Self::modified`].
+    last_position: Mutex<ObservedPosition>,
     /// The inode through which the WAL is being written, or [`NO_INODE`].
     wal_in_use: AtomicU64,
 }
@@ -80,23 +84,23 @@ impl KnownDatabase {
             slot: files.slot(),
             files,
             shm: Shm::default(),
-            main: OnceLock::new(),
+            main_inode: OnceLock::new(),
             copies: CopyTracker::default(),
             is_wal_removed: AtomicBool::new(false),
             journal_creator: AtomicU32::new(0),
-            entry: Mutex::default(),
+            cached_entry: Mutex::default(),
             references: Mutex::new(0),
-            modified: Mutex::new(ObservedPosition { position, since: SystemTime::now() }),
+            last_position: Mutex::new(ObservedPosition { position, since: SystemTime::now() }),
             wal_in_use: AtomicU64::new(NO_INODE),
         }
     }
 
-    /// Returns the inode number for a lookup of the WAL, which is one through which no write is in progress.
+    /// Returns the inode number for a lookup of the WAL. The WAL has two, and this is one that is not being written.
     ///
-    /// The kernel keeps an inode locked until its write is answered, which takes long for a COMMIT without a quorum. A
-    /// program that opens the WAL as root needs that lock, because SQLite calls fchown(2) (`robustFchown`, `os_unix.c`).
-    /// So it gets the WAL's other inode, and readers are not blocked. Both inodes have the same bytes, because the WAL is
-    /// never cached.
+    /// The kernel keeps an inode locked until its write is answered, which takes long for a COMMIT without a quorum.
+    /// SQLite as root calls fchown(2) when it opens the WAL (`robustFchown`, `os_unix.c`), which needs the same lock.
+    /// With only one inode, a new reader would be blocked by that COMMIT. Both inodes show the same bytes, because the
+    /// WAL is never cached.
     pub(crate) fn wal_number(&self) -> Option<INodeNo> {
         let first = Inode::Part { slot: self.slot, part: Part::Wal }.number()?;
         let in_use = self.wal_in_use.load(Ordering::Acquire);
@@ -115,11 +119,11 @@ impl KnownDatabase {
     /// has no known time. The kernel's caching does not depend on it (`FUSE_EXPLICIT_INVAL_DATA`).
     pub(crate) fn modified(&self) -> SystemTime {
         let position = self.files.position();
-        let mut seen = self.modified.lock();
-        if seen.position != position {
-            *seen = ObservedPosition { position, since: SystemTime::now() };
+        let mut observed = self.last_position.lock();
+        if observed.position != position {
+            *observed = ObservedPosition { position, since: SystemTime::now() };
         }
-        seen.since
+        observed.since
     }
 
     /// Counts a reference to one of its inodes that the kernel is about to get.
@@ -128,11 +132,15 @@ impl KnownDatabase {
         *references = references.saturating_add(1);
     }
 
-    /// Subtracts `count` references, and returns whether none is left. A count of 0 only asks.
-    fn forget(&self, count: u64) -> bool {
+    /// Subtracts `count` references, and returns whether none is left.
+    fn drop_references(&self, count: u64) -> bool {
         let mut references = self.references.lock();
         *references = references.saturating_sub(count);
         *references == 0
+    }
+
+    fn is_unreferenced(&self) -> bool {
+        *self.references.lock() == 0
     }
 }
 
@@ -150,13 +158,14 @@ pub(crate) struct InodeTable {
     /// The tree.
     pub(crate) files: Arc<Files>,
     pub(crate) bindings: Bindings,
-    /// The databases by their slots.
-    known: RwLock<HashMap<u64, Arc<KnownDatabase>>>,
+    /// The table itself: the databases that the mount has state for, by their slots.
+    table: RwLock<HashMap<u64, Arc<KnownDatabase>>>,
     /// The size of the table at which the next sweep runs.
     sweep_size: AtomicUsize,
+    /// The FUSE connection, through which the kernel's cache is invalidated.
     connection: OnceLock<Arc<Connection>>,
-    /// The unanswered requests during which the kernel keeps a directory locked.
-    pub(crate) removals: Removals,
+    /// The unanswered requests that change a name, during which the kernel keeps a directory locked.
+    pub(crate) name_changes: NameChanges,
 }
 
 impl InodeTable {
@@ -166,10 +175,10 @@ impl InodeTable {
             databases,
             files,
             bindings: Bindings::new(bindings),
-            known: RwLock::default(),
+            table: RwLock::default(),
             sweep_size: AtomicUsize::new(SWEEP_SIZE_MIN),
             connection: OnceLock::new(),
-            removals: Removals::default(),
+            name_changes: NameChanges::default(),
         }
     }
 
@@ -178,29 +187,36 @@ impl InodeTable {
         let _ = self.connection.set(Arc::clone(connection));
     }
 
-    /// Resumes the previous daemon's mount, for which the kernel may hold inodes of any database.
+    /// Rebuilds the table when this daemon takes over the mount of the previous one. The kernel may hold inodes of any
+    /// database then, so all of them are added.
     pub(crate) fn resume(&self, connection: &Arc<Connection>) {
         self.use_connection(connection);
-        let bound = self.bindings.load();
+        let bound_inodes = self.bindings.load();
         for files in self.databases.list() {
-            let inherited = files.inherited_backing();
-            let known = self.get_or_insert(files);
-            let node = bound.get(&known.slot).copied();
-            if known.main.get().is_none() && (node.is_some() || known.files.is_open()) {
-                self.set_main(&known, node, CachedPages::Valid);
+            let inherited_shm = files.inherited_backing();
+            let database = self.get_or_insert(files);
+            // A database that is bound or open has to keep the inode that the kernel has for it.
+            let bound_inode = bound_inodes.get(&database.slot).copied();
+            if database.main_inode.get().is_none()
+                && (bound_inode.is_some() || database.files.is_open())
+            {
+                self.set_main_inode(&database, bound_inode, CachedPages::Valid);
             }
-            if let Some((id, open)) = inherited {
-                known.shm.resume(connection.known_backing(id), open, known.files.as_ref());
+            // If applications have the `-shm` open with FUSE passthrough, its backing file is still registered.
+            if let Some((backing_id, open_handles)) = inherited_shm {
+                let backing = connection.known_backing(backing_id);
+                database.shm.resume(backing, open_handles, database.files.as_ref());
             }
         }
     }
 
     /// Drops what the kernel has cached of databases that no application has open.
     pub(crate) fn invalidate_closed_databases(&self) {
-        let known: Vec<_> = self.known.read().values().cloned().collect();
-        let closed = known.iter().filter(|known| !known.files.is_open());
-        let ranges: Vec<_> =
-            closed.filter_map(|known| Some((self.cache_of(known)?.inode, 0, 0))).collect();
+        let databases: Vec<_> = self.table.read().values().cloned().collect();
+        let closed = databases.iter().filter(|database| !database.files.is_open());
+        let caches = closed.filter_map(|database| self.cache_of(database));
+        // An offset and a length of 0 mean the whole file.
+        let ranges: Vec<_> = caches.map(|cache| (cache.inode, 0, 0)).collect();
         if let Some(connection) = self.connection.get() {
             Notifier::new(connection).drop_pages(&ranges).unwrap_or_else(|error| report(&error));
         }
@@ -213,24 +229,24 @@ impl InodeTable {
 
     /// Returns the database that was assigned this slot, if it is in the table.
     pub(crate) fn by_slot(&self, slot: u64) -> Option<Arc<KnownDatabase>> {
-        self.known.read().get(&slot).cloned()
+        self.table.read().get(&slot).cloned()
     }
 
     /// Whether the database's name still refers to this incarnation. That ends with a deletion or a restore.
-    pub(crate) fn is_current(&self, known: &KnownDatabase) -> bool {
-        self.databases.get(&known.name).is_some_and(|files| files.slot() == known.slot)
+    pub(crate) fn is_current(&self, database: &KnownDatabase) -> bool {
+        self.databases.get(&database.name).is_some_and(|files| files.slot() == database.slot)
     }
 
     /// Finds the database in the table, or adds it.
     pub(crate) fn get_or_insert(&self, files: Arc<dyn DatabaseFiles>) -> Arc<KnownDatabase> {
         let slot = files.slot();
-        if let Some(known) = self.by_slot(slot) {
-            return known;
+        if let Some(database) = self.by_slot(slot) {
+            return database;
         }
         let fresh = Arc::new(KnownDatabase::new(files));
-        let mut table = self.known.write();
-        if let Some(known) = table.get(&slot) {
-            return known.clone();
+        let mut table = self.table.write();
+        if let Some(database) = table.get(&slot) {
+            return database.clone();
         }
         table.insert(slot, fresh.clone());
         let count = table.len();
@@ -242,84 +258,86 @@ impl InodeTable {
         fresh
     }
 
-    /// Sets the inode of a database's main file to `node`, or to the slot's own inode if that is `None`. From then on,
-    /// changes of the database invalidate the kernel's cache of that inode.
-    pub(crate) fn set_main(
+    /// Sets the inode of a database's main file to `bound_inode`, or to the one that is derived from the slot if that is
+    /// `None`. From then on, changes of the database invalidate the kernel's cache of that inode.
+    pub(crate) fn set_main_inode(
         &self,
-        known: &KnownDatabase,
-        node: Option<INodeNo>,
+        database: &KnownDatabase,
+        bound_inode: Option<INodeNo>,
         pages: CachedPages,
     ) {
-        let Some(node) = node.or(Inode::Part { slot: known.slot, part: Part::Database }.number())
-        else {
-            return;
-        };
-        if let Some(cache) = self.cache_at(known, node).map(Arc::new) {
-            known.files.use_cache(cache.clone());
+        let slot_inode = Inode::Part { slot: database.slot, part: Part::Database }.number();
+        let Some(inode) = bound_inode.or(slot_inode) else { return };
+        if let Some(cache) = self.cache_at(database, inode).map(Arc::new) {
+            database.files.use_cache(cache.clone());
             if pages == CachedPages::Outdated {
+                // An offset and a length of 0 mean the whole file.
                 cache.invalidate(0, 0);
             }
         }
-        let _ = known.main.set(node);
+        // This comes last, because programs may open the database as soon as it is set.
+        let _ = database.main_inode.set(inode);
     }
 
     /// Returns the kernel's cache of the main file, or `None` while that has no inode or the mount has no connection.
-    pub(crate) fn cache_of(&self, known: &KnownDatabase) -> Option<DatabaseCache> {
-        self.cache_at(known, *known.main.get()?)
+    pub(crate) fn cache_of(&self, database: &KnownDatabase) -> Option<DatabaseCache> {
+        self.cache_at(database, *database.main_inode.get()?)
     }
 
-    fn cache_at(&self, known: &KnownDatabase, inode: INodeNo) -> Option<DatabaseCache> {
+    fn cache_at(&self, database: &KnownDatabase, inode: INodeNo) -> Option<DatabaseCache> {
         let notifier = Notifier::new(self.connection.get()?);
-        let name = known.name.clone();
-        let removals = self.removals.clone();
-        Some(DatabaseCache { notifier, inode, slot: known.slot, name, removals })
+        let name = database.name.clone();
+        let name_changes = self.name_changes.clone();
+        Some(DatabaseCache { notifier, inode, slot: database.slot, name, name_changes })
     }
 
     /// Returns the tree's entry at the database's path, if there is one. While the tree cannot be read, it returns the
     /// last known result, or EIO if there is none.
-    pub(crate) fn entry(&self, known: &KnownDatabase) -> Result<Option<Arc<Entry>>, Errno> {
-        let now = self.files.revision();
-        let mut seen = known.entry.lock();
-        if seen.as_ref().is_none_or(|cached| cached.revision != now)
-            && let Ok(entry) = self.files.entry_at(known.name.as_str().as_bytes())
-        {
-            *seen = Some(CachedEntry { revision: now, entry: entry.map(Arc::new) });
+    pub(crate) fn entry(&self, database: &KnownDatabase) -> Result<Option<Arc<Entry>>, Errno> {
+        let revision = self.files.revision();
+        let mut cache = database.cached_entry.lock();
+        let is_outdated = cache.as_ref().is_none_or(|cached| cached.revision != revision);
+        if is_outdated && let Ok(entry) = self.files.entry_at(database.name.as_str().as_bytes()) {
+            *cache = Some(CachedEntry { revision, entry: entry.map(Arc::new) });
         }
-        seen.as_ref().map(|cached| cached.entry.clone()).ok_or(Errno::EIO)
+        cache.as_ref().map(|cached| cached.entry.clone()).ok_or(Errno::EIO)
     }
 
     /// Handles FORGET, with which the kernel gives back `count` references to the inodes of this slot.
     pub(crate) fn forget(&self, slot: u64, count: u64) {
-        if let Some(known) = self.by_slot(slot)
-            && known.forget(count)
-        {
-            self.drop_if_gone(&known);
+        let Some(database) = self.by_slot(slot) else { return };
+        let is_unreferenced = database.drop_references(count);
+        if is_unreferenced {
+            self.drop_if_gone(&database);
         }
     }
 
-    /// Removes the databases that were deleted after the kernel had forgotten them. Returns the new size of the table.
+    /// Removes the databases that were deleted after the kernel had forgotten them, and for which no further FORGET will
+    /// come. Returns the new size of the table.
     fn sweep(&self) -> usize {
-        let idle: Vec<_> = {
-            let table = self.known.read();
-            table.values().filter(|known| known.forget(0)).cloned().collect()
+        let unreferenced: Vec<_> = {
+            let table = self.table.read();
+            table.values().filter(|database| database.is_unreferenced()).cloned().collect()
         };
-        for known in idle {
-            self.drop_if_gone(&known);
+        for database in unreferenced {
+            self.drop_if_gone(&database);
         }
-        self.known.read().len()
+        self.table.read().len()
     }
 
     /// Removes a database from the table if it is deleted and closed, and the kernel holds none of its inodes.
-    fn drop_if_gone(&self, known: &KnownDatabase) {
-        // The count alone is not enough: it lacks the references from the time as an ordinary file, and those that the
-        // previous daemon gave out.
-        if self.is_current(known) || known.files.is_open() {
+    fn drop_if_gone(&self, database: &KnownDatabase) {
+        // A count of 0 alone does not prove that the database is unused. The count lacks the references that the kernel
+        // got while the inode was an ordinary file's, and those that the previous daemon gave out.
+        if self.is_current(database) || database.files.is_open() {
             return;
         }
-        let mut table = self.known.write();
-        if known.forget(0) {
-            table.remove(&known.slot);
-            known.main.get().inspect(|node| self.bindings.remove(**node, known.slot));
+        let mut table = self.table.write();
+        if database.is_unreferenced() {
+            table.remove(&database.slot);
+            if let Some(inode) = database.main_inode.get() {
+                self.bindings.remove(*inode, database.slot);
+            }
         }
     }
 }
@@ -345,14 +363,15 @@ impl Bindings {
 
     /// Reads the previous daemon's bindings, and returns the inode of each slot.
     pub(crate) fn load(&self) -> HashMap<u64, INodeNo> {
-        let read = |file: fs::DirEntry| {
+        let parse_name = |file: fs::DirEntry| {
             let name = file.file_name();
             let (inode, slot) = name.to_str()?.split_once('-')?;
             Some((INodeNo(inode.parse().ok()?), slot.parse().ok()?))
         };
         let mut slots = self.slots.write();
-        slots
-            .extend(fs::read_dir(&self.directory).into_iter().flatten().flatten().filter_map(read));
+        if let Ok(files) = fs::read_dir(&self.directory) {
+            slots.extend(files.filter_map(Result::ok).filter_map(parse_name));
+        }
         slots.iter().map(|(inode, slot)| (*slot, *inode)).collect()
     }
 
@@ -380,7 +399,7 @@ impl Bindings {
         let mut slots = self.slots.write();
         if slots.get(&inode) == Some(&slot) {
             slots.remove(&inode);
-            // Best effort: the next new mount removes it.
+            // If this fails, `clear` removes the file before the next mount.
             let _ = fs::remove_file(self.path(inode, slot));
         }
     }

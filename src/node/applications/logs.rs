@@ -32,7 +32,7 @@ pub const LINE_BYTES_MAX: usize = 8 << 10;
 /// An answer ends when its lines have this size together.
 pub const ANSWER_BYTES_MAX: usize = 128 << 10;
 
-/// The line that stands in for those that a reader has missed.
+/// The line that is shown in place of lines that the log has deleted before the client could read them.
 pub const DROPPED: &str =
     "[lines may be missing here, because the log has only room for its newest ones]";
 
@@ -81,8 +81,8 @@ struct Entry {
     time_us: String,
     #[serde(rename = "MESSAGE")]
     message: Option<Message>,
-    /// journald has this field in its note that the unit has exceeded the rate limit. It writes that note before the
-    /// unit's next line, and `--unit` includes it.
+    /// If a unit exceeds journald's rate limit, journald writes an entry with the number of dropped lines in this
+    /// field. It does so before the unit's next line, and `--unit` includes that entry.
     #[serde(rename = "N_DROPPED")]
     dropped_count: Option<Message>,
 }
@@ -133,24 +133,24 @@ async fn read_local(name: &str, request: &LogRequest) -> Result<ApplicationLog> 
     if let Some(directory) = std::env::var_os(DEV_APPLICATIONS_VARIABLE) {
         let file = LogFile::in_directory(&Path::new(&directory).join(name));
         let request = request.clone();
-        let read = tokio::task::spawn_blocking(move || file.read(&request)).await;
-        let read = read.unwrap_or_else(|error| Err(error.into()));
+        let joined = tokio::task::spawn_blocking(move || file.read(&request)).await;
+        let read = joined.unwrap_or_else(|error| Err(error.into()));
         let log = read.map_err(|error| unavailable(&format!("cannot read the log: {error}")))?;
+        // `is_kept` says that this source has a log of the application. Otherwise the journal is tried.
         if log.is_kept {
             return Ok(log);
         }
     }
-    let list = Path::new(GUARDS_DIRECTORY).join(name).join(LOG_UNITS_FILE);
-    let units = tokio::fs::read_to_string(list).await.unwrap_or_default();
+    let units_file = Path::new(GUARDS_DIRECTORY).join(name).join(LOG_UNITS_FILE);
+    let units = tokio::fs::read_to_string(units_file).await.unwrap_or_default();
     if units.is_empty() {
         return Ok(ApplicationLog::default());
     }
     let mut command = Command::new("journalctl");
     command.args(["--output=json", "--output-fields=MESSAGE,N_DROPPED", "--all"]);
     command.args(units.lines().map(|unit| format!("--unit={unit}")));
-    // The answer begins with the cursor's own entry, unless the journal has deleted that.
+    // The output begins with the cursor's own entry, unless the journal has deleted that.
     command.args(start_of(request).map(|cursor| format!("--cursor={cursor}")));
-    // The last lines are read backwards too, so that an answer which is too large lacks the oldest ones.
     let is_backwards = is_backwards(request);
     command.args(is_backwards.then_some("--reverse"));
     let failed =
@@ -158,6 +158,7 @@ async fn read_local(name: &str, request: &LogRequest) -> Result<ApplicationLog> 
     let log = timeout(READ_TIMEOUT, collect(command, request)).await;
     let mut log = log.map_err(|error| failed(&error))?.map_err(|error| failed(&error))?;
     if is_backwards {
+        // The answer always has its oldest line first.
         log.lines.reverse();
         std::mem::swap(&mut log.first_cursor, &mut log.cursor);
     }
@@ -169,15 +170,19 @@ fn start_of(request: &LogRequest) -> Option<&String> {
     request.before.as_ref().or(request.after.as_ref())
 }
 
+/// Whether the journal is read from newer to older entries. It is for the lines `before` a cursor. It is also for a
+/// request without a cursor, which wants the last lines, so that an answer which is too large lacks the oldest ones.
 fn is_backwards(request: &LogRequest) -> bool {
     request.before.is_some() || request.after.is_none()
 }
 
-/// Runs journalctl, and collects its entries until the answer is full.
+/// Runs journalctl, and collects its entries in the order of its output, until the answer is full.
 async fn collect(mut command: Command, request: &LogRequest) -> std::io::Result<ApplicationLog> {
     command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null());
+    // The child must not send messages to systemd in the daemon's name.
     let mut child = command.env_remove("NOTIFY_SOCKET").kill_on_drop(true).spawn()?;
     let output = child.stdout.take().ok_or(std::io::ErrorKind::BrokenPipe)?;
+    // Without new lines, the client keeps the cursor that it has.
     let mut log = ApplicationLog {
         cursor: request.after.clone(),
         is_kept: true,
@@ -185,12 +190,15 @@ async fn collect(mut command: Command, request: &LogRequest) -> std::io::Result<
     };
     let mut entries = BufReader::new(output).lines();
     let mut bytes = 0;
-    let mut start = start_of(request);
+    let mut start_cursor = start_of(request);
     while let Some(entry) = entries.next_line().await? {
         let Ok(entry) = serde_json::from_str::<Entry>(&entry) else { continue };
         let line = entry.line();
-        match start.take() {
+        // Only the first entry is compared with the cursor at which reading began.
+        match start_cursor.take() {
+            // The client has this line already.
             Some(cursor) if *cursor == entry.cursor => continue,
+            // The journal has deleted the cursor's entry, and perhaps later ones that the client has not seen.
             Some(_) if !is_backwards(request) => {
                 log.lines.push(LogLine { time_ms: line.time_ms, text: DROPPED.to_owned() });
             }

@@ -2,12 +2,16 @@
 //!
 //! A *guard* is the process that supervises an application on one machine. It runs an *instance* while its node has a
 //! *grant* from the Raft leader, and the *epoch* is the number of that grant. An *operation* is an update, a rollback
-//! or a restore, which a *worker* process carries out in steps. An *approval* is root's permission for all machines to
-//! run an application. To *drain* a member is to move all applications and the leadership off it.
+//! or a restore, which a *worker* process carries out in steps.
 //!
-//! Most requests of operators take the same way: the [`Coordinator`] sends them to the leader, this node waits until it
-//! has applied the resulting log entry, and then until the application has settled. The requests of guards go to
-//! [`Guards`]. The end of this file converts the replicated state into the types of the API.
+//! Most requests of operators take the same way:
+//!
+//! 1. The [`Coordinator`] sends the request to the leader, which commits a log entry.
+//! 2. This node waits until it has applied that entry ([`ApplicationService::until_applied`]).
+//! 3. It waits until the application has finished starting, stopping or moving ([`is_at_rest`]), and returns its status.
+//!
+//! The requests of guards go to [`Guards`]. The end of this file converts the replicated state into the types of the
+//! API.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
@@ -52,31 +56,36 @@ type Result<T> = std::result::Result<T, ApplicationError>;
 pub struct ApplicationService {
     context: Arc<NodeContext>,
     coordinator: Arc<Coordinator>,
+    /// The records by which root has allowed all machines to run an application.
     approvals: Arc<ApprovalStore>,
+    /// Idle connections to the other nodes, for forwarding clients without a handshake.
     spares: Arc<SpareConnections>,
     /// The local guards. They are set when the mount is up, and their requests are refused until then.
     guards: OnceLock<Guards>,
 }
 
 /// Whether the application has reached a state that may last, so that a command need not wait any longer.
-fn is_settled(all: &Applications, name: &str) -> bool {
-    let Some(application) = all.get(name) else { return true };
-    // Only an application that runs on every machine has these.
-    if let Some(instances) = all.instance_statuses(name) {
-        let is_moving = application.is_ending() || application.holder().is_none();
-        let awaits_active = application.state() == ApplicationState::Running && is_moving;
+fn is_at_rest(applications: &Applications, name: &str) -> bool {
+    let Some(application) = applications.get(name) else { return true };
+    // An application that runs on every machine has an instance on each, of which one is the *active* one. It is at rest
+    // when no instance is changing, and the active role is not on its way to another machine.
+    if let Some(instances) = applications.instance_statuses(name) {
+        let is_active_role_moving = application.is_ending() || application.holder().is_none();
+        let awaits_active =
+            application.state() == ApplicationState::Running && is_active_role_moving;
         return !awaits_active && !instances.values().any(InstanceStatus::is_changing);
     }
     match application.state() {
         ApplicationState::Running | ApplicationState::Stopped | ApplicationState::Failed => true,
+        // It waits for a machine. That lasts if there is none that could run it.
         ApplicationState::Waiting => application.candidates().next().is_none(),
         ApplicationState::Starting | ApplicationState::Stopping => false,
     }
 }
 
 impl ApplicationService {
-    /// Creates the service and starts its background tasks. They begin before the mount is up, so that a new leader's
-    /// clock starts when it is elected.
+    /// Creates the service and starts its background tasks. They begin before the mount is up, so that the coordinator
+    /// sees the moment of this node's election, from which a new leader counts the leases of all grants.
     pub fn start(
         context: &Arc<NodeContext>,
         health: &Arc<HealthView>,
@@ -84,6 +93,7 @@ impl ApplicationService {
     ) -> Arc<Self> {
         let coordinator = Coordinator::new(context, health);
         context.tasks.spawn(Arc::clone(&coordinator).run());
+        // This task moves the Raft leadership to the node whose application writes most.
         context.tasks.spawn(follow_writes(Arc::clone(&coordinator)));
         let spares = Arc::<SpareConnections>::default();
         context.tasks.spawn(Arc::clone(&spares).run(Arc::clone(&coordinator)));
@@ -100,6 +110,7 @@ impl ApplicationService {
     /// the previous daemon.
     pub fn admit_guards(&self, context: &Arc<NodeContext>, files: Arc<Files>, is_new_mount: bool) {
         self.guards.get_or_init(|| Guards::new(context, &self.coordinator, files, is_new_mount));
+        // This task undoes each operation whose worker has died halfway. That needs the mount.
         context.tasks.spawn(revert_abandoned(
             Arc::clone(&self.coordinator),
             context.config.api.socket.clone(),
@@ -115,20 +126,24 @@ impl ApplicationService {
     }
 
     pub fn list(&self) -> Vec<ApplicationStatus> {
-        let all = self.coordinator.applications();
-        let known = self.context.peers.known();
-        all.all()
-            .map(|(name, one)| describe_application(&all, name, one, &known, self.port_of(name)))
+        let applications = self.coordinator.applications();
+        let members = self.context.peers.known();
+        applications
+            .all()
+            .map(|(name, application)| {
+                describe_application(&applications, name, application, &members, self.port_of(name))
+            })
             .collect()
     }
 
-    /// The names of the drained members.
+    /// The names of the *drained* members, which an operator has emptied of applications, as for maintenance.
     pub fn drained(&self) -> Vec<String> {
-        let all = self.coordinator.applications();
-        let known = self.context.peers.known();
-        all.drained()
+        let applications = self.coordinator.applications();
+        let member_list = self.context.peers.known();
+        applications
+            .drained()
             .iter()
-            .filter_map(|node| Some(known.members.get(node)?.name.clone()))
+            .filter_map(|node| Some(member_list.members.get(node)?.name.clone()))
             .collect()
     }
 
@@ -147,6 +162,7 @@ impl ApplicationService {
         self.coordinator.answer(request).await
     }
 
+    /// Restarts an instance that runs on this machine.
     pub async fn restart_here(&self, request: &RestartRequest) -> Result<()> {
         request.carry_out(&self.coordinator, self.guards()?).await
     }
@@ -164,11 +180,11 @@ impl ApplicationService {
         self.guards.get().ok_or_else(|| unavailable("the node is starting"))
     }
 
-    fn describe(&self, all: &Applications, name: &str) -> Result<ApplicationStatus> {
+    fn describe(&self, applications: &Applications, name: &str) -> Result<ApplicationStatus> {
         let application =
-            all.get(name).ok_or_else(|| ApplicationError::Unknown(name.to_owned()))?;
+            applications.get(name).ok_or_else(|| ApplicationError::Unknown(name.to_owned()))?;
         Ok(describe_application(
-            all,
+            applications,
             name,
             application,
             &self.context.peers.known(),
@@ -177,38 +193,38 @@ impl ApplicationService {
     }
 
     /// Waits until this node has applied the change that the leader has confirmed.
-    async fn catch_up(
-        &self,
-        ChangeCommitted::Done { index }: ChangeCommitted,
-        deadline: Instant,
-    ) -> Result<()> {
+    async fn until_applied(&self, committed: ChangeCommitted, deadline: Instant) -> Result<()> {
+        let ChangeCommitted::Done { index } = committed;
         let mut applied = self.context.databases.applied();
         let reached = timeout_at(deadline, applied.wait_for(|entry| entry.index >= index)).await;
         reached.map(drop).map_err(|_| unavailable("this node is behind its leader"))
     }
 
-    /// Carries out an operator's action, and waits up to `time` for the application to settle. Returns its status, or
-    /// `None` if it was forgotten.
+    /// Carries out an operator's action, and waits up to `wait_max` for the application to come to rest. Returns its
+    /// status, or `None` if the action has removed it from the cluster.
     async fn run_action(
         &self,
         name: &str,
         action: ApplicationAction,
-        time: Duration,
+        wait_max: Duration,
     ) -> Result<Option<ApplicationStatus>> {
-        let deadline = Instant::now() + time;
-        let logged =
+        let deadline = Instant::now() + wait_max;
+        let committed =
             self.coordinator.send_action(&ActionRequest { name: name.to_owned(), action }).await?;
-        self.catch_up(logged, deadline).await?;
-        let settles = |all: &Applications| is_settled(all, name);
+        self.until_applied(committed, deadline).await?;
+        let at_rest = self.coordinator.until(|applications| is_at_rest(applications, name));
         // After a timeout, the returned status shows the progress.
-        let _ = timeout_at(deadline, self.coordinator.until(settles)).await;
-        let all = self.coordinator.applications();
-        if let Some(stopped) =
-            all.get(name).filter(|one| one.goal == Goal::Stop && !one.is_granted())
+        let _ = timeout_at(deadline, at_rest).await;
+        let applications = self.coordinator.applications();
+        // The operator may go on to change the files of a stopped application. So make sure that no delayed write of its
+        // last instance can still be committed.
+        if let Some(application) = applications.get(name)
+            && application.goal == Goal::Stop
+            && !application.is_granted()
         {
-            self.guards()?.close_epoch(&stopped.options.directory).await?;
+            self.guards()?.close_epoch(&application.options.directory).await?;
         }
-        Ok(self.describe(&all, name).ok())
+        Ok(self.describe(&applications, name).ok())
     }
 
     /// Fails unless root has issued this ticket, which is a file with a secret name in the data directory. Access to
@@ -224,90 +240,118 @@ impl ApplicationService {
         Err(ApplicationError::Refused(why))
     }
 
-    /// Records one step of an operation. A pause also waits until the application has stopped, so that the worker can
-    /// change its data.
+    /// Records one step of an operation, for its worker. The step `Pause` stops the application. It also waits until
+    /// that has happened, so that the worker can change the application's data.
     async fn take_step(
         &self,
         name: &str,
         request: OperationRequest,
-        time: Duration,
+        wait_max: Duration,
     ) -> Result<ReleaseHistory> {
         let OperationRequest { worker, mut action, ticket } = request;
+        // An *offer* proposes a new definition of the application (its options, files and images) for all machines to
+        // run.
         if let OperationAction::Offer(offer) = &mut action {
             self.require_root(ticket.unwrap_or_default(), "offer a definition").await?;
+            // Each offer counts as a change of the software, because any new release may change the data.
             offer.changes_software = true;
         }
-        let deadline = Instant::now() + time;
+        let deadline = Instant::now() + wait_max;
         let is_pause = action == OperationAction::Pause;
         let worker = Worker { node: self.context.peers.own_id(), number: worker };
-        let logged = self
+        let committed = self
             .coordinator
             .send_step(&StepRequest { name: name.to_owned(), worker, action })
             .await?;
-        self.catch_up(logged, deadline).await?;
-        let has_stopped = |all: &Applications| !all.get(name).is_some_and(Application::is_granted);
-        // After a timeout, the worker asks again.
+        self.until_applied(committed, deadline).await?;
+        let has_stopped = |applications: &Applications| {
+            !applications.get(name).is_some_and(Application::is_granted)
+        };
+        // Once the application has stopped, shut out the delayed writes of its last instance. After a timeout, the
+        // worker asks again.
         if is_pause
-            && let Ok(all) = timeout_at(deadline, self.coordinator.until(has_stopped)).await
-            && let Some(stopped) = all.get(name)
+            && let Ok(applications) =
+                timeout_at(deadline, self.coordinator.until(has_stopped)).await
+            && let Some(stopped) = applications.get(name)
         {
             self.guards()?.close_epoch(&stopped.options.directory).await?;
         }
         Ok(api::Applications::history(self, name))
     }
 
-    async fn drain_member(&self, member: &str, time: Duration) -> Result<Vec<ApplicationStatus>> {
+    /// Moves all applications and then the Raft leadership off a member, and waits up to `wait_max` for each.
+    async fn drain_member(
+        &self,
+        member: &str,
+        wait_max: Duration,
+    ) -> Result<Vec<ApplicationStatus>> {
         let node = self.coordinator.member(member)?;
-        let deadline = Instant::now() + time;
-        let logged = self.coordinator.send_drain(&DrainRequest { node, is_drained: true }).await?;
-        self.catch_up(logged, deadline).await?;
-        let is_empty = |all: &Applications| {
-            all.all().all(|(name, one)| one.grant_on(node).is_none() && is_settled(all, name))
+        let deadline = Instant::now() + wait_max;
+        let committed =
+            self.coordinator.send_drain(&DrainRequest { node, is_drained: true }).await?;
+        self.until_applied(committed, deadline).await?;
+        let have_all_moved = |applications: &Applications| {
+            applications.all().all(|(name, application)| {
+                application.grant_on(node).is_none() && is_at_rest(applications, name)
+            })
         };
-        let emptied = timeout_at(deadline, self.coordinator.until(is_empty)).await;
-        emptied.map_err(|_| {
+        let moved = timeout_at(deadline, self.coordinator.until(have_all_moved)).await;
+        moved.map_err(|_| {
             unavailable("the applications are still moving; litefs-py app list shows them")
         })?;
-        self.take_leadership_from(node, time).await?;
+        self.take_leadership_from(node, wait_max).await?;
         Ok(self.list())
     }
 
-    async fn undrain_member(&self, member: &str, time: Duration) -> Result<Vec<ApplicationStatus>> {
+    /// Lets applications run on a drained member again.
+    async fn undrain_member(
+        &self,
+        member: &str,
+        wait_max: Duration,
+    ) -> Result<Vec<ApplicationStatus>> {
         let node = self.coordinator.member(member)?;
-        let deadline = Instant::now() + time;
-        let logged = self.coordinator.send_drain(&DrainRequest { node, is_drained: false }).await?;
-        self.catch_up(logged, deadline).await?;
+        let deadline = Instant::now() + wait_max;
+        let committed =
+            self.coordinator.send_drain(&DrainRequest { node, is_drained: false }).await?;
+        self.until_applied(committed, deadline).await?;
         Ok(self.list())
     }
 
     /// Moves the Raft leadership to another voter, if `node` has it.
-    async fn take_leadership_from(&self, node: NodeId, time: Duration) -> Result<()> {
+    async fn take_leadership_from(&self, node: NodeId, wait_max: Duration) -> Result<()> {
         let others = self.context.peers.voters_except(node);
         if self.context.membership.leader().ok() != Some(node) || others.is_empty() {
             return Ok(());
         }
-        let asked = "litefs-py app drain";
+        // The cluster's history records who has asked for the change.
+        let asked_by = "litefs-py app drain";
+        let any_successor = None;
         let handed = if node == self.context.peers.own_id() {
-            self.context.membership.switch_over(None, asked.to_owned()).await
+            self.context.membership.switch_over(any_successor, asked_by.to_owned()).await
         } else {
-            self.context.membership.ask_to_switch_over(node, None, asked, time).await
+            self.context
+                .membership
+                .ask_to_switch_over(node, any_successor, asked_by, wait_max)
+                .await
         };
         handed.map(drop).map_err(|error| unavailable(&error))
     }
 }
 
 impl api::Applications for ApplicationService {
+    /// A long poll: returns the status once a log entry with an index above `after` has changed the application.
     fn watch<'a>(
         &'a self,
         name: &'a str,
         after: u64,
-        time: Duration,
+        wait_max: Duration,
     ) -> BoxedFuture<'a, Result<ApplicationStatus>> {
         Box::pin(async move {
-            let has_changed =
-                |all: &Applications| all.get(name).is_none_or(|one| one.index > after);
+            let has_changed = |applications: &Applications| {
+                applications.get(name).is_none_or(|application| application.index > after)
+            };
             // Without a change, the answer is the present status.
-            let _ = timeout(time, self.coordinator.until(has_changed)).await;
+            let _ = timeout(wait_max, self.coordinator.until(has_changed)).await;
             self.describe(&self.coordinator.applications(), name)
         })
     }
@@ -316,9 +360,9 @@ impl api::Applications for ApplicationService {
         &'a self,
         name: &'a str,
         action: ApplicationAction,
-        time: Duration,
+        wait_max: Duration,
     ) -> BoxedFuture<'a, Result<Option<ApplicationStatus>>> {
-        Box::pin(self.run_action(name, action, time))
+        Box::pin(self.run_action(name, action, wait_max))
     }
 
     fn history(&self, name: &str) -> ReleaseHistory {
@@ -326,9 +370,11 @@ impl api::Applications for ApplicationService {
     }
 
     fn operations(&self) -> BTreeMap<String, OperationStatus> {
-        let (all, known) = (self.coordinator.applications(), self.context.peers.known());
-        all.operations()
-            .map(|(name, one)| (name.clone(), describe_operation(one, &known)))
+        let applications = self.coordinator.applications();
+        let members = self.context.peers.known();
+        applications
+            .operations()
+            .map(|(name, operation)| (name.clone(), describe_operation(operation, &members)))
             .collect()
     }
 
@@ -336,25 +382,25 @@ impl api::Applications for ApplicationService {
         &'a self,
         name: &'a str,
         request: OperationRequest,
-        time: Duration,
+        wait_max: Duration,
     ) -> BoxedFuture<'a, Result<ReleaseHistory>> {
-        Box::pin(self.take_step(name, request, time))
+        Box::pin(self.take_step(name, request, wait_max))
     }
 
     fn drain<'a>(
         &'a self,
         member: &'a str,
-        time: Duration,
+        wait_max: Duration,
     ) -> BoxedFuture<'a, Result<Vec<ApplicationStatus>>> {
-        Box::pin(self.drain_member(member, time))
+        Box::pin(self.drain_member(member, wait_max))
     }
 
     fn undrain<'a>(
         &'a self,
         member: &'a str,
-        time: Duration,
+        wait_max: Duration,
     ) -> BoxedFuture<'a, Result<Vec<ApplicationStatus>>> {
-        Box::pin(self.undrain_member(member, time))
+        Box::pin(self.undrain_member(member, wait_max))
     }
 
     fn report<'a>(
@@ -365,10 +411,13 @@ impl api::Applications for ApplicationService {
         Box::pin(async move { self.guards()?.report(name, report).await })
     }
 
+    /// Waits until this node has applied all commits in the application's directory. A guard asks before it admits a
+    /// client.
     fn barrier<'a>(&'a self, name: &'a str) -> BoxedFuture<'a, Result<()>> {
         Box::pin(async move { self.guards()?.barrier(name).await })
     }
 
+    /// Waits until a quorum has an application's changes. With write-behind, a guard asks before it passes an answer on.
     fn settle(&self, request: SettleRequest) -> BoxedFuture<'_, Result<Settled>> {
         Box::pin(async move { self.guards()?.write_behind.settle(request).await })
     }
@@ -380,9 +429,10 @@ impl api::Applications for ApplicationService {
         request: LogRequest,
     ) -> BoxedFuture<'a, Result<ApplicationLog>> {
         Box::pin(async move {
-            let node = member.map_or(Ok(self.context.peers.own_id()), |member| {
-                self.coordinator.member(member)
-            })?;
+            let node = match member {
+                Some(member) => self.coordinator.member(member)?,
+                None => self.context.peers.own_id(),
+            };
             read_log(&self.context.peers, node, NamedLogRequest { name: name.to_owned(), request })
                 .await
         })
@@ -392,6 +442,7 @@ impl api::Applications for ApplicationService {
         Box::pin(self.approvals.present())
     }
 
+    /// Withdraws root's approval of an application, which removes it from all machines.
     fn withdraw(
         &self,
         name: String,
@@ -404,6 +455,7 @@ impl api::Applications for ApplicationService {
         })
     }
 
+    /// Opens a tunnel for a client of a local guard, to the machine that runs the application.
     fn connect<'a>(
         &'a self,
         name: &'a str,
@@ -415,23 +467,26 @@ impl api::Applications for ApplicationService {
     fn restart<'a>(
         &'a self,
         name: &'a str,
-        time: Duration,
+        wait_max: Duration,
     ) -> BoxedFuture<'a, Result<ApplicationStatus>> {
         Box::pin(async move {
-            let deadline = Instant::now() + time;
-            for (request, node) in RestartRequest::for_instances(&self.coordinator, name, time)? {
+            let deadline = Instant::now() + wait_max;
+            for (request, node) in RestartRequest::for_instances(&self.coordinator, name, wait_max)?
+            {
                 if node == self.context.peers.own_id() {
                     self.restart_here(&request).await?;
                 } else {
                     request.send(&self.coordinator, node).await?;
                 }
             }
-            let settled = self.coordinator.until(|all| is_settled(all, name));
-            let all = timeout_at(deadline, settled).await;
-            self.describe(&all.unwrap_or_else(|_| self.coordinator.applications()), name)
+            let at_rest = self.coordinator.until(|applications| is_at_rest(applications, name));
+            // After a timeout, the returned status shows the progress.
+            let reached = timeout_at(deadline, at_rest).await;
+            self.describe(&reached.unwrap_or_else(|_| self.coordinator.applications()), name)
         })
     }
 
+    /// Opens a connection for `litefs-py app exec`, which runs a command in the instance of `epoch`.
     fn exec<'a>(
         &'a self,
         name: &'a str,
@@ -460,7 +515,7 @@ impl StreamHandler for ApplicationService {
 /// Converts an application's replicated state into its status. `proven_on` and `machines` stay empty, because the
 /// module `safety` fills them from the members' reports.
 fn describe_application(
-    all: &Applications,
+    applications: &Applications,
     name: &str,
     application: &Application,
     members: &MemberList,
@@ -468,7 +523,8 @@ fn describe_application(
 ) -> ApplicationStatus {
     let name_of = |node: &NodeId| members.name_of(*node);
     let failure = application.last_failure.as_ref();
-    let newest = all.history(name).and_then(|history| history.all_releases().next_back());
+    let newest_release =
+        applications.history(name).and_then(|history| history.all_releases().next_back());
     ApplicationStatus {
         name: name.to_owned(),
         state: application.state(),
@@ -476,7 +532,7 @@ fn describe_application(
         epoch: application.active_grant().map(|grant| grant.epoch),
         grants: application.grants,
         guards: application.guards.keys().map(name_of).collect(),
-        standbys: all.standbys(application).iter().map(name_of).collect(),
+        standbys: applications.standbys(application).iter().map(name_of).collect(),
         version: application.version.clone(),
         failure: failure.map(|(node, why)| format!("on {}, {why}", name_of(node))),
         options: application.options.clone(),
@@ -484,12 +540,16 @@ fn describe_application(
         index: application.index,
         proven_on: Vec::new(),
         machines: BTreeMap::new(),
-        release: newest.map(|release| Release { software: String::new(), ..release.clone() }),
-        operation: all.operation(name).map(|operation| describe_operation(operation, members)),
+        // `software` may be a command line with secrets, so only the history shows it.
+        release: newest_release
+            .map(|release| Release { software: String::new(), ..release.clone() }),
+        operation: applications
+            .operation(name)
+            .map(|operation| describe_operation(operation, members)),
         is_halted: application.goal == Goal::Halt,
-        instances: all
+        instances: applications
             .instance_statuses(name)
-            .map(|by_node| by_node.iter().map(|(node, one)| (name_of(node), *one)).collect()),
+            .map(|by_node| by_node.iter().map(|(node, status)| (name_of(node), *status)).collect()),
     }
 }
 
@@ -507,10 +567,17 @@ fn describe_operation(operation: &Operation, members: &MemberList) -> OperationS
     }
 }
 
-fn describe_history(all: &Applications, name: &str, members: &MemberList) -> ReleaseHistory {
+fn describe_history(
+    applications: &Applications,
+    name: &str,
+    members: &MemberList,
+) -> ReleaseHistory {
+    let history = applications.history(name);
     ReleaseHistory {
-        releases: all.history(name).iter().flat_map(|it| it.all_releases()).cloned().collect(),
-        saved: all.history(name).map_or_default(|it| it.saved.clone()),
-        operation: all.operation(name).map(|operation| describe_operation(operation, members)),
+        releases: history.iter().flat_map(|history| history.all_releases()).cloned().collect(),
+        saved: history.map_or_default(|history| history.saved.clone()),
+        operation: applications
+            .operation(name)
+            .map(|operation| describe_operation(operation, members)),
     }
 }

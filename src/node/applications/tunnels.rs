@@ -1,18 +1,17 @@
 //! Carries a client's TCP connection to the machine that runs the application, over the TLS connections between nodes.
 //!
-//! A client may connect to any machine. If the application runs elsewhere, the *guard* that supervises it on that
-//! machine asks its node to [`open`] a tunnel. The *holder*, which is the node with the grant to run the application,
-//! accepts it in [`serve`]. The *epoch* is the number of that grant. If the holder cannot be reached, a third node
-//! passes the tunnel on, which is a *detour*.
+//! A client may connect to any machine, where the *guard*, the application's supervisor, accepts it. The application
+//! runs on the *holder*, the node with the Raft leader's grant to run it. The *epoch* is the number of that grant, and
+//! the *instance* is the running application. If the holder is another node, the connection takes these steps:
 //!
-//! The first frame has the application's name, the epoch, the [`TunnelOptions`] and the client's address. The answer
-//! says that the instance has accepted the connection. From then on, the bytes are those of [`relay`].
+//! 1. The guard asks its own node to [`open`] a tunnel.
+//! 2. That node sends the holder a first frame with the application's name, the epoch, the [`TunnelOptions`] and the
+//!    client's address. If the holder cannot be reached, a third node passes the tunnel on, which is a *detour*.
+//! 3. In [`serve`], the holder connects to the instance, answers [`ACCEPTED`], and copies the bytes with [`relay`].
 //!
-//! # Rules
-//!
-//! - **A tunnel belongs to one epoch.** It leads to that epoch's instance by one detour at most, and never to another
-//!   forwarder. When the epoch ends, it delivers the answers that are on their way, and is closed. Without it, clients
-//!   wait for a frozen machine, and two forwarders with different views send a connection in a circle.
+//! A tunnel leads only to the instance of the epoch that it names, by one detour at most. Otherwise two nodes with
+//! different views could send a connection in a circle. When the epoch ends, the tunnel delivers the answers that are on
+//! their way, and is closed, so that no client waits for a frozen machine.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::IpAddr;
@@ -40,9 +39,10 @@ use litefs_py_mesh::client_source::connect_for;
 use litefs_py_mesh::relay::{Side, relay};
 use litefs_py_mesh::{Connection, Purpose};
 
+/// How long opening a tunnel may take.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// If a spare connection gives no answer in this time, a new one is opened.
+/// If an idle connection from the pool ([`SpareConnections`]) gives no answer in this time, a new one is opened.
 const SPARE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// While the holder does not answer, one more node is asked for a detour at this interval.
@@ -54,8 +54,9 @@ const LINGER_TIME: Duration = Duration::from_secs(1);
 /// The answer to the first frame, once the instance has accepted the connection.
 const ACCEPTED: &[u8] = &[1];
 
-/// A tunnel takes two file descriptors, and all tunnels together get at most half of the node's.
+/// The upper limit for the number of tunnels.
 const TUNNELS_MAX: u64 = 32_768;
+/// One permit for each tunnel. A tunnel takes two file descriptors, and all together get at most half of the node's.
 static TUNNEL_PERMITS: LazyLock<Arc<Semaphore>> = LazyLock::new(|| {
     let descriptors = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
     Arc::new(Semaphore::new((descriptors / 4).min(TUNNELS_MAX) as usize))
@@ -89,8 +90,8 @@ async fn dial(coordinator: &Coordinator, node: NodeId) -> Result<Connection> {
     connected.map_err(|error| unavailable(&error))
 }
 
-/// Sends the first frame. If the instance accepts, returns the connection with the answer, which a detour passes back.
-async fn ask(
+/// Sends the first frame, and waits for the answer. If the instance accepts, returns the connection and that answer.
+async fn request_tunnel(
     mut connection: Connection,
     name: &str,
     epoch: u64,
@@ -116,42 +117,51 @@ pub async fn open(
     let TunnelRequest { epoch, port, client } = request;
     let holder = holder(coordinator, name, epoch)?;
     let permit = acquire_permit()?;
-    // An attempt has two layers of errors. After an outer one, `select_ok` goes on waiting for the other attempts,
-    // while an inner one ends them all.
-    let attempt = |node: NodeId, turn: u32| {
+    // An attempt to open the tunnel through `node` has two layers of errors. After an outer one, `select_ok` goes on
+    // waiting for the other attempts. An inner one is a success for `select_ok`, and so ends them all.
+    let attempt = |node: NodeId, delay_count: u32| {
         async move {
-            if turn > 0 {
-                sleep(DETOUR_DELAY * turn).await;
+            if delay_count > 0 {
+                sleep(DETOUR_DELAY * delay_count).await;
             }
             let options = TunnelOptions { port, has_chunks: true, is_detour: node != holder };
-            // A spare connection may have ended with the other daemon. No byte of the client is sent before the
-            // answer, so the request can be repeated.
+            // Try an idle connection first. It may be dead, if the other daemon has restarted. Repeating the request is
+            // safe, because no byte of the client is sent before the answer.
             if let Some(spare) = spares.take(node)
-                && let Ok(Ok(answer)) =
-                    timeout(SPARE_TIMEOUT, ask(spare, name, epoch, options, client)).await
+                && let Ok(Ok(opened)) =
+                    timeout(SPARE_TIMEOUT, request_tunnel(spare, name, epoch, options, client))
+                        .await
             {
-                return Ok(Ok(answer));
+                return Ok(Ok(opened));
             }
-            let answer = ask(dial(coordinator, node).await?, name, epoch, options, client).await;
-            // The holder's own refusal is final.
-            if options.is_detour { answer.map(Ok) } else { Ok(answer) }
+            let connection = dial(coordinator, node).await?;
+            match request_tunnel(connection, name, epoch, options, client).await {
+                Ok(opened) => Ok(Ok(opened)),
+                // Another detour may still work.
+                Err(error) if options.is_detour => Err(error),
+                // The holder itself has refused, so a detour would not help.
+                Err(error) => Ok(Err(error)),
+            }
         }
         .boxed()
     };
+
+    // The direct attempt begins at once, and one detour after another joins it. If the holder is known to be down, the
+    // first detour begins at once too.
     let mut attempts = vec![attempt(holder, 0)];
-    let known = coordinator.context.peers.known();
-    let is_third = |node: &NodeId| {
-        ![holder, coordinator.context.peers.own_id()].contains(node)
-            && coordinator.context.peers.is_up(*node)
-    };
-    // If the holder is known to be down, the first detour begins without a delay.
-    let turns = u32::from(coordinator.context.peers.is_up(holder))..;
-    for (node, turn) in known.members.keys().copied().filter(is_third).zip(turns) {
-        attempts.push(attempt(node, turn));
+    let peers = &coordinator.context.peers;
+    let member_list = peers.known();
+    let can_make_detour =
+        |node: &NodeId| ![holder, peers.own_id()].contains(node) && peers.is_up(*node);
+    let first_delay_count = u32::from(peers.is_up(holder));
+    let third_nodes = member_list.members.keys().copied().filter(can_make_detour);
+    for (node, delay_count) in third_nodes.zip(first_delay_count..) {
+        attempts.push(attempt(node, delay_count));
     }
-    let first = timeout(OPEN_TIMEOUT, select_ok(attempts)).await;
-    let (opened, _) = first.map_err(|_| unavailable("its machine did not answer in time"))??;
-    let (connection, _) = opened?;
+    let raced = timeout(OPEN_TIMEOUT, select_ok(attempts)).await;
+    let first_to_end = raced.map_err(|_| unavailable("its machine did not answer in time"))?;
+    let (opened, _) = first_to_end?;
+    let (connection, _answer) = opened?;
     Ok(Tunnel { stream: Box::new(connection.into_stream()), permit })
 }
 
@@ -162,31 +172,50 @@ pub async fn serve(
     guards: &Guards,
     mut connection: Connection,
 ) -> Option<()> {
-    let request = timeout(SPARE_TIME * 2, connection.receiver.recv()).await.ok()?.ok()??;
+    // The connection may be an idle one from the other node's pool, so its first frame can take long to come.
+    let Ok(Ok(Some(request))) = timeout(SPARE_TIME * 2, connection.receiver.recv()).await else {
+        return None;
+    };
     let _permit = acquire_permit().ok()?;
     if let Some(request) = request.strip_prefix(exec::MARK) {
         return exec::serve(coordinator, request, connection).await;
     }
     let (name, epoch, options, client): (&str, u64, TunnelOptions, Option<IpAddr>) =
         postcard::from_bytes(&request).ok()?;
+
+    // For a detour, open a direct tunnel to the holder, and copy between the two.
     if options.is_detour {
-        let onward = async {
+        let open_onward = async {
             let onward = dial(coordinator, holder(coordinator, name, epoch)?).await?;
-            ask(onward, name, epoch, TunnelOptions { is_detour: false, ..options }, client).await
+            request_tunnel(
+                onward,
+                name,
+                epoch,
+                TunnelOptions { is_detour: false, ..options },
+                client,
+            )
+            .await
         };
-        let (onward, answer) = timeout(OPEN_TIMEOUT, onward).await.ok()?.ok()?;
+        let (onward, answer) = timeout(OPEN_TIMEOUT, open_onward).await.ok()?.ok()?;
         connection.sender.send(answer).await.ok()?;
         let mut client = connection.into_stream();
         let mut instance = onward.into_stream();
         return copy_bidirectional(&mut client, &mut instance).await.ok().map(drop);
     }
-    let all = coordinator.applications();
-    // If the application runs on every machine, the client must find what it has written through another instance.
-    if all.get(name).is_some_and(|it| it.instances.is_some() && !it.options.keep_running) {
+
+    // Otherwise the instance is on this machine. If the application runs on every machine, the client must find what it
+    // has written through another instance, so first wait until this node has applied all commits. That needs a quorum,
+    // and is skipped for an application that is to keep running without one.
+    let applications = coordinator.applications();
+    let needs_barrier = applications.get(name).is_some_and(|application| {
+        let runs_on_every_machine = application.instances.is_some();
+        runs_on_every_machine && !application.options.keep_running
+    });
+    if needs_barrier {
         guards.barrier(name).await.ok()?;
     }
-    // The output gate holds the instance's answers back until a quorum has its writes. It is fetched first, because the
-    // node drops it when the epoch ends.
+    // With write-behind, the output gate holds the instance's answers back until a quorum has its writes. The node drops
+    // the gate when the epoch ends. So it is fetched before `address_of` checks the epoch, or it could be missed.
     let gate = guards.write_behind.gate(epoch);
     let port = guards.address_of(name, epoch, options.port)?;
     let connecting =
@@ -194,15 +223,15 @@ pub async fn serve(
     let instance = timeout(OPEN_TIMEOUT, connecting).await.ok()?.ok()?;
     connection.sender.send(Bytes::from_static(ACCEPTED)).await.ok()?;
     let epoch_ends = async {
-        coordinator.until(|all| all.holder_in(name, epoch).is_none()).await;
+        coordinator.until(|applications| applications.holder_in(name, epoch).is_none()).await;
         sleep(LINGER_TIME).await;
     };
     let client = Side::tunnel(connection.into_stream());
-    relay(client, Side::instance(instance, gate), Some(port.exchange), epoch_ends).await;
+    relay(client, Side::instance(instance, gate), Some(port.tracker), epoch_ends).await;
     Some(())
 }
 
-/// How many connections are kept to each machine. A browser opens several at once.
+/// How many idle connections are kept to each machine. A browser opens several at once.
 const SPARES: usize = 4;
 
 /// A spare connection is replaced after this time. The other side waits twice as long for its request.
@@ -220,7 +249,7 @@ const DIAL_TIMEOUT: Duration = Duration::from_secs(5);
 #[derive(Default)]
 pub struct SpareConnections {
     /// The connections to each node, oldest first.
-    all: Mutex<BTreeMap<NodeId, VecDeque<Spare>>>,
+    by_node: Mutex<BTreeMap<NodeId, VecDeque<Spare>>>,
     /// Wakes the task that refills the pool.
     taken: Notify,
 }
@@ -233,13 +262,14 @@ struct Spare {
 
 /// The other nodes that run an application for which this node has a guard.
 fn holders(coordinator: &Coordinator) -> BTreeSet<NodeId> {
-    let all = coordinator.applications();
-    let me = coordinator.context.peers.own_id();
-    let guarded = all.all().filter(|(_, one)| one.guards.contains_key(&me));
-    guarded
-        .flat_map(|(_, one)| one.all_grants())
+    let applications = coordinator.applications();
+    let own_id = coordinator.context.peers.own_id();
+    applications
+        .all()
+        .filter(|(_, application)| application.guards.contains_key(&own_id))
+        .flat_map(|(_, application)| application.all_grants())
         .map(|grant| grant.node)
-        .filter(|holder| *holder != me)
+        .filter(|holder| *holder != own_id)
         .collect()
 }
 
@@ -247,7 +277,7 @@ impl SpareConnections {
     /// Takes the oldest idle connection to `node`. The other side may have closed it.
     pub fn take(&self, node: NodeId) -> Option<Connection> {
         self.taken.notify_one();
-        self.all.lock().get_mut(&node)?.pop_front().map(|spare| spare.connection)
+        self.by_node.lock().get_mut(&node)?.pop_front().map(|spare| spare.connection)
     }
 
     /// Keeps the pool filled, until the node stops.
@@ -255,7 +285,8 @@ impl SpareConnections {
         let mut applications = coordinator.watch_applications();
         loop {
             let holders = holders(&coordinator);
-            self.all.lock().retain(|node, spares| {
+            // Close the connections that are too old, and those to nodes that no longer run such an application.
+            self.by_node.lock().retain(|node, spares| {
                 spares.retain(|spare| spare.opened.elapsed() < SPARE_TIME);
                 holders.contains(node)
             });
@@ -268,15 +299,19 @@ impl SpareConnections {
         }
     }
 
+    /// Opens connections to `node` until the pool has [`SPARES`] of them. It stops at the first failure.
     async fn refill(&self, coordinator: &Coordinator, node: NodeId) {
-        let missing = SPARES - self.all.lock().get(&node).map_or(0, VecDeque::len);
-        for _ in (0..missing).take_while(|_| coordinator.context.peers.is_up(node)) {
+        let missing = SPARES - self.by_node.lock().get(&node).map_or(0, VecDeque::len);
+        for _ in 0..missing {
+            if !coordinator.context.peers.is_up(node) {
+                return;
+            }
             let dialled = timeout(
                 DIAL_TIMEOUT,
                 coordinator.context.peers.connect(node, Purpose::Application),
             );
             let Ok(Ok(connection)) = dialled.await else { return };
-            self.all
+            self.by_node
                 .lock()
                 .entry(node)
                 .or_default()

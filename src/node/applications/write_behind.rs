@@ -1,10 +1,18 @@
 //! Turns write-behind on for an application, and answers its guard's requests to wait for a quorum.
 //!
 //! With *write-behind*, an application's changes return before a quorum has them. That is safe because of the *output
-//! gate* in its guard, the process that supervises it and forwards its clients. The gate holds each answer to a client
-//! until the changes before it are *settled*, which means committed on a quorum. Changes are numbered, and a *mark* is
-//! the number of the last one before an answer. All this state belongs to one *epoch*, which is one grant to run the
-//! application.
+//! gate* in its *guard*, the process that supervises it and forwards its clients. The gate holds each answer to a client
+//! until the changes before it are *settled*, which means committed on a quorum.
+//!
+//! The node keeps a queue of numbered changes for each *epoch*, which is one grant to run the application. The steps
+//! are:
+//!
+//! 1. Before the application starts, [`WriteBehind::create_gate`] creates the queue, and a file that shares the queue's
+//!    counters with the guard. The file has a random id, the *gate id*.
+//! 2. When the guard reports that it uses that file, [`WriteBehind::apply_report`] turns write-behind on.
+//! 3. If an answer has to wait, the guard calls [`WriteBehind::settle`] with a *mark*, the number of the last change
+//!    before the answer.
+//! 4. When the application has stopped, [`WriteBehind::settle_epoch`] waits for its last changes.
 //!
 //! [`CommitWait`] notices the applications that would gain from write-behind.
 
@@ -31,53 +39,63 @@ pub struct WriteBehind {
 }
 
 impl WriteBehind {
+    /// The queues of all epochs. `counted_queue` returns that of an epoch, if it has one that counts for an output gate.
     fn pending(&self) -> &AllPending {
         &self.databases.shared().pending
     }
 
-    /// Creates the counters that the epoch's output gate shares with this node, and returns their id for the guard.
+    /// Creates the counters that the epoch's output gate shares with this node, and returns their gate id for the guard.
     /// Returns `None` if that fails.
-    pub fn offer_gate(&self, epoch: u64) -> Option<u32> {
-        let failed = |error: &_| tracing::warn!(%error, "the counters of an output gate cannot be made beside api.socket");
-        self.pending().open(epoch).inspect_err(failed).ok()?.gate_id()
+    pub fn create_gate(&self, epoch: u64) -> Option<u32> {
+        match self.pending().open(epoch) {
+            Ok(queue) => queue.gate_id(),
+            Err(error) => {
+                tracing::warn!(%error, "the counters of an output gate cannot be made beside api.socket");
+                None
+            }
+        }
     }
 
-    /// The gate for the clients that come through other nodes.
+    /// Returns the gate for the clients that come through other nodes, which this node relays without the guard.
     pub fn gate(&self, epoch: u64) -> Option<Arc<dyn OutputGate>> {
-        self.pending().counted_queue(epoch).map(|changes| changes as _)
+        self.pending().counted_queue(epoch).map(|queue| queue as _)
     }
 
     /// Turns write-behind on or off according to a guard's report. It is on only while the guard confirms that it uses
     /// this epoch's gate, because an answer could otherwise overtake the change that it reports.
-    pub fn follow(&self, report: &GuardReport) {
-        let changes = match report.instance {
+    pub fn apply_report(&self, report: &GuardReport) {
+        let queue = match report.instance {
             InstanceReport::Running { epoch, .. } if report.write_behind => {
                 self.pending().counted_queue(epoch)
             }
             _ => None,
         };
-        let gated =
-            changes.filter(|it| it.gate_id().is_some_and(|id| Some(id) == report.output_gate));
-        self.files.set_write_behind(&report.options.directory, gated.is_some());
+        let gated_queue =
+            queue.filter(|queue| queue.gate_id().is_some_and(|id| Some(id) == report.output_gate));
+        // This concerns the changes of ordinary files. SQLite's commits return early only with `--write-behind=all`, for
+        // which the guard sets `commits_behind`.
+        self.files.set_write_behind(&report.options.directory, gated_queue.is_some());
         if report.commits_behind
-            && let Some(changes) = gated
+            && let Some(queue) = gated_queue
         {
-            changes.allow_commits();
+            queue.allow_commits();
         }
     }
 
-    /// Whether the log has refused commits that had already returned to the instance of this epoch. That instance must
-    /// end.
+    /// Whether the Raft log has refused commits that had already returned to the application in this epoch. The
+    /// application must then be stopped.
     pub fn has_lost_commits(&self, epoch: u64) -> bool {
-        self.pending().counted_queue(epoch).is_some_and(|changes| changes.is_refused())
+        self.pending().counted_queue(epoch).is_some_and(|queue| queue.is_refused())
     }
 
-    /// Waits until all changes of a stopped instance are settled or lost, so that its last answers can pass the gate
-    /// also after its grant is released.
+    /// Waits until all changes of a stopped application are settled or lost. That has to precede the release of its
+    /// grant, so that its last answers can still pass the gate afterwards.
     pub async fn settle_epoch(&self, epoch: u64) -> Result<(), ApplicationError> {
-        let Some(changes) = self.pending().counted_queue(epoch) else { return Ok(()) };
-        match timeout(SETTLE_TIMEOUT, changes.settle(changes.made())).await {
-            // A file that cannot be stored goes to `lost+found` later, and its answers never pass.
+        let Some(queue) = self.pending().counted_queue(epoch) else { return Ok(()) };
+        let last_change = queue.made();
+        match timeout(SETTLE_TIMEOUT, queue.settle(last_change)).await {
+            // After these two errors, waiting would not help, and the answers that depend on the changes never pass the
+            // gate. `Unpublished` means that a file's writes cannot be stored. They go to `lost+found` later.
             Ok(Ok(_) | Err(Unsettled::Lost | Unsettled::Unpublished)) => Ok(()),
             _ => Err(unavailable(&Unsettled::NotYet)),
         }
@@ -86,20 +104,23 @@ impl WriteBehind {
     /// Waits until a quorum has the changes up to the request's mark. `Refused` means that they are lost, and
     /// `Unavailable` that the guard should ask again.
     pub async fn settle(&self, request: SettleRequest) -> Result<Settled, ApplicationError> {
-        let SettleRequest { epoch, output_gate, mark } = request;
+        let SettleRequest { epoch, output_gate: gate_id, mark } = request;
         let lost = || ApplicationError::Refused(Unsettled::Lost.to_string());
-        let known = self.pending().counted_queue(epoch);
-        if known.is_none() && !self.pending().is_granted(epoch) {
-            let has_ended = self.pending().has_ended(epoch);
-            return Err(if has_ended { lost() } else { unavailable(&Unsettled::NotYet) });
-        }
-        let changes = known.unwrap_or_else(|| self.pending().ensure_counted_queue(epoch));
+        let queue = match self.pending().counted_queue(epoch) {
+            Some(queue) => queue,
+            // The grant is valid, so the file of counters must have been removed while the guard was using it.
+            None if self.pending().is_granted(epoch) => self.pending().ensure_counted_queue(epoch),
+            None if self.pending().has_ended(epoch) => return Err(lost()),
+            // This node has not applied the grant's log entry yet.
+            None => return Err(unavailable(&Unsettled::NotYet)),
+        };
         let settled = async {
-            if changes.gate_id() == Some(output_gate) {
-                return changes.settle(mark).await;
+            if queue.gate_id() == Some(gate_id) {
+                return queue.settle(mark).await;
             }
-            // The guard has the numbers of a file that was removed, and no change has been added to those since.
-            changes.settle_all().await.map(|()| mark)
+            // The guard's mark comes from a removed file, and means nothing in this queue. But the changes that it
+            // stands for were all made before now, so waiting for all changes covers them.
+            queue.settle_all().await.map(|()| mark)
         };
         match timeout(SETTLE_TIMEOUT, settled).await {
             Ok(Ok(number)) => Ok(Settled { number }),
@@ -115,7 +136,7 @@ const PERIOD: Duration = Duration::from_secs(5);
 /// A period in which the application waited for at least this share of the time leads to a note in the status.
 const PERCENT_MIN: u128 = 50;
 
-/// The note outlasts the burst, because people look only after they have noticed the delay.
+/// How long the note stays after such a period. It is long, because people look only after they have noticed the delay.
 const NOTE_TIME: Duration = Duration::from_mins(15);
 
 /// Measures which share of its time an application waits for commits, so that the status can suggest write-behind.
@@ -150,15 +171,13 @@ impl CommitWait {
             return;
         }
         let total = total();
-        if let Some(PeriodStart { began, total: before }) =
-            self.period.replace(PeriodStart { began: now, total })
-        {
-            let percent =
-                100 * total.saturating_sub(before).as_millis() / (now - began).as_millis();
-            if percent >= PERCENT_MIN {
-                // Several databases may have waited at the same time.
-                self.last_high = Some(HighWait { ended: now, percent: percent.min(100) });
-            }
+        let ended_period = self.period.replace(PeriodStart { began: now, total });
+        let Some(ended_period) = ended_period else { return };
+        let waited = total.saturating_sub(ended_period.total);
+        let percent = 100 * waited.as_millis() / (now - ended_period.began).as_millis();
+        if percent >= PERCENT_MIN {
+            // The share can exceed 100%, because several databases may have waited at the same time.
+            self.last_high = Some(HighWait { ended: now, percent: percent.min(100) });
         }
     }
 

@@ -3,16 +3,16 @@
 //! [`BackupCluster`] implements the trait [`Cluster`] of the crate `backup`, and [`DatabaseReader`] reads one database
 //! for it. Their methods run on those threads, and block.
 //!
-//! Ordinary files are stored in the *tree*, an internal SQLite database, and the content of large ones in *blocks*
-//! beside it. Changes of files can enter the log as *records*, which are later *folded* into the tree. For a restore
-//! point that is consistent across databases, the uploader briefly pauses all commits. A *claim* is a random number
-//! that a leader puts into the log and then into the backup, by which a cluster recognises its own backup.
+//! Ordinary files are stored in the *tree*, an internal SQLite database that is backed up like any other. Two things
+//! make it special:
 //!
-//! # Rules
-//!
-//! - **Blocks before their tree.** The backup sends the blocks of a tree before that tree, and the leader keeps them
-//!   until they are sent: a read transaction of the tree holds them, until `list_blocks` has pinned them. Without it, a
-//!   file is removed during a long upload, and the stored tree names a block that never arrives.
+//! - A change of a file can enter the Raft log as a *record*, and is only later written (*folded*) into the tree. Until
+//!   then the tree lags behind the other databases, and a restored row could refer to a file that the backup lacks. So
+//!   for a consistent restore point, [`Cluster::pause`] briefly holds all commits back, and folds the records.
+//! - The content of large files is in *blocks* beside the tree, which are deleted some time after their last use. The
+//!   backup uploads the blocks of a tree before that tree. So a read transaction of the tree keeps its blocks from being
+//!   deleted, until [`Cluster::list_blocks`] has pinned them for the upload. Otherwise a file could be removed during a
+//!   long upload, and the stored tree would name a block that never arrives.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -43,14 +43,16 @@ use litefs_py_logic::cluster::{DatabaseState, State};
 use litefs_py_raft::RaftNode;
 use litefs_py_store::{Database, IncrementalRead, PageSet, PageWatch, StoreError};
 
-/// How long a pause waits for the transactions in the log to be committed, for readers to see them, and for the
-/// backup's read transactions to begin. Each usually takes about a millisecond.
+/// How long a pause waits for the transactions in the log to be committed. This and the next two steps usually take
+/// about a millisecond each.
 const DRAIN_TIMEOUT: Duration = Duration::from_millis(100);
-const SHOW_TIMEOUT: Duration = Duration::from_millis(20);
+/// How long it then waits until readers of the databases see those transactions.
+const VISIBLE_TIMEOUT: Duration = Duration::from_millis(20);
+/// How long it then lasts at most, for the backup to begin its read transactions.
 const READ_TIMEOUT: Duration = Duration::from_millis(30);
 
-/// How long a pause waits for the transaction that folds the last records into the tree. Without them, a restored row
-/// could name a missing file.
+/// How long a pause waits for the transaction that folds the last records into the tree. The same limit applies to the
+/// commits that applications have made with write-behind.
 const FOLD_TIMEOUT: Duration = Duration::from_millis(200);
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -60,6 +62,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 pub struct BackupCluster {
     context: Arc<NodeContext>,
     health: Arc<HealthView>,
+    /// The values that a leader keeps in the Raft log for its successors, among them the backup's claims.
     leader_metadata: LeaderMetadata,
     /// The term that this node leads, or 0 in the template from which [`Self::in_term`] makes copies.
     term: u64,
@@ -104,35 +107,47 @@ impl BackupCluster {
         Arc::new(Self { term, time, ..self.clone() })
     }
 
+    /// Returns the ordinary files. Until the node has mounted, there are none, and the backup is told to retry the tree.
     fn files(&self) -> Result<&Arc<Files>, BackupError> {
         self.context.files.get().ok_or_else(tree_is_busy)
     }
 
-    /// Returns the replicated state, and the index of the first entry whose records are not folded into the tree yet.
-    fn state(&self) -> (Arc<State>, Option<u64>) {
+    /// Returns the replicated state, and the index of the first log entry whose records are not folded into the tree
+    /// yet. That index is `None` if the tree has all records.
+    fn state_and_first_unfolded(&self) -> (Arc<State>, Option<u64>) {
         if let Some(files) = self.context.files.get() {
             return files.first_unfolded(|| self.context.raft.state());
         }
+        // Before the mount, all batches of records that the state still keeps count as unfolded.
         let state = self.context.raft.state();
         let index = state.batches().next().map(|batch| batch.index);
         (state, index)
     }
 
-    /// Returns the file system, if it has records to fold.
+    /// Returns the ordinary files, if they have records to fold.
     fn files_with_records(&self) -> Option<&Arc<Files>> {
         let files = self.context.files.get()?;
-        let (_, unfolded_index) = self.state();
+        let (_, unfolded_index) = self.state_and_first_unfolded();
         unfolded_index.is_some().then_some(files)
     }
 
-    /// Runs a task on the node's runtime, and blocks until it ends. The runtime may end before this thread does.
-    fn wait<T: Send + 'static>(
+    /// Folds the remaining records during a pause, by letting this one transaction of the tree through. It blocks.
+    fn fold_during_pause(&self) {
+        if let Some(files) = self.files_with_records() {
+            // If the fold fails, the restore point lacks the tree.
+            let _ = self.context.group.pause.admitting_own_tree(|| files.fold_now());
+        }
+    }
+
+    /// Runs a task on the node's runtime, and blocks until it ends. It fails if the runtime shuts down first. The backup
+    /// treats each failure as a missing quorum.
+    fn block_on<T: Send + 'static>(
         &self,
         task: impl Future<Output = Result<T, PeerError>> + Send + 'static,
     ) -> Result<T, BackupError> {
-        let done = futures::executor::block_on(self.runtime.spawn(task));
-        let done = done.unwrap_or(Err(PeerError::Stopping));
-        done.map_err(|error| BackupError::NoMajority(error.to_string()))
+        let joined = futures::executor::block_on(self.runtime.spawn(task));
+        let outcome = joined.unwrap_or(Err(PeerError::Stopping));
+        outcome.map_err(|error| BackupError::NoMajority(error.to_string()))
     }
 }
 
@@ -142,58 +157,69 @@ impl Cluster for BackupCluster {
     }
 
     fn addresses(&self) -> Vec<String> {
-        let known = self.context.peers.known();
-        known.members.values().map(|member| member.address.clone()).collect()
+        let member_list = self.context.peers.known();
+        member_list.members.values().map(|member| member.address.clone()).collect()
     }
 
     fn is_listening(&self, address: &str) -> bool {
         let address = address.to_owned();
-        let connect = async { Ok(timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await) };
-        matches!(self.wait(connect), Ok(Ok(Ok(_))))
+        let connect = async {
+            let connected = timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await;
+            Ok(matches!(connected, Ok(Ok(_))))
+        };
+        self.block_on(connect).unwrap_or(false)
     }
 
     /// Holds new commits back, and returns when the databases and the tree are at one point of the log. The pause ends
     /// when the result is dropped, or after [`READ_TIMEOUT`].
+    ///
+    /// Each step has a timeout, and its failure is ignored, so that applications never wait long. The backup finds out
+    /// from the positions that it reads whether the pause has worked.
     fn pause(&self) -> Pause {
-        // Most records are folded before the pause, which is then short. If a fold fails, the restore point lacks the
-        // tree.
-        let _ = self.files_with_records().map(|files| files.fold());
+        // Fold most records before the pause, so that it stays short.
+        if let Some(files) = self.files_with_records() {
+            let _ = files.fold();
+        }
         let this = self.clone();
-        let (pause, dropped) = oneshot::channel::<()>();
-        let (tell, drained) = oneshot::channel();
+        // The caller gets `pause_guard`. Nothing is sent on it, and dropping it ends the pause.
+        let (pause_guard, guard_dropped) = oneshot::channel::<()>();
+        let (ready_sender, ready) = oneshot::channel();
         self.runtime.spawn(async move {
-            // With write-behind, commits return before they are in the log. The restore point has to include those, and
-            // its fold must not wait for later ones.
+            // With write-behind, commits return before they are in the log, and the restore point has to include those.
+            // So stop further commits from returning early, and wait until the log has the earlier ones.
             let shared = this.context.databases.shared();
-            let _no_tail = shared.pending.suspend(None);
-            let _either = shared.commit_pending(b"", FOLD_TIMEOUT).await;
+            let all_databases = None;
+            let _write_behind_suspended = shared.pending.suspend(all_databases);
+            let root_path = b"";
+            let _best_effort = shared.commit_pending(root_path, FOLD_TIMEOUT).await;
+            // From here until the task ends, no transaction enters the log.
             let _paused = this.context.group.pause.begin().await;
             drain(&this.context.raft, &this.context.databases).await;
-            if this.context.raft.state().batches().next().is_some() {
-                let fold = move || {
-                    this.files_with_records().map(|files| {
-                        this.context.group.pause.admitting_own_tree(|| files.fold_now())
-                    })
-                };
-                let _either = timeout(FOLD_TIMEOUT, tokio::task::spawn_blocking(fold)).await;
+            let has_records = this.context.raft.state().batches().next().is_some();
+            if has_records {
+                let fold = tokio::task::spawn_blocking(move || this.fold_during_pause());
+                let _best_effort = timeout(FOLD_TIMEOUT, fold).await;
             }
-            if tell.send(()).is_ok() {
-                let _either = timeout(READ_TIMEOUT, dropped).await;
+            if ready_sender.send(()).is_ok() {
+                let _dropped_or_timed_out = timeout(READ_TIMEOUT, guard_dropped).await;
             }
         });
-        // It fails only when the node stops.
-        let _ = futures::executor::block_on(drained);
-        Arc::new(pause)
+        // This fails only when the node stops.
+        let _ = futures::executor::block_on(ready);
+        Arc::new(pause_guard)
     }
 
     fn index(&self) -> u64 {
         self.context.raft.state().applied().index
     }
 
+    /// Returns the committed version of each database that has pages, and the log index up to which they are complete.
+    /// While records are not folded, that is the index before the first of them.
     fn committed(&self) -> Committed {
-        let (state, unfolded_index) = self.state();
-        let databases = state.databases().filter(|(_, at)| at.pages > 0).map(|(name, at)| {
-            let DatabaseState { incarnation, position, page_size, pages, .. } = *at;
+        let (state, unfolded_index) = self.state_and_first_unfolded();
+        let with_pages = state.databases().filter(|(_, database)| database.pages > 0);
+        let databases = with_pages.map(|(name, database)| {
+            let DatabaseState { incarnation, position, page_size, pages, .. } = *database;
             (name.clone(), DatabaseVersion { incarnation, position, page_size, pages })
         });
         let index = unfolded_index.map_or(state.applied().index, |index| index - 1);
@@ -208,28 +234,34 @@ impl Cluster for BackupCluster {
     /// Adopts the time on which a quorum of the voters agrees. A witness, which votes but stores no data, counts as
     /// one.
     fn compare_clocks(&self) -> Result<(), BackupError> {
-        let known = self.context.peers.known();
-        let others = known.voters.iter().filter(|node| **node != self.context.peers.own_id());
+        let member_list = self.context.peers.known();
+        let others = member_list.voters.iter().filter(|node| **node != self.context.peers.own_id());
         let witness = self.context.raft.witness_unix_ms().map(Clock::at);
         let clocks = others.filter_map(|node| self.health.member(*node).clock).chain(witness);
+        // How far each of the other clocks is ahead of this node's.
         let others_ms: Vec<_> = clocks.map(Clock::ahead_ms).collect();
-        let voters = known.voters.len() + usize::from(witness.is_some());
-        if others_ms.len() + 1 < QuorumSet::size(voters) {
+        let voters = member_list.voters.len() + usize::from(witness.is_some());
+        let clocks_with_own = others_ms.len() + 1;
+        if clocks_with_own < QuorumSet::size(voters) {
             return Err(BackupError::NoMajority("too few voters have told their time".to_owned()));
         }
-        let offset_ms = agreed_offset_ms(&others_ms, voters);
-        *self.time.lock() =
-            AgreedTime::new(signed_unix_ms() + offset_ms.ok_or(BackupError::ClocksApart)?);
+        let offset_ms = agreed_offset_ms(&others_ms, voters).ok_or(BackupError::ClocksApart)?;
+        *self.time.lock() = AgreedTime::new(signed_unix_ms() + offset_ms);
         Ok(())
     }
 
+    /// Confirms with a quorum that this node still leads its term, and returns the claims of this cluster's leaders.
+    ///
+    /// A *claim* is a random number that a leader puts into the Raft log and then into the backup. By it, a cluster
+    /// recognises its own backup.
     fn confirm(&self) -> Result<BackupClaims, BackupError> {
         let this = self.clone();
-        self.wait(async move {
+        self.block_on(async move {
             let applied = this.context.databases.visibility().until_applied(ANSWER_TIMEOUT).await;
             applied.map_err(|why| PeerError::NotCaughtUp(why.into()))?;
-            let now = *this.context.group.leadership().borrow();
-            if !now.ready || now.term != this.term {
+            let leadership = *this.context.group.leadership().borrow();
+            // `ready` means that this node leads, and has applied the first entry of its term.
+            if !leadership.ready || leadership.term != this.term {
                 return Err(PeerError::NotLeading);
             }
             Ok(this.leader_metadata.claims().await?)
@@ -243,14 +275,19 @@ impl Cluster for BackupCluster {
 
     fn store_claims(&self, claims: BackupClaims) -> Result<(), BackupError> {
         let this = self.clone();
-        self.wait(async move { Ok(this.leader_metadata.add_claims(this.term, claims).await?) })
+        self.block_on(async move { Ok(this.leader_metadata.add_claims(this.term, claims).await?) })
     }
 
     fn watch(&self, name: &DatabaseName) -> Result<Box<dyn ChangeTracker>, BackupError> {
-        let files = name.is_tree().then(|| self.files().cloned()).transpose()?;
+        let files = if name.is_tree() { Some(Arc::clone(self.files()?)) } else { None };
         Ok(Box::new(DatabaseReader::open(&self.context.databases, name, files)?))
     }
 
+    /// Lists the tree's blocks, and pins them so that this node does not delete them while the list lives. Returns
+    /// `None` if the tree does not exist yet.
+    ///
+    /// Each block gets a rising number when a file first uses it. With `published_after`, only the blocks with higher
+    /// numbers are listed. `read_at` is the time since boot at which the backup read the tree that it is uploading.
     fn list_blocks(
         &self,
         published_after: Option<i64>,
@@ -260,21 +297,24 @@ impl Cluster for BackupCluster {
         let rows = files.retention.block_rows(published_after).map_err(|_| tree_is_busy())?;
         let Some(BlockRows { blocks, last_number }) = rows else { return Ok(None) };
         let pin = self.context.blocks.pin(blocks.iter().map(|(_, block)| block.id).collect());
-        // The rows are newer than the state that is backed up. But unless too much time has passed, none of that
-        // state's blocks can have expired, because its reader holds them.
+        // The list comes from the present tree, which is newer than the one being uploaded. It still has all blocks of
+        // that older tree, because the backup's read transaction holds them. But a hold lasts only for the expiry time,
+        // so the backup has to start again once half of that has passed.
         if since_boot().saturating_sub(read_at) > files.retention.expiry() / 2 {
             return Err(tree_is_busy());
         }
         Ok(Some(BlockList { blocks, last_number, pin }))
     }
 
+    /// Reads a block, from another node if necessary. Returns `None` if the block is lost, and the backup has to skip
+    /// it.
     fn read_block(&self, block: &Block) -> Result<Option<Content>, BackupError> {
         let files = self.files()?;
         match files.fetcher.fetch_block(block) {
             // The block expired before this node fetched it. The next attempt begins with a newer tree.
             Err(_) if !files.retention.has_block(block.id).unwrap_or(false) => Err(tree_is_busy()),
-            // A block that nobody provides is skipped, or it would keep all later files out of the backup. A leader
-            // that is cut off leaves the block to its successor.
+            // No node provides the block. Skip it, or it would keep all later files out of the backup. A leader without
+            // a quorum fails instead, because it may only be cut off, and its successor may get the block.
             Err(error)
                 if error.absence().is_some()
                     && self.context.databases.shared().has_recent_quorum() =>
@@ -290,20 +330,24 @@ impl Cluster for BackupCluster {
     }
 }
 
+/// Returns the error after which the backup tries the tree again later.
 fn tree_is_busy() -> BackupError {
     BackupError::Busy(DatabaseName::tree())
 }
 
-/// Waits until readers see the transactions that are in the log, but not for long.
+/// Waits until readers see all transactions that are in the log, for at most [`DRAIN_TIMEOUT`] and [`VISIBLE_TIMEOUT`].
 async fn drain(raft: &RaftNode, databases: &AllDatabases) {
     let applied = async {
-        // This call queues behind the transactions that Raft has been given and has not appended yet.
+        // Raft may have been given transactions that it has not appended yet. This request queues behind them, so
+        // afterwards `last_log` includes them.
         databases.visibility().until_applied(DRAIN_TIMEOUT).await.ok()?;
-        let last = raft.status().last_log?;
-        databases.applied().wait_for(|entry| entry.index >= last).await.ok().map(|_| last)
+        let last_index = raft.status().last_log?;
+        databases.applied().wait_for(|entry| entry.index >= last_index).await.ok()?;
+        Some(last_index)
     };
     if let Ok(Some(index)) = timeout(DRAIN_TIMEOUT, applied).await {
-        let _either = timeout(SHOW_TIMEOUT, databases.visibility().until_all_show(index)).await;
+        let _best_effort =
+            timeout(VISIBLE_TIMEOUT, databases.visibility().until_all_show(index)).await;
     }
 }
 
@@ -316,7 +360,7 @@ pub struct DatabaseReader {
     databases: Arc<AllDatabases>,
     store: Arc<Database>,
     pages: PageWatch,
-    /// The files, if the database is their tree.
+    /// The ordinary files, if this database is the tree. They are needed to hold its blocks.
     files: Option<Arc<Files>>,
 }
 
@@ -338,12 +382,16 @@ impl DatabaseReader {
 
 /// Returns the storage of a database, unless that is missing, empty or damaged.
 fn store_of(databases: &AllDatabases, name: &DatabaseName) -> Option<Arc<Database>> {
-    let database =
-        databases.find(name).filter(|found| !found.state().is_lost() && found.store().pages() > 0);
+    let database = databases
+        .find(name)
+        .filter(|database| !database.state().is_lost() && database.store().pages() > 0);
     database.map(|database| Arc::clone(database.store()))
 }
 
 impl ChangeTracker for DatabaseReader {
+    /// Begins a read transaction. It adds the pages that have changed since the last call to `changed`, and puts the
+    /// checksum of each page into `sums`. Returns `None` if the database's files were replaced, so that it needs a new
+    /// reader.
     fn read(
         &self,
         changed: &mut PageSet,
@@ -352,10 +400,13 @@ impl ChangeTracker for DatabaseReader {
         let name = self.store.name();
         let hold = self.files.as_ref().map(|files| files.retention.hold());
         for _ in 0..ATTEMPTS {
-            if !store_of(&self.databases, name).is_some_and(|now| Arc::ptr_eq(&now, &self.store)) {
+            let is_same_store = store_of(&self.databases, name)
+                .is_some_and(|current| Arc::ptr_eq(&current, &self.store));
+            if !is_same_store {
                 return Ok(None);
             }
             match self.store.readers().read_changed(&self.pages, changed, sums.as_deref_mut()) {
+                // `Unpublished` means that the last commit is not visible to readers yet.
                 Err(StoreError::Busy { .. } | StoreError::Unpublished { .. }) => {
                     std::thread::sleep(RETRY_DELAY);
                 }
@@ -393,9 +444,11 @@ impl ReadTransaction for Transaction<'_> {
 
     /// Reads a page. A corrupt one is queued for repair, and is never backed up.
     fn page(&self, pgno: u32, page: &mut Vec<u8>) -> Result<(), BackupError> {
-        if self.reading.page(pgno, page)? {
+        let has_valid_checksum = self.reading.page(pgno, page)?;
+        if has_valid_checksum {
             return Ok(());
         }
+        // Either the page is corrupt on the disk, or a transaction has changed it during the read, which takes no lock.
         let DatabaseReader { databases, store, .. } = self.reader;
         let name = store.name().clone();
         if !store.scrubber().is_corrupt(pgno).unwrap_or(false) {

@@ -1,9 +1,15 @@
 //! Schedules and runs *drills*, the automatic test restores that prove the backup.
 //!
-//! The Raft leader uploads to each *target*, which is a bucket or a directory, and runs [`Drills::schedule`] for it.
-//! When a drill is due, the leader orders a follower to do it, and polls that node until it has ended. It does the
-//! drill itself if no follower sees the same target. A node recognises the target by its *catalog*, the index of the
-//! backup, which must have the *claim*, a random number, that the leader has written there.
+//! The Raft leader uploads to each *target*, which is a bucket or a directory, and runs [`Drills::schedule`] for it:
+//!
+//! 1. [`Drills::due_order`] decides whether a drill is due, and of which databases.
+//! 2. [`Drills::run_on_some_node`] sends that order to a follower, and repeats it as a poll until the drill has ended.
+//!    The leader does the drill itself if no follower can.
+//! 3. On the chosen node, [`Drills::start_or_poll`] runs the drill on a thread.
+//!
+//! The same URL may lead to another place on another machine, as a local directory does. So the order has the leader's
+//! *claim*, a random number that the leader has written into the backup's index, the *catalog*. A node does the drill
+//! only if it finds that claim.
 
 use std::collections::{BTreeSet, HashMap};
 use std::path::PathBuf;
@@ -29,7 +35,7 @@ use litefs_py_mesh::Call;
 /// How often the leader checks whether a drill is due or has ended.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The longest delay before a failed drill is retried.
+/// The delay before a failed drill is retried, unless the settings have a shorter interval.
 const RETRY_DELAY: Duration = Duration::from_mins(10);
 
 /// Why this node cannot begin a drill.
@@ -48,7 +54,7 @@ pub struct Drills {
     scratch: PathBuf,
     settings: watch::Receiver<BackupSettings>,
     /// This node's last drill of each target, by the target's URL.
-    last: Mutex<HashMap<String, LastDrill>>,
+    last_by_url: Mutex<HashMap<String, LastDrill>>,
 }
 
 /// A drill that this node runs, or has run.
@@ -63,24 +69,29 @@ impl Drills {
         scratch: PathBuf,
         settings: watch::Receiver<BackupSettings>,
     ) -> Arc<Self> {
-        Arc::new(Self { context: Arc::clone(context), scratch, settings, last: Mutex::default() })
+        Arc::new(Self {
+            context: Arc::clone(context),
+            scratch,
+            settings,
+            last_by_url: Mutex::default(),
+        })
     }
 
     /// Orders the drills of one target, and records their results. Runs on the leader, for as long as it uploads there.
     pub async fn schedule(self: &Arc<Self>, url: &str, uploader: &Uploader, cluster: &dyn Cluster) {
-        // The time is kept here, because the catalog cannot record a drill while the target is unreachable.
-        let mut ordered: Option<Instant> = None;
+        // The catalog has the time of the last drill too, but cannot record it while the target is unreachable.
+        let mut last_ended: Option<Instant> = None;
         loop {
             sleep(POLL_INTERVAL).await;
             let settings = self.settings.borrow().clone();
             let progress = uploader.progress().borrow().clone();
-            if ordered.is_some_and(|at| at.elapsed() < retry_delay(&settings)) {
+            if last_ended.is_some_and(|ended| ended.elapsed() < pause_between_drills(&settings)) {
                 continue;
             }
-            let Some(order) = self.due(url, &settings, &progress, cluster.now_ms()) else {
+            let Some(order) = self.due_order(url, &settings, &progress, cluster.now_ms()) else {
                 continue;
             };
-            let (node, findings) = self.order(&order).await;
+            let (node, findings) = self.run_on_some_node(&order).await;
             let node = self.context.peers.name_of(node);
             if let Some(why) = &findings.failure {
                 tracing::error!(url, node, why, "a test restore of the backup has failed");
@@ -93,25 +104,27 @@ impl Drills {
                 );
             }
             uploader.note_drill(node, progress.index, findings);
-            ordered = Some(Instant::now());
+            last_ended = Some(Instant::now());
         }
     }
 
     /// Returns the drill that is due now, if any. All databases are tested at `drill_interval` and after a failure, and
-    /// the changed ones at `drill_changed_interval`.
-    fn due(
+    /// the changed ones at `drill_changed_interval`. An interval of zero turns those drills off.
+    fn due_order(
         &self,
         url: &str,
         settings: &BackupSettings,
         progress: &UploadProgress,
         now_ms: i64,
     ) -> Option<DrillOrder> {
-        let is_first_copy = progress.index == 0 && progress.failure.is_none();
-        if settings.drill_interval.is_zero() || is_first_copy || progress.databases == 0 {
+        // `progress.index` is the entry of the Raft log up to which the target has everything.
+        let is_first_upload_running = progress.index == 0 && progress.failure.is_none();
+        if settings.drill_interval.is_zero() || is_first_upload_running || progress.databases == 0 {
             return None;
         }
         let age = |ms: i64| Duration::from_millis(u64::try_from(now_ms - ms).unwrap_or_default());
-        let order = |only| {
+        // Without a claim, the uploader has not reached the target yet, and there is no order.
+        let order_for = |only| {
             Some(DrillOrder {
                 id: rand::random(),
                 url: url.to_owned(),
@@ -119,36 +132,45 @@ impl Drills {
                 only,
             })
         };
-        let Some(last) = &progress.drill else { return order(None) };
-        if last.failure.is_some() {
-            return if age(last.ended_ms) >= retry_delay(settings) { order(None) } else { None };
+        let order_for_all = || order_for(None);
+
+        let Some(last_drill) = &progress.drill else { return order_for_all() };
+        if last_drill.failure.is_some() {
+            let is_retry_due = age(last_drill.ended_ms) >= pause_between_drills(settings);
+            return if is_retry_due { order_for_all() } else { None };
         }
+        // `proven_ms` is the time at which a drill of all databases last passed.
         if progress.proven_ms.is_none_or(|ms| age(ms) >= settings.drill_interval) {
-            return order(None);
+            return order_for_all();
         }
+
         let interval = settings.drill_changed_interval;
-        if interval.is_zero() || age(last.ended_ms) < interval || progress.index == last.index {
+        let has_new_uploads = progress.index != last_drill.index;
+        if interval.is_zero() || age(last_drill.ended_ms) < interval || !has_new_uploads {
             return None;
         }
         let state = self.context.raft.state();
-        let changed = state
+        let changed: BTreeSet<_> = state
             .databases()
-            .filter(|(name, at)| at.index > last.index && !settings.excludes(name));
-        let changed: BTreeSet<_> = changed.map(|(name, _)| name.clone()).collect();
-        if changed.is_empty() { None } else { order(Some(changed)) }
+            .filter(|(name, database)| {
+                database.index > last_drill.index && !settings.excludes(name)
+            })
+            .map(|(name, _)| name.clone())
+            .collect();
+        if changed.is_empty() { None } else { order_for(Some(changed)) }
     }
 
     /// Asks the other nodes in random order, and then this one, until one has done the drill. Returns that node and its
-    /// findings.
-    async fn order(self: &Arc<Self>, order: &DrillOrder) -> (NodeId, DrillFindings) {
-        let me = self.context.peers.own_id();
+    /// findings. If no node can do it, the findings have this node's reason as their failure.
+    async fn run_on_some_node(self: &Arc<Self>, order: &DrillOrder) -> (NodeId, DrillFindings) {
+        let own_id = self.context.peers.own_id();
         let mut nodes = self.context.peers.others();
         nodes.shuffle(&mut rand::rng());
         let mut failure = None;
-        for node in nodes.into_iter().chain([me]) {
+        for node in nodes.into_iter().chain([own_id]) {
             failure = loop {
-                let stage = if node == me {
-                    self.stage(order)
+                let stage = if node == own_id {
+                    self.start_or_poll(order)
                 } else {
                     DrillCall::call(&self.context.peers, node, order, ANSWER_TIMEOUT)
                         .await
@@ -167,14 +189,14 @@ impl Drills {
                 "a node cannot do the backup's test restore"
             );
         }
-        (me, DrillFindings { failure, ..DrillFindings::default() })
+        (own_id, DrillFindings { failure, ..DrillFindings::default() })
     }
 
-    /// Begins the drill on this node, or returns how far it is. While a drill from an earlier leader still runs, the
-    /// new one is reported as running too, and begins at a later call.
-    pub fn stage(self: &Arc<Self>, order: &DrillOrder) -> DrillStage {
-        let mut last = self.last.lock();
-        if let Some(LastDrill { order_id, stage }) = last.get(&order.url)
+    /// Begins the drill on this node if the order is new, and returns how far it is. While a drill from an earlier
+    /// leader still runs, the new one is reported as running too, and begins at a later call.
+    pub fn start_or_poll(self: &Arc<Self>, order: &DrillOrder) -> DrillStage {
+        let mut last_by_url = self.last_by_url.lock();
+        if let Some(LastDrill { order_id, stage }) = last_by_url.get(&order.url)
             && (*order_id == order.id || matches!(stage, DrillStage::Running))
         {
             return stage.clone();
@@ -185,39 +207,53 @@ impl Drills {
             return DrillStage::Impossible("its backup.targets lack this target".into());
         };
         let this = Arc::clone(self);
-        let ordered = order.clone();
+        let thread_order = order.clone();
+        // With `panics::watch`, a panic on the thread ends the daemon.
         let drill = panics::watch(move || {
-            let stage =
-                this.run(&target, &ordered).map_or_else(DrillStage::impossible, DrillStage::Ended);
-            this.last.lock().insert(ordered.url, LastDrill { order_id: ordered.id, stage });
+            let stage = match this.restore_and_check(&target, &thread_order) {
+                Ok(findings) => DrillStage::Ended(findings),
+                Err(error) => DrillStage::impossible(error),
+            };
+            this.last_by_url
+                .lock()
+                .insert(thread_order.url, LastDrill { order_id: thread_order.id, stage });
         });
         let thread = std::thread::Builder::new().name("drill".into()).spawn(drill);
         let stage = thread.map_or_else(DrillStage::impossible, |_| DrillStage::Running);
-        last.insert(order.url.clone(), LastDrill { order_id: order.id, stage: stage.clone() });
+        // The lock is still held, so the thread can store its result only after this.
+        last_by_url
+            .insert(order.url.clone(), LastDrill { order_id: order.id, stage: stage.clone() });
         stage
     }
 
     /// Restores the ordered databases into the scratch directory, and checks them. This call blocks.
-    fn run(&self, target: &BackupTarget, order: &DrillOrder) -> Result<DrillFindings, DrillError> {
+    fn restore_and_check(
+        &self,
+        target: &BackupTarget,
+        order: &DrillOrder,
+    ) -> Result<DrillFindings, DrillError> {
         let target = Target::open(target)?;
         let catalog = Catalog::read(&target)?;
         if catalog.summary.claim != order.claim {
             return Err(DrillError::OtherCatalog { url: order.url.clone() });
         }
-        // This node's own position of a database, if the backup has the same database and not an earlier one of that
-        // name.
+        // The drill compares the backup with this node's own position of each database (transaction number and
+        // checksum). That makes sense only if both have the same database, and not just the same name (`incarnation`).
+        // A *line* is the backed-up history of one database, and a stale one may have been continued by another
+        // cluster.
         let position_of = |name: &DatabaseName| {
-            let own = *self.context.raft.state().database(name)?;
+            let local = *self.context.raft.state().database(name)?;
             let line = catalog.live_line(name).filter(|line| !line.is_stale)?;
-            (line.incarnation == own.incarnation).then_some(own.position)
+            (line.incarnation == local.incarnation).then_some(local.position)
         };
+        // The drill also checks the blocks in which large files are stored, but does not read all of them each time.
         let blocks = BlockCheck { list: &TreeCopy::used_blocks, reads_all: false };
         Ok(drill(&target, &catalog, order.only.as_ref(), &self.scratch, &position_of, blocks))
     }
 }
 
-/// The shortest time between two drills.
-fn retry_delay(settings: &BackupSettings) -> Duration {
+/// The shortest time between two drills: [`RETRY_DELAY`], or the shortest interval in the settings if that is less.
+fn pause_between_drills(settings: &BackupSettings) -> Duration {
     let intervals = [settings.drill_interval, settings.drill_changed_interval];
     intervals.into_iter().filter(|interval| !interval.is_zero()).fold(RETRY_DELAY, Duration::min)
 }

@@ -5,8 +5,9 @@
 //! A follower polls the leader instead, so that its status has the same figures. [`Backups::back_up_now`] serves
 //! `litefs-py backup now`.
 //!
-//! A *line* is the backed-up history of one database. An uploader that stops hands its lines over, so that the next
-//! leader can continue them.
+//! An uploader works in *rounds*, each of which sends what has changed. It keeps one *line* for each database: a full
+//! copy and the changes after it. An uploader that stops *hands its lines over*, by storing in the target how far each
+//! has come. The next leader can then continue them, and needs no new full copies.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -51,7 +52,7 @@ const NAMING_TIMEOUT_MIN: Duration = Duration::from_secs(4);
 /// The backup service of a node.
 pub struct Backups {
     context: Arc<NodeContext>,
-    /// The template of what the uploaders see of the cluster.
+    /// What the uploaders see of the cluster. It is a template, which is copied for each term that this node leads.
     cluster: BackupCluster,
     /// The directory for files on their way to or from a target.
     scratch: PathBuf,
@@ -59,7 +60,8 @@ pub struct Backups {
     drills: Arc<Drills>,
     /// The uploaders, which run only while this node leads.
     uploaders: watch::Sender<Vec<(BackupTarget, Arc<Uploader>)>>,
-    /// The progress of the uploaders that were stopped last, and may still be handing their lines over.
+    /// The progress channels of the uploaders that were stopped last. Each closes when its uploader's thread has handed
+    /// its lines over and ended.
     stopped: Mutex<Vec<watch::Receiver<UploadProgress>>>,
     /// On a follower, what the leader has last reported on each of this node's targets.
     leader_reports: Mutex<Vec<LeaderReport>>,
@@ -73,6 +75,21 @@ struct LeaderReport {
     missing_since: Option<Instant>,
 }
 
+impl LeaderReport {
+    /// Returns the status as of now. While the leader does not report, the backup counts as falling behind, by at least
+    /// 1 ms. That is shown as a failure only after [`REPORT_DELAY_MAX`].
+    fn into_current_status(self) -> BackupStatus {
+        let Self { status, missing_since } = self;
+        let Some(missing_since) = missing_since else { return status };
+        let is_recent = missing_since.elapsed() < REPORT_DELAY_MAX;
+        BackupStatus {
+            behind_ms: status.behind_ms + elapsed_ms(Some(missing_since)).max(1),
+            failure: if is_recent { None } else { status.failure },
+            ..status
+        }
+    }
+}
+
 impl Backups {
     pub fn new(
         context: &Arc<NodeContext>,
@@ -84,11 +101,11 @@ impl Backups {
         // The previous daemon may have ended during a drill. A failure to clean up does no harm.
         let _ = std::fs::remove_dir_all(&scratch);
         let drills = Drills::new(context, scratch.clone(), settings.subscribe());
-        let current = settings.subscribe();
-        // The backup is the last resort for a block that no node has. This cannot fail, because nothing else sets the
-        // hook.
+        let current_settings = settings.subscribe();
+        // Large files are stored in blocks, and the backup is the last resort for a block that no node has. Setting this
+        // hook cannot fail, because nothing else sets it.
         let _ = context.blocks.backup.set(Box::new(move |block| {
-            let targets = current.borrow().targets.clone();
+            let targets = current_settings.borrow().targets.clone();
             read_from_any(&targets, block)
         }));
         Arc::new(Self {
@@ -105,7 +122,8 @@ impl Backups {
 
     /// Applies changed settings.
     pub fn set(&self, settings: &BackupSettings) {
-        if self.settings.send_replace(settings.clone()) != *settings {
+        let previous = self.settings.send_replace(settings.clone());
+        if previous != *settings {
             for (_, uploader) in self.uploaders.borrow().iter() {
                 uploader.set(settings.clone());
             }
@@ -118,26 +136,30 @@ impl Backups {
         let mut leadership = self.context.group.leadership();
         loop {
             let targets = settings.borrow().targets.clone();
-            let now = *leadership.borrow();
+            let role = *leadership.borrow();
             let work = async {
-                if now.ready {
-                    self.lead(&targets, now.term).await;
+                // `ready` means that this node leads, and has applied the first entry of its term.
+                if role.ready {
+                    self.lead(&targets, role.term).await;
                 } else {
-                    self.follow(&targets, now.leader).await;
+                    self.follow(&targets, role.leader).await;
                 }
+                // Without targets, those calls return at once.
                 std::future::pending().await
             };
-            let goes_on = tokio::select! {
+            // A change drops `work`, which stops the uploaders. A closed channel means that the node is stopping.
+            let is_node_running = tokio::select! {
                 never = work => never,
                 changed = settings.wait_for(|new| new.targets != targets) => changed.is_ok(),
-                changed = leadership.wait_for(|new| *new != now) => changed.is_ok(),
+                changed = leadership.wait_for(|new| *new != role) => changed.is_ok(),
             };
-            if !goes_on {
+            if !is_node_running {
                 return;
             }
         }
     }
 
+    /// Tells the uploaders to stop, without waiting for them.
     fn stop_uploaders(&self) {
         let mut stopped = self.stopped.lock();
         let uploaders = self.uploaders.send_replace(Vec::new());
@@ -150,11 +172,11 @@ impl Backups {
     pub async fn hand_over(&self) {
         self.stop_uploaders();
         let stopped = std::mem::take(&mut *self.stopped.lock());
-        let ends = stopped
+        let until_closed = stopped
             .into_iter()
             .map(|mut progress| async move { while progress.changed().await.is_ok() {} });
-        // Without the handover, the next leader begins new lines.
-        let _ = tokio::time::timeout(HANDOVER_TIMEOUT, join_all(ends)).await;
+        // After a timeout, the next leader begins new lines.
+        let _ = tokio::time::timeout(HANDOVER_TIMEOUT, join_all(until_closed)).await;
     }
 
     /// Starts an uploader for each target, and schedules the drills until this future is dropped.
@@ -171,7 +193,7 @@ impl Backups {
         let _leading = Leading(self);
         self.leader_reports.lock().clear();
         let uploaders = {
-            // Held until the uploaders are listed, so that they miss no change.
+            // This borrow blocks `set` until the uploaders are listed, so that they miss no change of the settings.
             let settings = self.settings.borrow();
             let start = |target: &BackupTarget| {
                 let uploader = Uploader::start(
@@ -217,8 +239,8 @@ impl Backups {
         targets: &[BackupTarget],
         reports: Result<&[TargetReport], &PeerError>,
     ) {
-        let mut known = self.leader_reports.lock();
-        let one = |BackupTarget { url, .. }: &BackupTarget| {
+        let mut stored = self.leader_reports.lock();
+        let updated_report = |BackupTarget { url, .. }: &BackupTarget| {
             let why = match reports.map(|all| all.iter().find(|(status, _)| status.url == *url)) {
                 Ok(Some((status, _))) => return LeaderReport { status: status.clone(), missing_since: None },
                 Ok(None) => {
@@ -228,39 +250,37 @@ impl Backups {
                 Err(why) => format!("the leader cannot be asked: {why}"),
             };
             let last =
-                known.iter().find(|last| last.status.url == *url).cloned().unwrap_or_default();
+                stored.iter().find(|last| last.status.url == *url).cloned().unwrap_or_default();
             LeaderReport {
                 status: BackupStatus { url: url.clone(), failure: Some(why), ..last.status },
                 missing_since: last.missing_since.or(Some(Instant::now())),
             }
         };
-        *known = targets.iter().map(one).collect();
+        *stored = targets.iter().map(updated_report).collect();
     }
 
-    /// Returns the status of each target. One without any report yet counts as 1 ms behind, so that it does not look
-    /// current.
+    /// Returns the status of each target, from this node's uploaders or else from the leader's reports.
     pub fn status(&self) -> Vec<BackupStatus> {
-        let from_leader = self.leader_reports.lock().clone().into_iter().map(|report| {
-            let LeaderReport { status: last, missing_since: since } = report;
-            let is_new = since.is_some_and(|since| since.elapsed() < REPORT_DELAY_MAX);
-            BackupStatus {
-                behind_ms: last.behind_ms + elapsed_ms(since).max(since.is_some().into()),
-                failure: if is_new { None } else { last.failure },
-                ..last
-            }
-        });
-        let known: Vec<_> =
-            self.reports().into_iter().map(|(status, _)| status).chain(from_leader).collect();
-        let one = |BackupTarget { url, .. }: &BackupTarget| {
-            let status = known.iter().find(|status| status.url == *url).cloned();
+        let from_leader =
+            self.leader_reports.lock().clone().into_iter().map(LeaderReport::into_current_status);
+        let statuses: Vec<_> = self
+            .uploader_reports()
+            .into_iter()
+            .map(|(status, _)| status)
+            .chain(from_leader)
+            .collect();
+        let status_of = |BackupTarget { url, .. }: &BackupTarget| {
+            let status = statuses.iter().find(|status| status.url == *url).cloned();
+            // A target without any report yet counts as 1 ms behind, because 0 would mean that it is up to date.
             status.unwrap_or(BackupStatus { url: url.clone(), behind_ms: 1, ..Default::default() })
         };
-        self.settings.borrow().targets.iter().map(one).collect()
+        self.settings.borrow().targets.iter().map(status_of).collect()
     }
 
-    /// The status of this node's own uploaders. There are none on a follower.
-    fn reports(&self) -> Vec<TargetReport> {
-        let one = |(target, uploader): &(BackupTarget, Arc<Uploader>)| {
+    /// The status of this node's own uploaders. There are none on a follower. Each status is paired with the uploader's
+    /// `claim`, which no node reads, because release 0.5.0 expects such a pair in the answer.
+    fn uploader_reports(&self) -> Vec<TargetReport> {
+        let report_of = |(target, uploader): &(BackupTarget, Arc<Uploader>)| {
             let UploadProgress {
                 behind_since,
                 failure,
@@ -275,7 +295,9 @@ impl Backups {
             let (drill_node, drill_failure) =
                 drill.map_or_default(|drill| (Some(drill.node), drill.failure));
             let url = target.url.clone();
-            let behind_ms = elapsed_ms(behind_since).max(confirmed.is_none().into());
+            // Until a first round has reached the target, it counts as at least 1 ms behind.
+            let behind_ms_min = u64::from(confirmed.is_none());
+            let behind_ms = elapsed_ms(behind_since).max(behind_ms_min);
             (
                 BackupStatus {
                     url,
@@ -290,7 +312,7 @@ impl Backups {
                 claim,
             )
         };
-        self.uploaders.borrow().iter().map(one).collect()
+        self.uploaders.borrow().iter().map(report_of).collect()
     }
 
     /// Asks the leader to upload at once, and returns when the targets have all that was committed before the call.
@@ -314,8 +336,8 @@ impl Backups {
         answer.map_err(|why| BackupRefusal::Unavailable(why.to_string()))?
     }
 
-    /// Does the work of [`Self::back_up_now`] on the leader, and then gives or forgets the name of a restore point if
-    /// the request has one.
+    /// Does the work of [`Self::back_up_now`] on the leader. If the request has a `point`, it afterwards names the
+    /// uploaded state as a restore point, or removes such a name.
     pub async fn back_up_as_leader(
         &self,
         request: BackupRequest,
@@ -327,61 +349,76 @@ impl Backups {
                 "there is no backup: the leader's backup.targets is empty".into(),
             ));
         }
-        let changed = |_| {
-            BackupRefusal::Unavailable("the leader or its targets have changed; try again".into())
-        };
-        let sent = async {
-            let applied = self.context.databases.visibility().until_applied(ANSWER_TIMEOUT);
-            let index =
-                applied.await.map_err(|error| BackupRefusal::Unavailable(error.to_string()))?;
-            let mut uploaders = self.uploaders.subscribe();
-            let started =
-                uploaders.wait_for(|all| all.iter().map(|(target, _)| target).eq(&targets));
-            let asked = Some(Instant::now());
-            // Begins a round of one uploader, and waits until the target has `index`, or until that round has failed.
-            let upload_now = |(target, uploader): &(BackupTarget, Arc<Uploader>)| {
-                let url = target.url.clone();
-                let mut progress = uploader.back_up_now(request.take_over);
-                Box::pin(async move {
-                    let is_there =
-                        |now: &UploadProgress| now.confirmed >= asked && now.index >= index;
-                    let has_failed =
-                        |now: &UploadProgress| now.settled >= asked && now.failure.is_some();
-                    let ended = progress.wait_for(|now| is_there(now) || has_failed(now));
-                    let end = ended.await.map_err(changed)?;
-                    if is_there(&end) {
-                        return Ok(url);
-                    }
-                    Err(BackupRefusal::Failed(end.failure.clone().unwrap_or_default()))
-                })
-            };
-            let all: Vec<_> = started.await.map_err(changed)?.iter().map(upload_now).collect();
-            if request.any_target {
-                let (url, _) = select_ok(all).await?;
-                return Ok(self.status().into_iter().filter(|target| target.url == url).collect());
-            }
-            for target in all {
-                target.await?;
-            }
-            Ok(self.status())
-        };
         let late =
             |_| BackupRefusal::Unavailable("the backup is still under way; try again".into());
         let began = Instant::now();
-        let targets = tokio::time::timeout(timeout, sent).await.map_err(late)??;
+        let upload = self.upload_now(&targets, &request);
+        let statuses = tokio::time::timeout(timeout, upload).await.map_err(late)??;
         if let Some(naming) = &request.point {
-            self.change_name(
-                naming,
-                &targets,
-                timeout.saturating_sub(began.elapsed()).max(NAMING_TIMEOUT_MIN),
-            )
-            .await?;
+            let time_left = timeout.saturating_sub(began.elapsed()).max(NAMING_TIMEOUT_MIN);
+            self.change_name(naming, &statuses, time_left).await?;
         }
-        Ok(targets)
+        Ok(statuses)
     }
 
-    /// Gives the name of a restore point in all of these targets, or forgets it in those that have it. No failure here
-    /// may be retried blindly, because some targets may have the name by then.
+    /// Starts a round of each uploader, and waits until the targets have all that is committed now. Returns their
+    /// statuses. With `request.any_target`, the first target that succeeds is enough, and only its status is returned.
+    async fn upload_now(
+        &self,
+        targets: &[BackupTarget],
+        request: &BackupRequest,
+    ) -> Result<Vec<BackupStatus>, BackupRefusal> {
+        let leader_changed = |_| {
+            BackupRefusal::Unavailable("the leader or its targets have changed; try again".into())
+        };
+        let applied = self.context.databases.visibility().until_applied(ANSWER_TIMEOUT);
+        let commit_index =
+            applied.await.map_err(|error| BackupRefusal::Unavailable(error.to_string()))?;
+        // After an election or a change of the targets, the uploaders may not have started yet.
+        let mut uploaders = self.uploaders.subscribe();
+        let started = uploaders.wait_for(|all| all.iter().map(|(target, _)| target).eq(targets));
+        let asked_at = Instant::now();
+        let is_new_round =
+            move |began: Option<Instant>| began.is_some_and(|began| began >= asked_at);
+        // Starts a round of one uploader. The future yields the target's URL when that has the commits, or else the
+        // failure.
+        let start_round = |(target, uploader): &(BackupTarget, Arc<Uploader>)| {
+            let url = target.url.clone();
+            let mut progress = uploader.back_up_now(request.take_over);
+            Box::pin(async move {
+                // `confirmed` is the start of the last round that reached the target, and `settled` that of the last
+                // round that has ended, whether or not it succeeded.
+                let has_succeeded = |progress: &UploadProgress| {
+                    is_new_round(progress.confirmed) && progress.index >= commit_index
+                };
+                let has_failed = |progress: &UploadProgress| {
+                    is_new_round(progress.settled) && progress.failure.is_some()
+                };
+                let ended =
+                    progress.wait_for(|progress| has_succeeded(progress) || has_failed(progress));
+                let outcome = ended.await.map_err(leader_changed)?;
+                if has_succeeded(&outcome) {
+                    return Ok(url);
+                }
+                Err(BackupRefusal::Failed(outcome.failure.clone().unwrap_or_default()))
+            })
+        };
+        let rounds: Vec<_> =
+            started.await.map_err(leader_changed)?.iter().map(start_round).collect();
+        if request.any_target {
+            let (url, _) = select_ok(rounds).await?;
+            return Ok(self.status().into_iter().filter(|target| target.url == url).collect());
+        }
+        for round in rounds {
+            round.await?;
+        }
+        Ok(self.status())
+    }
+
+    /// Names a restore point in all of these targets, or removes the name from those that have it.
+    ///
+    /// Each error is `Failed`, and never `Unavailable`, after which the caller would retry. Some targets may have taken
+    /// the change by then.
     async fn change_name(
         &self,
         naming: &Naming,
@@ -389,23 +426,30 @@ impl Backups {
         timeout: Duration,
     ) -> Result<(), BackupRefusal> {
         let mut uploaders = self.uploaders.borrow().clone();
-        uploaders.retain(|(target, _)| targets.iter().any(|it| it.url == target.url));
-        let asked = uploaders.iter().map(|(_, uploader)| uploader.change_name(naming.clone()));
-        let answers = tokio::time::timeout(timeout, try_join_all(asked)).await;
-        let Some(answers) = answers.ok().and_then(Result::ok).filter(|all| !all.is_empty()) else {
-            return Err(BackupRefusal::Failed(
-                "not every target has confirmed the change of the name; litefs-py backup list shows what it has".into(),
-            ));
+        uploaders.retain(|(target, _)| targets.iter().any(|status| status.url == target.url));
+        let requests = uploaders.iter().map(|(_, uploader)| uploader.change_name(naming.clone()));
+        let answers = match tokio::time::timeout(timeout, try_join_all(requests)).await {
+            Ok(Ok(answers)) if !answers.is_empty() => answers,
+            // The time is up, or the uploaders have stopped.
+            _ => {
+                return Err(BackupRefusal::Failed(
+                    "not every target has confirmed the change of the name; litefs-py backup list shows what it has".into(),
+                ));
+            }
         };
         let is_done_somewhere = answers.iter().any(Result::is_ok);
-        let mut errors = answers.into_iter().filter_map(Result::err);
-        let error =
-            errors.find(|error| !(is_done_somewhere && matches!(error, BackupError::NoName(_))));
-        error.map_or(Ok(()), |error| Err(BackupRefusal::Failed(error.to_string())))
+        for error in answers.into_iter().filter_map(Result::err) {
+            // A name that is to be removed may be missing in some targets, as long as one has had it.
+            let is_harmless = is_done_somewhere && matches!(error, BackupError::NoName(_));
+            if !is_harmless {
+                return Err(BackupRefusal::Failed(error.to_string()));
+            }
+        }
+        Ok(())
     }
 
-    /// Refuses new settings with a target that this node could not use. The targets that it has already are not
-    /// checked, so that one that fails does not block other changes.
+    /// Refuses new settings with a target that this node could not use. Only new targets are checked, so that an
+    /// existing one that is failing does not block other changes.
     pub async fn check_settings(&self, new: BackupSettings) -> Result<(), ChangeError> {
         let refuse =
             |key: &str, why: String| ChangeError::Invalid(vec![format!("backup.{key}: {why}")]);
@@ -416,8 +460,8 @@ impl Backups {
             let why = match tokio::time::timeout(CHECK_TIMEOUT, check).await {
                 Ok(Ok(Ok(()))) => continue,
                 Ok(Ok(Err(error))) => error.to_string(),
-                Ok(Err(error)) => error.to_string(),
-                Err(_) => format!("{url} has not answered within {CHECK_TIMEOUT:?}"),
+                Ok(Err(join_error)) => join_error.to_string(),
+                Err(_timed_out) => format!("{url} has not answered within {CHECK_TIMEOUT:?}"),
             };
             return Err(refuse("targets", why));
         }
@@ -428,13 +472,14 @@ impl Backups {
     pub async fn answer(&self, request: &[u8]) -> Result<Bytes, HandlerError> {
         match Json::tag(request) {
             StatusCall::TAG => {
-                // A node that has just been elected has no uploaders yet, and would seem to have no targets.
+                // A node that has just been elected has no uploaders yet, and would seem to have no targets. So wait
+                // for them, for half of the time that the caller waits for this answer.
                 let count = self.settings.borrow().targets.len();
                 let mut uploaders = self.uploaders.subscribe();
                 let started = async { uploaders.wait_for(|all| all.len() == count).await.is_ok() };
                 let started = tokio::time::timeout(ANSWER_TIMEOUT / 2, started).await;
                 started.map_err(|_| HandlerError::failed("it has not begun to lead yet"))?;
-                StatusCall::write_answer(&self.reports())
+                StatusCall::write_answer(&self.uploader_reports())
             }
             NowCall::TAG => {
                 let BackUpNowRequest { takes_over, timeout, any_target, point } =
@@ -442,9 +487,9 @@ impl Backups {
                 let request = BackupRequest { take_over: takes_over, any_target, point };
                 NowCall::write_answer(&self.back_up_as_leader(request, timeout).await)
             }
-            DrillCall::TAG => {
-                DrillCall::write_answer(&self.drills.stage(&DrillCall::read_request(request)?))
-            }
+            DrillCall::TAG => DrillCall::write_answer(
+                &self.drills.start_or_poll(&DrillCall::read_request(request)?),
+            ),
             _ => Err(HandlerError::UnknownTag(BACKUP_METHOD)),
         }
     }
@@ -473,6 +518,7 @@ pub fn read_from_any(
                 );
                 return Ok(Some(content));
             }
+            // The block is missing or corrupt in this target.
             Err(error) if error.is_damage() => {}
             Err(error) => {
                 failure = Some(BlockError::Backup { block: *block, why: error.to_string() });
