@@ -86,8 +86,9 @@ const CATCH_UP_RETRY_DELAY: Duration = Duration::from_millis(200);
 /// # Life cycle
 /// 1. [`Self::start`] opens the state file and the log, and replays the entries that are known to be committed. Other
 ///    nodes are answered once the mesh has the [`Self::handlers`].
-/// 2. A node that may have lost its log first asks the others, and catches up before it votes ([`Self::may_vote`]). With
-///    [`RaftConfig::waits`], a member neither founds a group nor campaigns before [`Self::begin`].
+/// 2. A node that may have lost its log is *joining*: it first asks the others, and catches up before it votes
+///    ([`Self::may_vote`]). Any other node is a full member at once. If [`RaftConfig::waits`] is set, such a member
+///    neither founds a group nor campaigns until [`Self::begin`] is called.
 /// 3. It follows or leads, as [`Self::leadership`] reports. Tasks of its own hold elections and compact the log.
 /// 4. [`Self::stop`] ends Raft and closes the log. Dropping the last clone aborts the tasks.
 ///
@@ -113,14 +114,16 @@ pub(crate) struct Inner {
     pub id: NodeId,
     pub raft: Raft,
     pub log: Log,
+    /// The state machine, which has the replicated [`State`].
     machine: Arc<SharedMachine>,
+    /// The connections to the other nodes.
     pub links: Arc<dyn Links>,
     /// The parts that also answer the other nodes.
     pub services: Arc<Services>,
     staged: Arc<dyn StagedFiles>,
+    /// Makes the state durable, and purges the log.
     compactor: Arc<Compactor>,
-    /// The members with which [`RaftNode::begin`] is to found the group. It is `None` if there is no founding to wait
-    /// for.
+    /// The members with which [`RaftNode::begin`] will found the group, or `None` if it has no group to found.
     first_members: Mutex<Option<Members>>,
     /// Whether this process has started without a log and without a state file.
     began_empty: bool,
@@ -177,32 +180,42 @@ impl RaftNode {
         replica: Arc<dyn Replica>,
         staged: Arc<dyn StagedFiles>,
     ) -> Result<RaftNode, RaftError> {
+        // Open the directory. `Halt::open` fails if an earlier process has halted at a fork.
         let halt = Halt::open(&config.directory)?;
-        let directory = |source| RaftError::Directory { path: config.directory.clone(), source };
-        let disk = Directory::new(&config.directory.join("log")).map_err(directory)?;
-        crate::snapshot::pages::clean(&config.directory, SystemTime::now()).map_err(directory)?;
+        let io_error = |source| RaftError::Directory { path: config.directory.clone(), source };
+        let disk = Directory::new(&config.directory.join("log")).map_err(io_error)?;
+        crate::snapshot::pages::clean(&config.directory, SystemTime::now()).map_err(io_error)?;
         let (file, content) = StateFile::open(&config.directory)?;
-        let empty = content.is_none() && disk.list().map_err(directory)?.is_empty();
+
+        // Decide how far this node may take part. With an empty directory it has to join first, unless it cannot have
+        // lost a log: it has no peers, or its id was never used before.
+        let began_empty = content.is_none() && disk.list().map_err(io_error)?.is_empty();
         let nothing_to_forget = config.peers.is_empty() || config.newcomer;
-        let joining = Joining::open(&config.directory, empty, nothing_to_forget);
-        let joining = Arc::new(joining.map_err(directory)?);
-        let settings = Arc::new(config.openraft(joining.is_member() && !config.waits)?);
-        // A held node neither founds a group nor campaigns until `begin` is called.
-        let held = joining.is_member() && config.waits;
-        let first_members = held.then(|| config.bootstrap.take()).flatten();
-        let now = match content {
+        let joining = Joining::open(&config.directory, began_empty, nothing_to_forget);
+        let joining = Arc::new(joining.map_err(io_error)?);
+        let may_campaign = joining.is_member() && !config.waits;
+        let settings = Arc::new(config.openraft(may_campaign)?);
+        let awaits_begin = joining.is_member() && config.waits;
+        // Taking `config.bootstrap`, the first members of a new group, moves the founding from below to `begin`.
+        let first_members = if awaits_begin { config.bootstrap.take() } else { None };
+
+        // Load the state file and the log, and prepare the replay.
+        let stored = match content {
             Some((meta, state)) => AppliedState::read(&meta, state)?,
             None => AppliedState::default(),
         };
-        let fatal = || Arc::clone(&config.on_fatal);
-        let log = Log::open(Arc::new(disk), config.log, Arc::clone(&staged), fatal())?;
-        align_log(&log, &now)?;
+        let on_fatal = || Arc::clone(&config.on_fatal);
+        let log = Log::open(Arc::new(disk), config.log, Arc::clone(&staged), on_fatal())?;
+        align_log(&log, &stored)?;
+        // A pin keeps entries from being purged while a snapshot is sent. The network and the compactor share the pins.
         let pins = Arc::new(Pins::default());
-        begin_replay(&replica, &now).await?;
-        let machine = Arc::new(SharedMachine::new(Arc::clone(&replica), file, log.clone(), now));
+        begin_replay(&replica, &stored).await?;
+        let machine = Arc::new(SharedMachine::new(Arc::clone(&replica), file, log.clone(), stored));
+
+        // Build both sides of the network, and start openraft, which replays the committed entries.
         let proxy = Proxy::new(log.clone());
         let services = Arc::new(Services {
-            elections: Elections::new(&config, &links, &log, &joining, &proxy, held),
+            elections: Elections::new(&config, &links, &log, &joining, &proxy, awaits_begin),
             raft: OnceLock::new(),
             joining: Arc::clone(&joining),
             log: log.clone(),
@@ -223,6 +236,8 @@ impl RaftNode {
                 .map_err(stopped)?;
         // Cannot fail: it is set only here.
         let _ = services.raft.set(raft.clone());
+
+        // Start the election timer, and then either join the existing group or found a new one.
         let mut tasks = vec![services.elections.start(&raft)];
         if !joining.is_member() {
             let joiner = Joiner {
@@ -236,10 +251,12 @@ impl RaftNode {
                 bootstrap: config.bootstrap,
                 applied: machine.applied(),
             };
-            tasks.push(joiner.start(fatal()));
+            tasks.push(joiner.start(on_fatal()));
         } else if let Some(members) = config.bootstrap {
             bootstrap(&raft, members).await?;
         }
+
+        // Start the tasks that compact the log, report an unexpected end of openraft, and publish leader and members.
         let compactor = Arc::new(Compactor {
             raft: raft.clone(),
             log: log.clone(),
@@ -251,9 +268,8 @@ impl RaftNode {
             purge_goal: Mutex::default(),
         });
         let stopping = Arc::new(AtomicBool::new(false));
-        let stops = || Arc::clone(&stopping);
-        tasks.push(tokio::spawn(status::watch_end(raft.clone(), stops(), fatal())));
-        let compact = compact_by_size(Arc::clone(&compactor), stops(), fatal());
+        tasks.push(tokio::spawn(status::watch_end(raft.clone(), stopping.clone(), on_fatal())));
+        let compact = compact_by_size(Arc::clone(&compactor), Arc::clone(&stopping), on_fatal());
         tasks.push(tokio::spawn(panics::watch_task(compact)));
         let (leadership, membership, watchers) = status::start(&raft, machine.applied());
         tasks.extend(watchers);
@@ -268,7 +284,7 @@ impl RaftNode {
             staged,
             compactor,
             first_members: Mutex::new(first_members),
-            began_empty: empty,
+            began_empty,
             leadership,
             membership,
             stopping,
@@ -283,36 +299,38 @@ impl RaftNode {
     /// Raft has stopped.
     pub fn is_alone(&self) -> BoxFuture<'_, Result<bool, RaftError>> {
         Box::pin(async move {
-            let voters = CoreState::read(&self.inner.raft).await?.quorum(None).voters();
-            let first = self.inner.first_members.lock();
-            let founds_alone = first.as_ref().is_some_and(|members| members.len() == 1);
+            let borrowed_vote = None;
+            let voters = CoreState::read(&self.inner.raft).await?.quorum(borrowed_vote).voters();
+            let first_members = self.inner.first_members.lock();
+            let founds_alone = first_members.as_ref().is_some_and(|members| members.len() == 1);
             Ok(voters == [self.inner.id].into() || (voters.is_empty() && founds_alone))
         })
     }
 
-    /// Lets a node continue that was started with [`RaftConfig::waits`]: it may found its group,
-    /// and lead.
+    /// Allows a node that was started with [`RaftConfig::waits`] to found its group and to campaign.
     ///
     /// # Errors
     /// Raft has stopped.
     pub fn begin(&self) -> BoxFuture<'_, Result<(), RaftError>> {
         Box::pin(async move {
-            // A node that still has to catch up continues by itself.
+            // A joining node enables its elections by itself, once it has caught up.
             if !self.inner.services.joining.is_member() {
                 return Ok(());
             }
             let raft = &self.inner.raft;
             let is_alone = self.is_alone().await?;
-            let first = self.inner.first_members.lock().take();
-            let founds = first.is_some();
-            if let Some(members) = first {
+            let first_members = self.inner.first_members.lock().take();
+            let founds_group = first_members.is_some();
+            if let Some(members) = first_members {
                 bootstrap(raft, members).await?;
             }
+            // There are two election timers to enable: openraft's, and this crate's faster one.
             raft.runtime_config().elect(true);
             self.inner.services.elections.release();
-            if is_alone && !founds {
-                // No other node can have a lease, so there is no need to wait.
-                raft.trigger().elect(false).await.map_err(stopped)?;
+            if is_alone && !founds_group {
+                // No other node can be the leader, so the only voter need not wait for an election timeout.
+                let with_pre_vote = false;
+                raft.trigger().elect(with_pre_vote).await.map_err(stopped)?;
             }
             Ok(())
         })
@@ -324,18 +342,19 @@ impl RaftNode {
         self.inner.services.joining.is_member()
     }
 
-    /// Whether this process has heard of a commit that its log lacks. It then elects only nodes that have that commit.
+    /// Whether a leader has reported a committed entry to this process that the log here lacks. This node then votes
+    /// only for candidates that have that entry.
     pub fn lacks_committed(&self) -> bool {
         self.inner.services.joining.lacks_committed(self.inner.log.last())
     }
 
-    /// Watches for a halt at a fork. The value is the message for the operator, once this node has halted rather than
-    /// follow another history. It then takes no part in the group, and the caller has to stop serving.
+    /// Watches for a halt at a fork. The value is `None` until this node halts, and then the message for the operator. A
+    /// halted node takes no part in the group, and the caller has to stop serving.
     pub fn halted(&self) -> Receiver<Option<String>> {
         self.inner.services.halt.message()
     }
 
-    /// The members that this node, as their leader, has told to halt, because they have committed entries that it lacks.
+    /// On the leader: the members that it has told to halt, because they have committed entries that the leader lacks.
     pub fn halted_peers(&self) -> Vec<NodeId> {
         let forked = self.inner.services.history.forked().into_iter();
         forked.filter(|node| self.inner.membership.borrow().members.contains_key(node)).collect()
@@ -384,9 +403,11 @@ impl RaftNode {
         Ok(self.cluster_version().require(change.needed_version(), "this change")?)
     }
 
-    /// Whether this process is the cluster's first leader, given that it leads this term. A log begins with the
-    /// members, and the next entry is that leader's first one. A leader may keep its term across a restart, so the term
-    /// alone is not enough.
+    /// Whether this process, which leads `term`, is the very first leader of the cluster.
+    ///
+    /// Entry 0 of a log has the first members, and entry 1 is written by the first leader. So entry 1 must be of `term`.
+    /// That alone is not enough, because a leader may keep its term across a restart. So this process must also have
+    /// started without a log.
     pub fn is_first_leader(&self, term: u64) -> bool {
         self.inner.began_empty && self.inner.log.id_at(1).is_some_and(|entry| entry.term == term)
     }
@@ -441,17 +462,19 @@ impl RaftNode {
         })
     }
 
+    /// Hands a proposal to openraft, which drops it unless this node is the leader of `term`.
     async fn submit_in_term(&self, term: u64, proposal: Proposal) -> Result<(), ProposeError> {
         let write = self.inner.raft.write(proposal);
         let submitted = write.with_leader(CommittedLeaderId::new(term)).await;
         submitted.map_err(|error| ProposeError::Stopped(error.to_string()))
     }
 
+    /// Fails unless this node is `leader`, has the command's staged file, and the entry would not be too long.
     fn check_proposal(&self, leader: NodeId, command: &Command) -> Result<(), ProposeError> {
         if leader != self.inner.id {
             return Err(ProposeError::NotLeader { leader: self.leader() });
         }
-        // Without its staged file, the entry could never be flushed.
+        // The log refuses to write an entry whose staged file is missing, and that would stop the node.
         if let Some(name) = StagedName::from_command(command)
             && !self.inner.staged.has(name.sha256, name.len)
         {
@@ -472,7 +495,7 @@ impl RaftNode {
     pub fn read_index(&self, within: Duration) -> BoxFuture<'_, Result<EntryId, RaftError>> {
         Box::pin(async move {
             let deadline = Instant::now() + within;
-            let ask = async {
+            let request = async {
                 if self.inner.leadership.borrow().is_leader {
                     let Services { read_index, proxy, .. } = &*self.inner.services;
                     return read_index.read(&self.inner.raft, proxy).await;
@@ -482,7 +505,7 @@ impl RaftNode {
                 let answer = ReadIndexCall::call(&*self.inner.links, leader, &(), left).await;
                 answer.map_err(|error| RaftError::Peer { node: leader, why: error.to_string() })
             };
-            timeout(within, ask).await.map_err(|_| RaftError::Timeout(within))?
+            timeout(within, request).await.map_err(|_| RaftError::Timeout(within))?
         })
     }
 
@@ -528,7 +551,7 @@ impl RaftNode {
     }
 
     /// Notes that the process of a node is known to be dead. If it was the leader, this node campaigns at once, without
-    /// waiting for the lease to expire. A broken connection alone does not prove that a process is dead.
+    /// waiting for missed heartbeats. A broken connection alone does not prove that a process is dead.
     pub fn peer_died(&self, node: NodeId) {
         self.inner.services.witness.note_death(node);
         if self.leader() == Some(node) {
@@ -538,6 +561,7 @@ impl RaftNode {
 
     /// Notes that a node can be reached again, so that openraft sends it at once what it lacks.
     pub fn peer_came_back(&self, node: NodeId) {
+        // A node that has halted at a fork cannot come back with the same log, so it leaves `halted_peers`.
         self.inner.services.history.note_return(node);
         let raft = self.inner.raft.clone();
         tokio::spawn(async move { raft.trigger().reset_backoff([node.0]).await });
@@ -552,7 +576,8 @@ impl RaftNode {
     /// result says whether the state machine has accepted or refused it.
     ///
     /// # Errors
-    /// See [`ProposeError`] for those after which the change may still happen.
+    /// The change could not be proposed, or its outcome is unknown. [`ProposeError`] says after which errors the change
+    /// may still be committed.
     pub fn change_registry(
         &self,
         change: Change,
@@ -622,7 +647,7 @@ impl RaftNode {
         self.inner.machine.sync_committed()
     }
 
-    /// Makes the state durable and then purges the log before it, so that the log drops nothing that a file lacks. The
+    /// Makes the state and the databases durable, and then purges old entries of the log, which they no longer need. The
     /// node also does this by itself when the log has grown.
     ///
     /// # Errors
@@ -655,8 +680,8 @@ impl RaftNode {
         })
     }
 
-    /// Fetches this incarnation of a database from another node, as of the entry `at_least` or a later one. It replaces
-    /// a damaged copy, which must not be served.
+    /// Fetches a database from another node, as of the entry `at_least` or a later one, to replace a damaged local copy.
+    /// `incarnation` tells the database from earlier ones of the same name.
     ///
     /// # Errors
     /// The other node cannot be reached, or cannot send the database.
@@ -683,6 +708,7 @@ impl RaftNode {
     /// The nodes whose snapshots keep failing, and why. A follower knows only of itself.
     pub fn snapshot_failures(&self) -> Vec<(NodeId, String)> {
         let failures = self.inner.services.inbox.transfers.failures().into_iter();
+        // A failure without a node is this node's own.
         failures.map(|(node, why)| (node.map_or(self.inner.id, NodeId), why)).collect()
     }
 
@@ -751,9 +777,9 @@ fn build_network(id: NodeId, services: &Services, pins: &Arc<Pins>) -> Network {
 }
 
 /// Gives the replica the state on which the log is about to be replayed.
-async fn begin_replay(replica: &Arc<dyn Replica>, now: &AppliedState) -> Result<(), RaftError> {
+async fn begin_replay(replica: &Arc<dyn Replica>, stored: &AppliedState) -> Result<(), RaftError> {
     let replica = Arc::clone(replica);
-    let state = Arc::clone(&now.state);
+    let state = Arc::clone(&stored.state);
     blocking(move || replica.on_replay_start(&state)).await.map_err(stopped)
 }
 
@@ -764,25 +790,33 @@ fn encoded_len(command: &Command) -> usize {
     encoded_body_len(&WireEntry { id: EntryId::default(), payload })
 }
 
-/// Makes the log agree with the state file. The last process may have ended after it installed a snapshot, and before it
-/// dropped the log that the snapshot replaces.
-fn align_log(log: &Log, now: &AppliedState) -> Result<(), RaftError> {
-    let state = now.applied.as_ref().map(entry_id);
+/// Makes the log agree with `stored`, the content of the state file. The two differ if the last process has ended after
+/// it installed a snapshot, and before it dropped the log that the snapshot replaces.
+fn align_log(log: &Log, stored: &AppliedState) -> Result<(), RaftError> {
+    let last_applied = stored.applied.as_ref().map(entry_id);
+    // If the log is purged beyond the state file, the entries between the two are lost.
     if let Some(purged) = log.purged()
-        && state.is_none_or(|state| state.index < purged.index)
+        && last_applied.is_none_or(|entry| entry.index < purged.index)
     {
-        let state = state.map(|id| id.index);
+        let state = last_applied.map(|entry| entry.index);
         return Err(RaftError::Gap { purged: purged.index, state });
     }
-    let Some(state) = state else { return Ok(()) };
-    log.state_is_durable(state.index);
-    let agrees = log.id_at(state.index).or(log.purged()).is_some_and(|id| id == state);
+    let Some(last_applied) = last_applied else { return Ok(()) };
+    log.state_is_durable(last_applied.index);
+
+    // The two agree if the state file's last entry is in the log, or is the last one that was purged from it.
+    let agrees =
+        log.id_at(last_applied.index).or(log.purged()).is_some_and(|id| id == last_applied);
     if !agrees {
-        // The state is committed. Entries of the log that contradict it were never committed, nor
-        // were those after them. If the log ends before the state, nothing is lost.
-        tracing::info!(?state, "the Raft log is older than the state file and continues after it");
+        // Empty the log, and let it continue after `last_applied`. No committed entry is lost: either the log ends
+        // before that entry, or it contradicts that committed entry, and then its later entries were never committed
+        // either.
+        tracing::info!(
+            state = ?last_applied,
+            "the Raft log is older than the state file and continues after it"
+        );
         log.truncate_after(log.purged()).map_err(stopped)?;
-        log.purge(state).map_err(stopped)?;
+        log.purge(last_applied).map_err(stopped)?;
     }
     Ok(())
 }

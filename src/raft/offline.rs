@@ -31,9 +31,9 @@ use litefs_py_logic::cluster::{
 /// Creates the directory, which must not exist yet, for a group with these members and this state. Members that are not
 /// among the `voters` are learners.
 ///
-/// The directory looks like that of a node that has made its state durable and purged its whole log, so the other nodes
-/// get the databases as from any leader. They must begin without a log: then they can vote, but not lead before they
-/// have caught up with this node.
+/// The directory looks like that of a node that has made its state durable and purged its whole log. So the other nodes
+/// get the databases as a snapshot, as they would from any leader. They must begin without a log: then they can vote,
+/// but not lead before they have caught up with this node.
 ///
 /// # Errors
 /// The disk failed, or there are no members.
@@ -46,6 +46,8 @@ pub fn found_group(
 ) -> Result<(), RaftError> {
     let io = |source| RaftError::Directory { path: directory.to_owned(), source };
     durable::make_directory(directory).map_err(io)?;
+
+    // Write the state file, with the members as of the state's last entry.
     let nodes: BTreeMap<_, _> = members.iter().map(|(id, member)| (id.0, member.clone())).collect();
     let voters = voters.iter().map(|id| id.0).collect();
     let membership = Membership::new(vec![voters], nodes)
@@ -54,10 +56,11 @@ pub fn found_group(
     let membership = StoredMembership::new(Some(applied), membership);
     let (file, _) = StateFile::open(directory)?;
     file.write(&WireMeta::from_openraft(Some(&applied), &membership), state).map_err(io)?;
-    // The vote must have at least the term of the last entry (Raft paper §5.4.1).
+
+    // Write a log that has only a vote. The vote must have at least the term of the last entry (Raft paper §5.4.1).
     let disk = Directory::new(&directory.join("log")).map_err(io)?;
-    let failed = Arc::new(|why| tracing::error!(why, "the Raft log failed"));
-    let log = Log::open(Arc::new(disk), LogConfig::default(), Arc::new(NoStagedFiles), failed)?;
+    let on_fatal = Arc::new(|why| tracing::error!(why, "the Raft log failed"));
+    let log = Log::open(Arc::new(disk), LogConfig::default(), Arc::new(NoStagedFiles), on_fatal)?;
     let vote = WireVote { term: state.applied().term, node: own_id.0, committed: false };
     let saved = wait_durable(|done| log.save_vote(vote, done));
     log.close();
@@ -82,13 +85,15 @@ pub struct Survivor {
     pub members: Members,
     /// The registered witness, which is the third voter of a two-node cluster.
     pub witness: Option<WitnessRegistration>,
-    /// The marks by which the cluster recognises a backup as its own.
+    /// The random numbers that the cluster's leaders have written into their backup, by which the cluster tells its own
+    /// backup from that of another cluster.
     pub claims: BackupClaims,
     /// The databases as of the last entry.
     pub databases: BTreeMap<DatabaseName, DatabaseState>,
 }
 
-/// Reads what the node of this directory has, and changes nothing.
+/// Reads what the node of this directory has, and adds nothing to its log. `staged` has the separate files of large
+/// transactions, which the log refers to.
 ///
 /// # Errors
 /// The directory cannot be read, or is damaged.
@@ -96,7 +101,7 @@ pub fn inspect_survivor(
     directory: &Path,
     staged: Arc<dyn StagedFiles>,
 ) -> Result<Survivor, RaftError> {
-    let (log, survivor) = open(directory, staged)?;
+    let (log, survivor) = open_and_replay(directory, staged)?;
     log.close();
     Ok(survivor)
 }
@@ -115,49 +120,79 @@ pub fn force_new_cluster(
     directory: &Path,
     staged: Arc<dyn StagedFiles>,
     id: NodeId,
-    own: Member,
+    own_member: Member,
 ) -> Result<Survivor, RaftError> {
-    let (log, survivor) = open(directory, staged)?;
-    let term = log.vote().map_or(0, |vote| vote.term).max(survivor.last.map_or(0, |id| id.term));
-    let term = term.saturating_add(1);
-    let first = survivor.last.map_or(0, |id| id.index.saturating_add(1));
-    // The survivor may have been a learner, or about to leave.
-    let record =
-        Node { name: own.name.clone(), address: own.address.clone(), part: IntendedRole::Voter };
-    let stays = Payload::Normal(Proposal::Change(Change::Register { node: id, record }));
-    let alone = Membership::new(vec![[id.0].into()], BTreeMap::from([(id.0, own)]))
-        .map_err(|error| RaftError::Membership(error.to_string()))?;
-    let gone = survivor.members.iter().filter(|(other, _)| **other != id).map(|(other, member)| {
-        let name = member.name.clone();
-        let address = member.address.clone();
-        let record = Node { name, address, part: IntendedRole::Removed };
-        Payload::Normal(Proposal::Change(Change::Register { node: *other, record }))
-    });
-    let no_witness = Payload::Normal(Proposal::Change(Change::Witness(None)));
-    let gone = gone.chain(survivor.witness.is_some().then_some(no_witness));
-    // The backup goes on from here, although it may have transactions that only the lost nodes had.
-    let mut claims = survivor.claims.clone();
-    claims.abandon_all();
-    let abandoned = (claims != survivor.claims)
-        .then_some(Payload::Normal(Proposal::Change(Change::Claims(claims))));
-    let payloads =
-        std::iter::once(Payload::Membership(alone)).chain(gone).chain(abandoned).chain([stays]);
-    let entries = (first..)
-        .zip(payloads)
+    let (log, survivor) = open_and_replay(directory, staged)?;
+
+    // The changes are appended to the log as entries of a new term. The node applies them after its next start.
+    let vote_term = log.vote().map_or(0, |vote| vote.term);
+    let last_term = survivor.last.map_or(0, |id| id.term);
+    let term = vote_term.max(last_term).saturating_add(1);
+    let first_index = survivor.last.map_or(0, |id| id.index.saturating_add(1));
+    let entries = (first_index..)
+        .zip(recovery_payloads(&survivor, id, own_member)?)
         .map(|(index, payload)| Entry { log_id: log_id(EntryId { term, index }), payload });
     let entries = entries.collect();
+
     let failed = |error: std::io::Error| RaftError::Stopped(error.to_string());
     let vote = WireVote { term, node: id.0, committed: false };
     wait_durable(|done| log.save_vote(vote, done)).map_err(failed)?;
     wait_durable(|done| log.append(entries, done)).map_err(failed)?;
-    // A node that has halted because its history differs from its leader's may start again.
+    // The node may have halted because its log contradicted its leader's. The operator has chosen this log, so the node
+    // may start again.
     halt::lift(directory).map_err(failed)?;
     log.close();
     Ok(survivor)
 }
 
+/// The contents of the entries that make the survivor, which is node `id`, the only member.
+///
+/// There are two lists of members to change: Raft's own membership, and the *registry* in the replicated state, which
+/// says what role each node is meant to have.
+fn recovery_payloads(
+    survivor: &Survivor,
+    id: NodeId,
+    own_member: Member,
+) -> Result<Vec<Payload>, RaftError> {
+    let change = |change| Payload::Normal(Proposal::Change(change));
+    let register = |node: NodeId, member: &Member, role| {
+        let record =
+            Node { name: member.name.clone(), address: member.address.clone(), part: role };
+        change(Change::Register { node, record })
+    };
+
+    // The survivor is registered again, because it may have been a learner, or about to leave.
+    let register_survivor = register(id, &own_member, IntendedRole::Voter);
+    let sole_voter = Membership::new(vec![[id.0].into()], BTreeMap::from([(id.0, own_member)]))
+        .map_err(|error| RaftError::Membership(error.to_string()))?;
+    let mut payloads = vec![Payload::Membership(sole_voter)];
+    for (other, member) in &survivor.members {
+        if *other != id {
+            payloads.push(register(*other, member, IntendedRole::Removed));
+        }
+    }
+    if survivor.witness.is_some() {
+        payloads.push(change(Change::Witness(None)));
+    }
+    // The backup may have transactions that only the lost nodes had. Marking its claims as abandoned records that the
+    // operator has given those up, so that the backup may continue from the survivor's data.
+    let mut claims = survivor.claims.clone();
+    claims.abandon_all();
+    if claims != survivor.claims {
+        payloads.push(change(Change::Claims(claims)));
+    }
+    payloads.push(register_survivor);
+    Ok(payloads)
+}
+
+/// The log is replayed in pieces of this many bytes.
+const REPLAY_BYTES: u64 = 16 << 20;
+
 /// Opens the log, and replays all of it in memory on top of the state file.
-fn open(directory: &Path, staged: Arc<dyn StagedFiles>) -> Result<(Log, Survivor), RaftError> {
+fn open_and_replay(
+    directory: &Path,
+    staged: Arc<dyn StagedFiles>,
+) -> Result<(Log, Survivor), RaftError> {
     let io = |source| RaftError::Directory { path: directory.to_owned(), source };
     let disk = Directory::new(&directory.join("log")).map_err(io)?;
     let (_, content) = StateFile::open(directory)?;
@@ -165,7 +200,7 @@ fn open(directory: &Path, staged: Arc<dyn StagedFiles>) -> Result<(Log, Survivor
         let source = std::io::Error::new(std::io::ErrorKind::NotFound, "it has no log");
         return Err(io(source));
     }
-    let now = match content {
+    let stored = match content {
         Some((meta, state)) => AppliedState::read(&meta, state)?,
         None => AppliedState::default(),
     };
@@ -177,17 +212,20 @@ fn open(directory: &Path, staged: Arc<dyn StagedFiles>) -> Result<(Log, Survivor
             tracing::error!(why, "the Raft log failed");
         }),
     )?;
-    let mut state = (*now.state).clone();
-    let mut membership = now.membership.membership().clone();
-    let mut next = now.applied.as_ref().map_or(0, |id| id.index + 1);
+
+    // Apply every entry after the state file, whether it is known to be committed or not.
+    let mut state = (*stored.state).clone();
+    let mut membership = stored.membership.membership().clone();
+    let mut next_index = stored.applied.as_ref().map_or(0, |id| id.index + 1);
     let last = log.last();
-    while last.is_some_and(|last| next <= last.index) {
-        let entries = log.read(next..u64::MAX, 16 << 20).map_err(io)?;
-        let Some(end) = entries.last() else { break };
-        next = end.log_id.index + 1;
+    while last.is_some_and(|last| next_index <= last.index) {
+        let entries = log.read(next_index..u64::MAX, REPLAY_BYTES).map_err(io)?;
+        let Some(last_read) = entries.last() else { break };
+        next_index = last_read.log_id.index + 1;
         for entry in entries {
             let id = entry_id(&entry.log_id);
             match entry.payload {
+                // `skip` only advances the state's last applied entry.
                 Payload::Blank => state.skip(id),
                 Payload::Membership(members) => {
                     state.skip(id);
@@ -203,10 +241,12 @@ fn open(directory: &Path, staged: Arc<dyn StagedFiles>) -> Result<(Log, Survivor
             }
         }
     }
+
     let members = nodes_of(&membership);
     let witness = state.witness().cloned();
     let databases = state.databases().map(|(name, database)| (name.clone(), *database)).collect();
-    let last = last.max(now.applied.as_ref().map(entry_id));
+    // The log may end before the state file does, such as after a snapshot.
+    let last = last.max(stored.applied.as_ref().map(entry_id));
     let claims = BackupClaims::clone(state.claims());
     let survivor =
         Survivor { last, committed: log.committed(), members, witness, claims, databases };

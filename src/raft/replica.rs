@@ -24,11 +24,12 @@ pub struct Applied {
     pub command: Option<Command>,
     /// What the command did to the state; `None` without a command.
     pub effect: Option<Effect>,
-    /// The members from this entry on, if it changes them.
+    /// Raft's members from this entry on, or `None` if the entry does not change them.
     pub membership: Option<Membership>,
-    /// The applications from this entry on, if it changes them.
+    /// The applications that the cluster runs from this entry on, or `None` if the entry is not about applications.
     pub applications: Option<Arc<Applications>>,
-    /// The nodes that are registered as learners from this entry on, if it may change them.
+    /// The nodes that the cluster's metadata lists as learners from this entry on, or `None` if the entry cannot change
+    /// that list.
     pub learners: Option<BTreeSet<NodeId>>,
 }
 
@@ -37,7 +38,7 @@ pub struct Applied {
 pub struct IncomingDatabase {
     pub name: DatabaseName,
     pub incarnation: Incarnation,
-    /// The last log entry that the bytes hold. Entries up to it must not be applied to the database
+    /// The index of the last log entry that `content` includes. Entries up to it must not be applied to the database
     /// again.
     pub index: u64,
     pub content: Content,
@@ -48,7 +49,8 @@ pub struct IncomingDatabase {
 pub enum Content {
     /// A file of pages, which may be moved into the database's place.
     Pages(Arc<ReceivedPages>),
-    /// This node already has the database at this position ([`Replica::is_at`]).
+    /// No pages were sent, because this node already has the database at this position ([`Replica::is_at`]).
+    // RENAME Here -> AlreadyPresent
     Here(Position),
 }
 
@@ -68,23 +70,25 @@ impl Content {
 /// After a start, Raft replays the log from its last durable state on. So the replica is told again of entries that its
 /// databases may already hold. Each database knows its last entry, and skips those.
 pub trait Replica: Send + Sync + 'static {
-    /// Receives the state on which the log is about to be replayed, once and before any entry. A database that is
-    /// missing or damaged at this point will not be repaired by the log and must be fetched, or the node would serve
-    /// and spread the damage.
+    /// Receives the state on which the log is about to be replayed, once and before any entry. The replica has to check
+    /// its databases against this state. The log cannot repair a database that is missing or damaged at this point, so
+    /// the replica must fetch such a database from another node, and not serve it.
     ///
     /// # Errors
     /// The disk failed; the node does not start.
     fn on_replay_start(&self, state: &State) -> io::Result<()>;
 
-    /// Receives each entry that was applied to the state, in the order of the log. This must not block, because
-    /// applications wait here to learn whether their transactions were accepted. Any other source of that could turn
-    /// out false.
+    /// Receives each entry that was applied to the state, in the order of the log.
+    ///
+    /// This call is how a committing application learns whether its transaction was accepted, because only applying the
+    /// entry decides that. Applications are waiting, so it must not block.
     ///
     /// The entry is durable in the log of this node, so a crash cannot leave a database ahead of the log.
     fn applied(&self, applied: Applied);
 
-    /// Blocks until all databases durably hold every entry up to `up_to`, so that the log may drop those. The log's
-    /// commit index is durable up to there already, so no file gets ahead of what a restart replays.
+    /// Blocks until all databases durably hold every entry up to `up_to`, so that the log may drop those entries. The
+    /// caller has already made the log's commit index durable up to there. So writing the databases cannot put them
+    /// ahead of what a restart replays.
     ///
     /// # Errors
     /// `TimedOut`, `ResourceBusy` and `StorageFull`: an application keeps a database busy, or a write
@@ -104,8 +108,9 @@ pub trait Replica: Send + Sync + 'static {
         at_least: u64,
     ) -> io::Result<Offered>;
 
-    /// Opens this node's own database of this name, if it has one, whatever its incarnation and position. Pages that it
-    /// shares with an incoming database need not be sent.
+    /// Opens this node's own database of this name, if it has one, whatever its incarnation and position. While the
+    /// database is received from another node, the pages that are equal are copied from here, and need not be sent.
+    // RENAME pages_here -> open_local_pages
     fn pages_here(&self, _name: &DatabaseName) -> Option<Box<dyn Pages>> {
         None
     }
@@ -115,7 +120,8 @@ pub trait Replica: Send + Sync + 'static {
         false
     }
 
-    /// Notes that a snapshot is being sent to another node.
+    /// Notes that a snapshot is being sent to another node, for the metrics.
+    // RENAME sends_snapshot -> note_snapshot_sent
     fn sends_snapshot(&self) {}
 
     /// Replaces the databases of this node by those of the snapshot, and blocks until they are
@@ -132,6 +138,9 @@ pub trait Replica: Send + Sync + 'static {
 }
 
 /// Reads the pages of one of this node's databases, for a transfer between nodes. The methods may block.
+///
+/// Applications keep writing the database. So pages are read only while a position is *held*, which works like a read
+/// transaction of SQLite: all pages are as of that position, and the WAL cannot be reset meanwhile.
 pub trait Pages: Send {
     /// The page size in bytes.
     fn page_size(&self) -> u32;
@@ -142,24 +151,26 @@ pub trait Pages: Send {
     /// The disk failed, or no position is held.
     fn read(&mut self, pgno: u32, page: &mut Vec<u8>) -> io::Result<bool>;
 
-    /// Holds the current position: until [`Pages::let_go`], pages are read as of it.
+    /// Holds the database's current position, until [`Pages::release_position`] or the next call of this method.
     ///
     /// # Errors
     /// The database was deleted or replaced, or an application keeps it busy for too long.
+    // RENAME hold -> hold_position
     fn hold(&mut self) -> io::Result<()>;
 
     /// Releases the position, so that the WAL of the database can be reset.
+    // RENAME let_go -> release_position
     fn let_go(&mut self);
 }
 
 /// A database at one position, opened for sending to a node that may have some of its pages.
 pub struct Offered {
-    /// The last log entry that the pages hold.
+    /// The index of the last log entry that the pages include.
     pub index: u64,
     pub position: Position,
     /// The page size in bytes.
     pub page_size: u32,
-    /// The checksum of each page.
+    /// The checksum of each page, beginning with page 1.
     pub sums: Vec<u64>,
     /// The reader of the pages, which already holds `position`.
     pub pages: Box<dyn Pages>,

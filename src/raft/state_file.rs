@@ -6,7 +6,8 @@
 //! to the file's entry before it writes the file, or the purge would drop entries that a database still lacks.
 //!
 //! Format: eight bytes of magic; the version, a CRC-32C of all that follows it, and the length of the metadata (4 bytes
-//! each, big-endian); the metadata ([`WireMeta`], postcard); the state as [`State::encode`] writes it.
+//! each, big-endian); the metadata, which is the last applied entry and Raft's members ([`WireMeta`], in postcard); the
+//! state as [`State::encode`] writes it.
 
 use std::fs::File;
 use std::io::{self, Write};
@@ -19,6 +20,10 @@ use litefs_py_logic::cluster::State;
 
 const MAGIC: [u8; 8] = *b"LFSPYSTA";
 const VERSION: u32 = 1;
+/// The offsets of the three numbers in the header. The CRC covers everything from the length of the metadata on.
+const VERSION_OFFSET: usize = 8;
+const CRC_OFFSET: usize = 12;
+const META_LEN_OFFSET: usize = 16;
 /// The number of bytes before the metadata.
 const HEADER: usize = 20;
 
@@ -45,8 +50,10 @@ pub struct StateFile {
 }
 
 impl StateFile {
-    /// Reads the file in `directory`, and returns its content if there is one. The directory is synced first, because the
-    /// log is purged by what the file says, and an earlier process may have ended between its rename and its sync.
+    /// Reads the file in `directory`, and returns its content if the file exists.
+    ///
+    /// The directory is synced first. An earlier process may have renamed the file into place and ended before its
+    /// sync. If this process purged the log up to the file's entry, a power loss could then bring back the older file.
     pub fn open(directory: &Path) -> Result<(Self, Option<(WireMeta, State)>), StateFileError> {
         let path = directory.join("state");
         let failed = |source| StateFileError::Io { path: path.clone(), source };
@@ -60,12 +67,13 @@ impl StateFile {
         Ok((Self { path, index: Mutex::new(index) }, content))
     }
 
-    /// Writes the file durably, unless it already has a later entry: a snapshot may have been
-    /// installed in the meantime.
+    /// Writes the file durably, unless it already includes this entry or a later one. That happens if a snapshot from
+    /// the leader was installed after the caller took its copy of the state.
     pub fn write(&self, meta: &WireMeta, state: &State) -> io::Result<()> {
-        let mut written = self.index.lock();
+        let mut stored_index = self.index.lock();
         let index = meta.applied.map(|id| id.index);
-        if index <= *written {
+        // `None`, for no entry, is less than any index.
+        if index <= *stored_index {
             return Ok(());
         }
         let temporary = self.path.with_extension("new");
@@ -74,7 +82,7 @@ impl StateFile {
         file.sync_all()?;
         std::fs::rename(&temporary, &self.path)?;
         File::open(self.path.parent().unwrap_or(Path::new(".")))?.sync_all()?;
-        *written = index;
+        *stored_index = index;
         Ok(())
     }
 }
@@ -84,12 +92,13 @@ pub fn encode(meta: &WireMeta, state: &State) -> Vec<u8> {
     let meta = encode_body(meta);
     let mut bytes = Vec::from(MAGIC);
     bytes.extend(VERSION.to_be_bytes());
+    // Room for the CRC, which is filled in below.
     bytes.extend([0; 4]);
     bytes.extend((meta.len() as u32).to_be_bytes());
     bytes.extend(meta);
     bytes.extend(state.encode());
-    let crc = crc_fast::crc32_iscsi(bytes.get(16..).unwrap_or_default());
-    if let Some(place) = bytes.get_mut(12..16) {
+    let crc = crc_fast::crc32_iscsi(bytes.get(META_LEN_OFFSET..).unwrap_or_default());
+    if let Some(place) = bytes.get_mut(CRC_OFFSET..META_LEN_OFFSET) {
         place.copy_from_slice(&crc.to_be_bytes());
     }
     bytes
@@ -98,24 +107,25 @@ pub fn encode(meta: &WireMeta, state: &State) -> Vec<u8> {
 /// Checks and decodes the bytes of a state file. `path` is only for the errors.
 pub fn decode(path: &Path, bytes: &[u8]) -> Result<(WireMeta, State), StateFileError> {
     let damaged = |why: String| StateFileError::Damaged { path: path.to_owned(), why };
-    let number = |at: usize| {
-        let four = bytes.get(at..).and_then(|rest| rest.first_chunk());
+    let read_u32 = |offset: usize| {
+        let four = bytes.get(offset..).and_then(|rest| rest.first_chunk());
         four.map(|four| u32::from_be_bytes(*four)).ok_or_else(|| damaged("it is too short".into()))
     };
     if !bytes.starts_with(&MAGIC) {
         return Err(damaged("it does not begin with the magic bytes of a state file".into()));
     }
-    let version = number(8)?;
+    let version = read_u32(VERSION_OFFSET)?;
     if version != VERSION {
         return Err(StateFileError::Version { path: path.to_owned(), version });
     }
-    if number(12)? != crc_fast::crc32_iscsi(bytes.get(16..).unwrap_or_default()) {
+    let covered = bytes.get(META_LEN_OFFSET..).unwrap_or_default();
+    if read_u32(CRC_OFFSET)? != crc_fast::crc32_iscsi(covered) {
         return Err(damaged("its checksum is wrong".into()));
     }
-    let split = number(16)? as usize;
+    let meta_len = read_u32(META_LEN_OFFSET)? as usize;
     let rest = bytes.get(HEADER..).unwrap_or_default();
     let (meta, state) =
-        rest.split_at_checked(split).ok_or_else(|| damaged("it is too short".into()))?;
+        rest.split_at_checked(meta_len).ok_or_else(|| damaged("it is too short".into()))?;
     let meta = decode_body("a position", meta).map_err(|error| damaged(error.to_string()))?;
     let state = State::decode(state).map_err(|error| damaged(error.to_string()))?;
     Ok((meta, state))

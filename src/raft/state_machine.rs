@@ -1,17 +1,20 @@
 //! The Raft state machine, which openraft drives.
 //!
-//! It has two parts. The replicated [`State`] is in memory: the cluster's metadata, and the position of each database.
-//! The databases themselves are behind the [`Replica`], which is told of each applied entry. Building a snapshot copies
-//! nothing: it syncs the databases and writes the `State` to the *state file*, after which the log may be purged. The
-//! *committed mark* is the commit index as the log stores it, and a restart replays the log from the state file up to
-//! that mark.
+//! It has two parts. The replicated [`State`] is in memory: the cluster's metadata, and the number and checksum of each
+//! database's last transaction. The databases themselves are behind the [`Replica`], which is told of each applied
+//! entry.
+//!
+//! Building a snapshot copies nothing: it syncs the databases and writes the `State` to the *state file*, after which
+//! the log may be purged. The *committed mark* is the commit index as the log stores it, and a restart replays the log
+//! from the state file up to that mark.
 //!
 //! # Rules
 //! - **No database gets ahead of the log.** A node applies only what its log has synced, and the committed mark is
-//!   durable before pages reach a database file. Without it, the file is ahead of what the log replays.
+//!   durable before pages reach a database file. Otherwise a database could, after a crash, have transactions that the
+//!   replayed log does not have.
 //! - **The log is purged last.** The node first writes the pages into the database, then syncs the database, its
-//!   directory and its metadata, and only then purges the log. Without it, the log has dropped entries that the file
-//!   still lacks.
+//!   directory and its metadata, and only then purges the log. Otherwise a crash could lose transactions that are
+//!   neither in the log nor in the database.
 
 use std::io;
 use std::sync::Arc;
@@ -63,9 +66,9 @@ impl AppliedState {
 
 /// The state machine, as openraft and the rest of the node share it.
 pub struct SharedMachine {
-    now: Mutex<AppliedState>,
-    /// Recent checksums of the databases' positions. Members compare them, so that different data does not go unnoticed.
-    /// This is locked after `now`.
+    current: Mutex<AppliedState>,
+    /// A checksum over all databases after each recent entry. Members compare these, so that different data does not go
+    /// unnoticed. Whoever needs both locks takes `current` first.
     pub digests: Mutex<Digests>,
     /// The last entry that was applied.
     applied: watch::Sender<Option<EntryId>>,
@@ -80,12 +83,17 @@ pub struct SharedMachine {
 }
 
 impl SharedMachine {
-    pub fn new(replica: Arc<dyn Replica>, file: StateFile, log: Log, now: AppliedState) -> Self {
-        let applied = watch::Sender::new(now.applied.as_ref().map(entry_id));
-        let digests = Mutex::new(Digests::from_state(&now.state));
+    pub fn new(
+        replica: Arc<dyn Replica>,
+        file: StateFile,
+        log: Log,
+        initial: AppliedState,
+    ) -> Self {
+        let applied = watch::Sender::new(initial.applied.as_ref().map(entry_id));
+        let digests = Mutex::new(Digests::from_state(&initial.state));
         let changes = watch::Sender::default();
         Self {
-            now: Mutex::new(now),
+            current: Mutex::new(initial),
             digests,
             applied,
             changes,
@@ -96,37 +104,41 @@ impl SharedMachine {
         }
     }
 
+    /// Lets the machine apply entries that the log does not have, for openraft's test suite.
     #[cfg(test)]
     pub fn unflushed(mut self) -> Self {
         self.waits_for_log = false;
         self
     }
 
-    /// A copy of the state. It is cheap unless entries are applied while the copy is in use.
+    /// A copy of the current state. It shares the `State`, which is cloned only if an entry is applied while the copy
+    /// exists.
+    // RENAME now -> current_state
     pub fn now(&self) -> AppliedState {
-        self.now.lock().clone()
+        self.current.lock().clone()
     }
 
     /// The cluster's version, which limits the features that may be used during an upgrade.
     pub fn version(&self) -> ClusterVersion {
-        self.now.lock().state.version()
+        self.current.lock().state.version()
     }
 
     pub fn applied(&self) -> watch::Receiver<Option<EntryId>> {
         self.applied.subscribe()
     }
 
-    /// Makes the state durable in this order: committed mark, databases, state file. Only then may the log be purged up
-    /// to there, or it would drop entries that a file lacks.
-    async fn make_durable(self: &Arc<Self>, now: AppliedState) -> io::Result<()> {
-        let Some(applied) = now.applied.as_ref().map(entry_id) else { return Ok(()) };
+    /// Makes `target` durable in this order: committed mark, databases, state file. Only then is the log told that it
+    /// may be purged up to the last entry of `target`.
+    async fn make_durable(self: &Arc<Self>, target: AppliedState) -> io::Result<()> {
+        let Some(applied) = target.applied.as_ref().map(entry_id) else { return Ok(()) };
         let shared = Arc::clone(self);
         blocking(move || {
-            // The log does not recover from a failure. So the error's kind is hidden, and the caller does not retry.
+            // `build_snapshot` retries some kinds of errors, such as a full disk. A failed log never recovers, so its
+            // error is wrapped into one of the kind `Other`, which is not retried.
             shared.sync_committed().map_err(io::Error::other)?;
             shared.replica.make_durable(applied)?;
-            let meta = WireMeta::from_openraft(now.applied.as_ref(), &now.membership);
-            shared.file.write(&meta, &now.state)?;
+            let meta = WireMeta::from_openraft(target.applied.as_ref(), &target.membership);
+            shared.file.write(&meta, &target.state)?;
             shared.log.state_is_durable(applied.index);
             Ok(())
         })
@@ -153,31 +165,37 @@ impl Machine {
         if self.0.waits_for_log {
             self.0.log.wait_flushed(id.index).await?;
         }
-        let mut response = ProposalResponse::default();
+
+        // Apply the entry to the state. The next three options stay `None` unless the entry changes that part, and tell
+        // the replica its new value otherwise.
         let mut membership = None;
         let mut applications = None;
         let mut learners = None;
+        let mut response = ProposalResponse::default();
         let is_change = matches!(entry.payload, Payload::Normal(Proposal::Change(_)));
         let (command, effect) = {
-            let mut now = self.0.now.lock();
+            let mut current = self.0.current.lock();
             let mut digests = self.0.digests.lock();
-            let state = Arc::make_mut(&mut now.state);
-            let applied = match entry.payload {
-                // `pass` only advances the last applied entry.
+            let state = Arc::make_mut(&mut current.state);
+            let command_and_effect = match entry.payload {
+                // `skip` only advances the state's last applied entry.
                 Payload::Blank => {
                     state.skip(id);
                     (None, None)
                 }
                 Payload::Membership(new) => {
                     state.skip(id);
-                    now.membership = StoredMembership::new(Some(entry.log_id), new);
-                    membership = Some(Membership::from_stored(&now.membership));
+                    current.membership = StoredMembership::new(Some(entry.log_id), new);
+                    membership = Some(Membership::from_stored(&current.membership));
                     (None, None)
                 }
+                // An operation on the data, such as a transaction. `digests.apply` applies it to `state`, and updates
+                // the checksum. The effect says what it did, or why it was refused.
                 Payload::Normal(Proposal::Command(command)) => {
                     let effect = digests.apply(state, id, &command);
                     (Some(command), Some(effect))
                 }
+                // A change of the cluster's metadata. If the state refuses it, the proposer gets the reason.
                 Payload::Normal(Proposal::Change(change)) => {
                     response = ProposalResponse(state.change(id, &change).err());
                     if matches!(change, Change::Application(_)) {
@@ -188,10 +206,12 @@ impl Machine {
                     (None, None)
                 }
             };
-            now.applied = Some(entry.log_id);
+            current.applied = Some(entry.log_id);
             digests.note_applied(id);
-            applied
+            command_and_effect
         };
+
+        // Tell the replica and the watchers, without the locks.
         let applied = Applied { entry: id, command, effect, membership, applications, learners };
         self.0.replica.applied(applied);
         self.0.applied.send_replace(Some(id));
@@ -207,8 +227,8 @@ impl RaftStateMachine<Types> for Machine {
     type SnapshotBuilder = Builder;
 
     async fn applied_state(&mut self) -> Result<(Option<LogId>, StoredMembership), io::Error> {
-        let now = self.0.now.lock();
-        Ok((now.applied, now.membership.clone()))
+        let current = self.0.current.lock();
+        Ok((current.applied, current.membership.clone()))
     }
 
     async fn apply<Strm>(&mut self, mut entries: Strm) -> Result<(), io::Error>
@@ -225,22 +245,23 @@ impl RaftStateMachine<Types> for Machine {
     }
 
     async fn get_snapshot_builder(&mut self) -> Builder {
-        Builder { shared: Arc::clone(&self.0), now: self.0.now() }
+        Builder { shared: Arc::clone(&self.0), target: self.0.now() }
     }
 
+    /// Installs a snapshot from the leader: first its databases, then the state file, and last the state in memory.
     async fn install_snapshot(
         &mut self,
         meta: &SnapshotMeta,
         snapshot: SnapshotData,
     ) -> Result<(), io::Error> {
-        let now = AppliedState {
+        let new = AppliedState {
             state: Arc::clone(&snapshot.state),
             applied: meta.last_log_id,
             membership: meta.last_membership.clone(),
         };
-        let Some(applied) = now.applied.as_ref().map(entry_id) else { return Ok(()) };
+        let Some(applied) = new.applied.as_ref().map(entry_id) else { return Ok(()) };
         let shared = Arc::clone(&self.0);
-        let installed = now.clone();
+        let installed = new.clone();
         blocking(move || {
             let mut databases = snapshot.into_databases()?.into_iter();
             shared.replica.install_snapshot(&installed.state, &mut databases)?;
@@ -249,8 +270,8 @@ impl RaftStateMachine<Types> for Machine {
             Ok(())
         })
         .await?;
-        *self.0.digests.lock() = Digests::from_state(&now.state);
-        *self.0.now.lock() = now;
+        *self.0.digests.lock() = Digests::from_state(&new.state);
+        *self.0.current.lock() = new;
         self.0.applied.send_replace(Some(applied));
         self.0.changes.send_replace(());
         // The log waits for this before it drops the entries that the snapshot replaces.
@@ -260,41 +281,44 @@ impl RaftStateMachine<Types> for Machine {
 
     /// Returns a snapshot that refers to the live state and databases. Nothing is copied until it is sent.
     async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot>, io::Error> {
-        let now = self.0.now();
-        Ok(now.applied.is_some().then(|| snapshot(&self.0, &now)))
+        let current = self.0.now();
+        Ok(current.applied.is_some().then(|| live_snapshot(&self.0, &current)))
     }
 }
 
-fn snapshot(shared: &SharedMachine, now: &AppliedState) -> Snapshot {
+/// A snapshot with this state, which refers to the node's live databases and copies none of them.
+fn live_snapshot(shared: &SharedMachine, applied: &AppliedState) -> Snapshot {
     Snapshot {
-        meta: now.meta(),
-        snapshot: SnapshotData::live(Arc::clone(&now.state), Arc::clone(&shared.replica)),
+        meta: applied.meta(),
+        snapshot: SnapshotData::live(Arc::clone(&applied.state), Arc::clone(&shared.replica)),
     }
 }
 
 /// Makes the state durable, which openraft calls building a snapshot.
 pub struct Builder {
     shared: Arc<SharedMachine>,
-    now: AppliedState,
+    /// The state at the moment when openraft asked for the snapshot.
+    target: AppliedState,
 }
 
 impl RaftSnapshotBuilder<Types> for Builder {
     type SnapshotData = SnapshotData;
 
     async fn build_snapshot(&mut self) -> Result<Snapshot, io::Error> {
-        // An error would stop openraft. If only an application keeps a database busy, or the disk
-        // is full, the log stays as it is and this tries again.
-        let make_durable = || async {
+        // Returning an error stops openraft. That is wrong if an application only keeps a database busy, or if the disk
+        // is full. `Job::retry` repeats an attempt for as long as it returns `Err`. So an attempt returns such a
+        // temporary error as `Err`, and wraps success or a fatal error in `Ok`.
+        let attempt = || async {
             use io::ErrorKind::{ResourceBusy, StorageFull, TimedOut};
-            match self.shared.make_durable(self.now.clone()).await {
+            match self.shared.make_durable(self.target.clone()).await {
                 Err(error) if matches!(error.kind(), TimedOut | ResourceBusy | StorageFull) => {
                     Err(error)
                 }
-                outcome => Ok(outcome),
+                final_outcome => Ok(final_outcome),
             }
         };
-        Job::new("purging the log", RETRY_DELAY).retry(make_durable).await?;
-        Ok(snapshot(&self.shared, &self.now))
+        Job::new("purging the log", RETRY_DELAY).retry(attempt).await?;
+        Ok(live_snapshot(&self.shared, &self.target))
     }
 }
 

@@ -32,9 +32,10 @@ pub struct DatabaseTransfer {
     /// The other node.
     pub node: NodeId,
     pub stage: Stage,
-    /// Bytes of pages that the receiver has, including `before`.
+    /// Bytes of pages that the receiver has, including `present_at_start`.
     pub done: u64,
     /// Bytes of pages that the receiver had from the beginning.
+    // RENAME before -> present_at_start
     pub before: u64,
     /// The size of the database in bytes.
     pub total: u64,
@@ -62,7 +63,7 @@ struct Failure {
     why: String,
     at: Instant,
     /// The number of consecutive failures before this one.
-    earlier: u32,
+    earlier_failures: u32,
 }
 
 /// The counters of a running transfer, which mean the same as the fields of [`DatabaseTransfer`]. The task that carries
@@ -70,11 +71,12 @@ struct Failure {
 pub struct TransferProgress {
     database: DatabaseName,
     node: NodeId,
+    /// A [`Stage`], as its discriminant.
     stage: AtomicU8,
     done: AtomicU64,
-    before: AtomicU64,
+    present_at_start: AtomicU64,
     total: AtomicU64,
-    since: Instant,
+    started_at: Instant,
 }
 
 impl DatabaseTransfers {
@@ -85,9 +87,9 @@ impl DatabaseTransfers {
             node: NodeId(node),
             stage: AtomicU8::new(Stage::Comparing as u8),
             done: AtomicU64::new(0),
-            before: AtomicU64::new(0),
+            present_at_start: AtomicU64::new(0),
             total: AtomicU64::new(0),
-            since: Instant::now(),
+            started_at: Instant::now(),
         });
         let mut all = self.running.lock();
         all.retain(|transfer| transfer.strong_count() > 0);
@@ -100,11 +102,15 @@ impl DatabaseTransfers {
     pub fn note_failure(&self, node: Option<u64>, why: String) -> Duration {
         let mut failures = self.failures.lock();
         let last = failures.get(&node).filter(|last| last.at.elapsed() < FAILURE_AGE_MAX);
-        let earlier = last.map_or(0, |last| last.earlier + 1);
-        failures.insert(node, Failure { why, at: Instant::now(), earlier });
-        let delay =
-            |doublings: u32| (RETRY_DELAY_MIN * (1 << doublings.min(16))).min(RETRY_DELAY_MAX);
-        earlier.checked_sub(1).map_or(Duration::ZERO, delay)
+        let earlier_failures = last.map_or(0, |last| last.earlier_failures + 1);
+        failures.insert(node, Failure { why, at: Instant::now(), earlier_failures });
+        // The first failure is retried at once, and later ones with an exponential backoff. The limit of 16 doublings
+        // only keeps the shift from overflowing.
+        if earlier_failures == 0 {
+            return Duration::ZERO;
+        }
+        let doublings = (earlier_failures - 1).min(16);
+        (RETRY_DELAY_MIN * (1 << doublings)).min(RETRY_DELAY_MAX)
     }
 
     /// Forgets the failures of a node whose snapshot has succeeded.
@@ -112,12 +118,13 @@ impl DatabaseTransfers {
         self.failures.lock().remove(&node);
     }
 
-    /// The snapshots that have failed more than once. A single failure is usually a node that was restarted.
+    /// The nodes whose snapshot has lately failed more than once, each with the last reason. A single failure is not
+    /// reported, because it usually only means that a node was restarted.
     pub fn failures(&self) -> Vec<(Option<u64>, String)> {
         let failures = self.failures.lock();
         let lasting = failures
             .iter()
-            .filter(|(_, last)| last.earlier > 0 && last.at.elapsed() < FAILURE_AGE_MAX);
+            .filter(|(_, last)| last.earlier_failures > 0 && last.at.elapsed() < FAILURE_AGE_MAX);
         lasting.map(|(node, last)| (*node, last.why.clone())).collect()
     }
 
@@ -133,14 +140,16 @@ impl DatabaseTransfers {
 }
 
 impl TransferProgress {
-    /// Notes the result of comparing the pages: of the database's `total` bytes, the receiver has `there` already.
-    pub fn compared(&self, total: u64, there: u64, stage: Stage) {
+    /// Notes the result of comparing the pages: of the database's `total` bytes, the receiver already has `present`. The
+    /// pages are compared again after each pass over the database, because applications keep changing it.
+    pub fn note_comparison(&self, total: u64, present: u64, next_stage: Stage) {
         self.total.store(total, Ordering::Relaxed);
-        // Only the first comparison tells what was there before the transfer.
-        if self.done.swap(there, Ordering::Relaxed) == 0 {
-            self.before.store(there, Ordering::Relaxed);
+        let done_so_far = self.done.swap(present, Ordering::Relaxed);
+        // Only the first comparison, before which nothing is done, tells what the receiver had at the start.
+        if done_so_far == 0 {
+            self.present_at_start.store(present, Ordering::Relaxed);
         }
-        self.set_stage(stage);
+        self.set_stage(next_stage);
     }
 
     pub fn set_stage(&self, stage: Stage) {
@@ -152,7 +161,9 @@ impl TransferProgress {
         self.done.fetch_add(bytes, Ordering::Relaxed);
     }
 
+    /// The present state of the transfer.
     pub fn now(&self) -> DatabaseTransfer {
+        // The stages in the order of their discriminants.
         let stages = [Stage::Comparing, Stage::Sending, Stage::Receiving, Stage::Installing];
         let stage = usize::from(self.stage.load(Ordering::Relaxed));
         let total = self.total.load(Ordering::Relaxed);
@@ -162,9 +173,9 @@ impl TransferProgress {
             stage: stages.get(stage).copied().unwrap_or(Stage::Comparing),
             // Pages that changed are sent again, so that more bytes may be sent than there are.
             done: self.done.load(Ordering::Relaxed).min(total),
-            before: self.before.load(Ordering::Relaxed).min(total),
+            before: self.present_at_start.load(Ordering::Relaxed).min(total),
             total,
-            since: self.since.elapsed(),
+            since: self.started_at.elapsed(),
         }
     }
 }

@@ -53,8 +53,7 @@ pub struct Member {
 }
 
 impl Member {
-    /// The name of the witness, the voter without data in a two-node cluster. No node can have this name
-    /// (`check_member`).
+    /// The name of the witness, the voter without data in a two-node cluster. The check of node names refuses this one.
     const WITNESS: &str = "(witness)";
 
     /// The member that stands for the witness's vote. No message is sent to it, so it has no address.
@@ -78,7 +77,7 @@ pub fn nodes_of(membership: &Membership) -> Members {
     nodes.map(|(id, member)| (NodeId(*id), member.clone())).collect()
 }
 
-/// The members of a group by their numbers.
+/// The members of a group by their ids.
 pub type Members = BTreeMap<NodeId, Member>;
 
 /// What a log entry carries, apart from openraft's own entries.
@@ -90,7 +89,8 @@ pub enum Proposal {
     Change(Change),
 }
 
-/// A short description without the data, because openraft logs its entries.
+/// A short description without the data, because openraft logs its entries. A command is shown as a word for its kind,
+/// followed by the id of its transaction.
 impl fmt::Display for Proposal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (what, command) = match self {
@@ -110,8 +110,8 @@ impl fmt::Display for Proposal {
     }
 }
 
-/// What the proposer of an entry gets back: the reason why a [`Change`] was refused, if it was. The outcome of a command
-/// goes to the `Replica` instead, on every node.
+/// What the proposer of an entry gets back: the reason why a [`Change`] was refused, if it was. The outcome of a
+/// [`Command`] is not in here. Every node reports that to its `Replica`, which manages the node's databases.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ProposalResponse(pub Option<Refused>);
 

@@ -1,8 +1,8 @@
 //! Raft's entries, votes and messages as they are stored on disk and sent between nodes.
 //!
 //! Each `Wire` type mirrors a type of openraft, and has the conversions from and to it. The types are our own, so that a
-//! new version of openraft changes neither format. They are encoded with postcard. On disk, the header of the log segment
-//! has the version ([`encode_body`]), and a message begins with a version byte ([`encode`]).
+//! new version of openraft changes neither format. They are encoded with postcard. A message begins with a version byte
+//! ([`encode`]). A record on disk has none ([`encode_body`]), because the header of its file has the version.
 //!
 //! A type that was released is never changed: a new layout needs a new version.
 
@@ -82,7 +82,8 @@ pub struct WireAppend {
     /// The leader's last committed entry.
     pub commit: Option<EntryId>,
     pub entries: Vec<WireEntry>,
-    /// If this is set, the follower answers only if the request fails.
+    /// If this is set, the follower sends no answer, and ends the stream if the request fails. The leader sets it on
+    /// requests that only carry a new commit index.
     pub quiet: bool,
 }
 
@@ -90,7 +91,7 @@ pub struct WireAppend {
 #[derive(Debug, Serialize, Deserialize)]
 pub enum WireAppended {
     Success,
-    /// No version sends this. It keeps the numbers of the variants after it.
+    /// Never sent. It is a placeholder, because the encoding identifies the later variants by their order.
     Partial(Option<EntryId>),
     /// The follower lacks the request's previous entry.
     Conflict,
@@ -145,12 +146,14 @@ pub struct WireMeta {
 pub fn encode<T: Serialize>(message: &T) -> Bytes {
     // This cannot fail: it writes to memory, and every sequence knows its length. If it did, the
     // receiver would refuse the incomplete message.
-    Versioned::write(None, message).unwrap_or_default()
+    let no_tag = None;
+    Versioned::write(no_tag, message).unwrap_or_default()
 }
 
 /// Decodes a message with its version byte. `what` names the message in the error.
 pub fn decode<T: DeserializeOwned>(what: &'static str, bytes: &[u8]) -> Result<T, WireError> {
-    Versioned::read(None, bytes).map_err(|error| WireError { what, why: error.to_string() })
+    let no_tag = None;
+    Versioned::read(no_tag, bytes).map_err(|error| WireError { what, why: error.to_string() })
 }
 
 /// Encodes a value without the version byte, for records on disk.
@@ -185,7 +188,7 @@ impl WireEntry {
         Self { id: entry_id(&entry.log_id), payload }
     }
 
-    /// The staged file that the entry names, if its transaction is too large to be in the entry itself.
+    /// The separate file with the pages of the entry's transaction, if those are too large to be in the entry itself.
     pub fn staged(&self) -> Option<StagedName> {
         match &self.payload {
             WirePayload::Command(command) => StagedName::from_command(command),
@@ -223,7 +226,8 @@ impl WireMembership {
 }
 
 impl WireVote {
-    /// Whether this vote has made another node the leader of the same term. Only a restored disk can cause that.
+    /// Whether this vote names the elected leader of the same term as `other`, and that leader is another node. Raft
+    /// rules this out, unless a node was restored from a copy and has voted twice.
     pub fn is_rival_of(self, other: Self) -> bool {
         self.committed && self.term == other.term && self.node != other.node
     }
@@ -294,7 +298,10 @@ impl WireAppended {
         }
     }
 
-    /// Converts the answer to a request that continues the log after `previous`, up to `last`, into openraft's result.
+    /// Converts the answer into openraft's result. `previous` is the entry before those of the request, and `last` is
+    /// the request's last entry.
+    ///
+    /// The inner error is a regular refusal by the follower. The outer one is an answer that no correct follower gives.
     pub fn result(
         self,
         previous: Option<LogId>,
@@ -324,13 +331,15 @@ impl WireVoteRequest {
         }
     }
 
-    /// Converts the request for openraft. A transfer ends the lease of `own`, which is the vote of the node that is
-    /// asked.
-    pub fn request(self, own: WireVote) -> VoteRequest<Types> {
+    /// Converts the request for openraft. `receiver_vote` is the present vote of the node that is asked.
+    ///
+    /// openraft needs to know from which leader a transfer comes, and ignores its lease only for that leader. The
+    /// message does not say, so the leader that the receiver follows is filled in.
+    pub fn request(self, receiver_vote: WireVote) -> VoteRequest<Types> {
         VoteRequest {
             vote: self.vote.vote(),
             last_log_id: self.last.map(log_id),
-            leadership_transfer_from: self.transfer.then(|| own.vote()),
+            leadership_transfer_from: self.transfer.then(|| receiver_vote.vote()),
         }
     }
 }

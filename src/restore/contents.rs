@@ -1,11 +1,15 @@
 //! Looks up in the backup what a path of the replicated mount held at some time. Every restore begins here.
 //!
 //! The backup stores each SQLite database by itself, and a [`Plan`] lists the backup files that give one state of it.
-//! All directories and ordinary files are in one more database, the *tree*, in which each has an [`Entry`]. A *moment*
-//! is a restore point that has the positions of all databases at one entry of the Raft log, and a [`JointPlan`] has the
-//! plans for one.
+//! All directories and ordinary files are in one more database, the *tree*, in which each has an [`Entry`]. The tree
+//! also has an empty *placeholder* file at the path of each database, which gives that database its owner and mode.
+//!
+//! A *moment* is a restore point that has the states of all databases at one entry of the Raft log. A [`JointPlan`] has
+//! the plans of several databases, which are all of one moment if the backup has one for the wanted time.
 //!
 //! [`find`] downloads the tree, and merges its entries with the databases into [`Contents`]. It downloads no other data.
+//! The path that is restored is called the *root*. The end of this file restricts the root's mode, for a restore to a
+//! less private place than the original.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -20,16 +24,17 @@ use litefs_py_base::{DatabaseName, SQLITE_MAGIC};
 use litefs_py_files::{Entry, FileError, Permissions, TreeCopy};
 use litefs_py_store::beside;
 
-/// The files that SQLite keeps beside a database, and that have a part of its content.
+/// The suffixes of the files that SQLite keeps beside a database, and that have a part of its content. Both are called
+/// journals here.
 pub const JOURNALS: [&str; 2] = ["-wal", "-journal"];
 
-/// The restore of one database downloads the tree for the owner and the mode, unless the tree is larger than both this
-/// limit and the database.
+/// The restore of a single database needs the tree only for the owner and the mode. So it goes without them if the tree
+/// is larger than both this limit and the database.
 const SMALL_TREE_BYTES: u64 = 256 << 20;
 
 /// What the backup has at one path.
 pub enum Item {
-    /// A replicated database, with its entry in the tree. It has none if it was imported, or if the mount has only
+    /// A replicated database, with its placeholder in the tree. It has none if it was imported, or if the mount has only
     /// databases.
     Database(DatabaseName, Plan, Option<Entry>),
     /// A file, a symbolic link, or a directory.
@@ -79,6 +84,29 @@ fn download_tree(
     Ok(Some(TreeCopy::open(&file, Box::new(move |block| block_from(&target, block)))?))
 }
 
+/// Downloads the tree as of `at_ms`, to look up the owner and the mode of the one database that `database_plan`
+/// restores. Without `needs_owner`, this fails if the tree is too large to be worth it ([`SMALL_TREE_BYTES`]).
+fn download_tree_for_owner(
+    source: &Source,
+    workspace: &Workspace,
+    database_plan: &Plan,
+    at_ms: Option<i64>,
+    needs_owner: bool,
+) -> Result<Option<TreeCopy>> {
+    let plan_tree =
+        |at_ms| JointPlan::new(&source.target, &source.catalog, at_ms, &DatabaseName::is_tree);
+    let joint = match plan_tree(at_ms) {
+        // The backup has the tree only as of the earlier `time_ms`. The owner and the mode of then are better than none.
+        Err(BackupError::Older { time_ms, .. }) => plan_tree(Some(time_ms)),
+        joint => joint,
+    }?;
+    let tree_bytes: u64 = joint.plans.values().map(Plan::bytes).sum();
+    if !needs_owner && tree_bytes > SMALL_TREE_BYTES.max(database_plan.bytes()) {
+        return Err(RestoreError::LargeTree);
+    }
+    download_tree(source, workspace, &joint)
+}
+
 /// All that one path of the mount held at one time.
 pub struct Contents {
     /// The path that is restored, relative to the mount. It is empty for the top directory.
@@ -105,6 +133,8 @@ impl Contents {
     ) -> Result<Self> {
         let is_needed = |name: &DatabaseName| is_needed_for(root, name);
         let (mut joint, damage) = source.joint_plan(at_ms, &is_needed)?;
+        // A plan without a log index is not of a moment, and only a moment records what `backup.exclude` was at its
+        // time. The present setting has to stand in.
         if joint.index.is_none() {
             joint.exclude.clone_from(&source.exclude);
         }
@@ -123,6 +153,8 @@ impl Contents {
         Self::from_plan(source, workspace, root, joint, Damage::new())
     }
 
+    /// Downloads the tree of `joint`, and collects the items at and below `root`. `damage` has the databases for which
+    /// no plan could be made.
     fn from_plan(
         source: &Source,
         workspace: &Workspace,
@@ -145,8 +177,8 @@ impl Contents {
         Ok(contents)
     }
 
-    /// One state of one database, with its owner and mode as of `at_ms`. With `needs_owner`, even a large tree is
-    /// downloaded for them.
+    /// One state of one database, with its owner and mode as of `at_ms`. If those cannot be found, the user is warned,
+    /// and the database is restored without them. With `needs_owner`, even a large tree is downloaded for them.
     pub fn for_database(
         source: &Source,
         workspace: &Workspace,
@@ -155,60 +187,57 @@ impl Contents {
         at_ms: Option<i64>,
         needs_owner: bool,
     ) -> Result<Self> {
-        let read_tree = || {
-            let plan_tree = |at_ms| {
-                JointPlan::new(&source.target, &source.catalog, at_ms, &DatabaseName::is_tree)
-            };
-            let joint = match plan_tree(at_ms) {
-                // The owner and the mode of a little earlier are better than none.
-                Err(BackupError::Older { time_ms, .. }) => plan_tree(Some(time_ms)),
-                joint => joint,
-            }?;
-            let bytes: u64 = joint.plans.values().map(Plan::bytes).sum();
-            if !needs_owner && bytes > SMALL_TREE_BYTES.max(plan.bytes()) {
-                return Err(RestoreError::LargeTree);
+        let tree = if name.is_tree() {
+            None
+        } else {
+            match download_tree_for_owner(source, workspace, &plan, at_ms, needs_owner) {
+                Ok(tree) => tree,
+                // Another attempt may succeed, for example after an outage of the backup's storage.
+                Err(error) if error.can_resume() => return Err(error),
+                Err(error) => {
+                    source.observer.warn(&format!(
+                        "the owner and the mode of {name} are not restored: {error}"
+                    ));
+                    None
+                }
             }
-            download_tree(source, workspace, &joint)
-        };
-        let tree = match if name.is_tree() { Ok(None) } else { read_tree() } {
-            Err(error) if !error.can_resume() => {
-                source
-                    .observer
-                    .warn(&format!("the owner and the mode of {name} are not restored: {error}"));
-                None
-            }
-            tree => tree?,
         };
         let root = Path::new(name.as_str());
         let plans = [(name.clone(), plan.clone())].into();
         let joint = JointPlan { plans, time_ms: plan.time_ms, index: None, exclude: Vec::new() };
         let mut contents = Self::new(root, tree, joint)?;
-        let entry = contents.tree.as_ref().map(|tree| tree.entry(root)).transpose();
-        let entry = entry?.flatten().filter(Entry::is_file);
-        contents.items.insert(root.to_owned(), Item::Database(name.clone(), plan, entry));
+        let placeholder = match &contents.tree {
+            Some(tree) => tree.entry(root)?.filter(Entry::is_file),
+            None => None,
+        };
+        contents.items.insert(root.to_owned(), Item::Database(name.clone(), plan, placeholder));
         Ok(contents)
     }
 
+    /// Returns contents that have their `parents`, but no items yet.
     fn new(root: &Path, tree: Option<TreeCopy>, joint: JointPlan) -> Result<Self> {
         let mut parents = BTreeMap::new();
-        for directory in root.ancestors().skip(1) {
-            let entry = tree.as_ref().map(|tree| tree.entry(directory)).transpose();
-            let entry = entry?.flatten().filter(Entry::is_directory);
-            parents.extend(entry.map(|entry| (directory.to_owned(), entry)));
+        if let Some(tree) = &tree {
+            for directory in root.ancestors().skip(1) {
+                if let Some(entry) = tree.entry(directory)?.filter(Entry::is_directory) {
+                    parents.insert(directory.to_owned(), entry);
+                }
+            }
         }
         Ok(Self { root: root.to_owned(), items: BTreeMap::new(), parents, tree, joint })
     }
 
     /// Adds the tree's entries at and below the root.
     fn add_entries(&mut self) -> Result<(), FileError> {
-        let Some(copy) = &self.tree else { return Ok(()) };
-        let mut entries = copy.below(&self.root)?;
-        if let Some(entry) = copy.entry(&self.root)? {
-            // A database that was copied onto the mount is an ordinary file until SQLite uses it, so its journals come
-            // too.
+        let Some(tree) = &self.tree else { return Ok(()) };
+        let mut entries = tree.below(&self.root)?;
+        if let Some(entry) = tree.entry(&self.root)? {
+            // A SQLite file that was copied onto the mount is an ordinary file until SQLite uses it. If the root is
+            // such a file, it is incomplete without its journals. These are the only items that are not at or below the
+            // root.
             for path in JOURNALS.map(|suffix| beside(&self.root, suffix)) {
-                if let Some(journal) = copy.entry(&path)?.filter(Entry::is_file)
-                    && is_sqlite_file(copy, &entry)?
+                if let Some(journal) = tree.entry(&path)?.filter(Entry::is_file)
+                    && is_sqlite_file(tree, &entry)?
                 {
                     entries.push((path, journal));
                 }
@@ -218,44 +247,47 @@ impl Contents {
         // The backup may contain the temporary directory of another restore that was under way.
         entries.retain(|(path, _)| !path.iter().any(is_staging_name));
         for (path, entry) in entries {
-            let is_database =
+            // The placeholder of a database that has a plan is added, and `add_database` then replaces it. Any other
+            // placeholder would be restored as an empty file, so it is left out. There are two kinds: a tombstone, whose
+            // database was being deleted, and an empty file at a path that was excluded from the backup.
+            let has_plan =
                 database_name(&path).is_some_and(|name| self.joint.plans.contains_key(&name));
-            // The tree has an empty placeholder file for each database. It must not be restored in place of a database
-            // that was deleted, or that has no backup.
-            let stands_for_database = entry.is_tombstone()
+            let is_placeholder_without_data = entry.is_tombstone()
                 || (entry.is_file() && entry.size == 0 && self.was_excluded(&path));
-            if is_database || !stands_for_database {
+            if has_plan || !is_placeholder_without_data {
                 self.items.insert(path, Item::Entry(entry));
             }
         }
         Ok(())
     }
 
-    /// Adds a database, and the directories above it. As on the mount, it hides the tree's file of its name, and SQLite's
-    /// files beside that.
+    /// Adds a database in place of its placeholder, and the directories above it.
     fn add_database(&mut self, name: DatabaseName, plan: Plan) {
         let path = PathBuf::from(name.as_str());
+        // On the mount, a database hides any ordinary files with the names of its companions, such as `NAME-wal`. So
+        // those are not restored. A file `NAME-lock` is restored like any other.
         for suffix in DatabaseName::SUFFIXES.into_iter().filter(|suffix| *suffix != "-lock") {
             let companion = beside(&path, suffix);
             if self.items.get(&companion).and_then(Item::entry).is_some_and(Entry::is_file) {
                 self.items.remove(&companion);
             }
         }
-        let is_within = |directory: &&Path| {
+        let is_restored = |directory: &&Path| {
             directory.starts_with(&self.root) && !directory.as_os_str().is_empty()
         };
-        for directory in path.ancestors().skip(1).filter(is_within) {
+        for directory in path.ancestors().skip(1).filter(is_restored) {
             self.items.entry(directory.to_owned()).or_insert(Item::ImpliedDirectory);
         }
-        let entry =
+        let placeholder =
             self.items.get(&path).and_then(Item::entry).filter(|entry| entry.is_file()).cloned();
-        self.items.insert(path, Item::Database(name, plan, entry));
+        self.items.insert(path, Item::Database(name, plan, placeholder));
     }
 
     /// Moves all items to the paths that they would have below a new root.
     pub fn move_to(&mut self, root: PathBuf) {
         let moved = |path: PathBuf| match path.strip_prefix(&self.root) {
-            Ok(within) => root.iter().chain(within).collect(),
+            Ok(relative) => root.iter().chain(relative).collect(),
+            // An item that is not below the root is a journal beside it.
             Err(_) => beside(&root, journal_suffix(&path)),
         };
         let items = std::mem::take(&mut self.items).into_iter();
@@ -269,7 +301,9 @@ impl Contents {
         let mut files = BTreeMap::new();
         for (path, item) in self.items.iter().filter(|(_, item)| !item.is_directory()) {
             if let Item::Entry(entry) = item {
-                files.entry(entry.id).or_insert((entry, Vec::new())).1.push(path.as_path());
+                // The hard links of a file share its id.
+                let (_, paths) = files.entry(entry.id).or_insert((entry, Vec::new()));
+                paths.push(path.as_path());
             }
         }
         files.into_values().collect()
@@ -321,7 +355,7 @@ pub fn warn_of_time(source: &Source, joint: &JointPlan) {
     }
 }
 
-/// Whether this database stores any of the content at `root`.
+/// Whether this database is needed to restore `root`: it is the tree, or lies at or below `root`.
 pub fn is_needed_for(root: &Path, name: &DatabaseName) -> bool {
     name.is_tree() || Path::new(name.as_str()).starts_with(root)
 }
@@ -331,6 +365,7 @@ pub fn database_name(path: &Path) -> Option<DatabaseName> {
     DatabaseName::from_path(path.to_str()?).ok()
 }
 
+/// Whether an entry is an ordinary file that begins with SQLite's magic string.
 pub fn is_sqlite_file(tree: &TreeCopy, entry: &Entry) -> Result<bool, FileError> {
     Ok(entry.is_file() && tree.begins_with(entry, SQLITE_MAGIC)?)
 }
@@ -350,8 +385,7 @@ pub enum Owner {
 /// Finds what the path `root` held at the time `at_ms`, or in the newest state. A database can also be chosen by
 /// `position`.
 ///
-/// The path is first tried as a database, which needs no recorded moment, so that more of its states can be restored.
-/// Then it is tried as a file or a directory. Without a time, a deleted database is found in its last state.
+/// The tree does not tell whether a path was a database, so this tries the possibilities in turn.
 pub fn find(
     source: &Source,
     workspace: &Workspace,
@@ -361,86 +395,119 @@ pub fn find(
     owner: Owner,
 ) -> Result<Contents> {
     let needs_owner = owner == Owner::Needed;
-    let wanted = at_ms.map(Wanted::At).or(position).unwrap_or(Wanted::Newest);
+    let wanted = match (at_ms, position) {
+        (Some(at_ms), _) => Wanted::At(at_ms),
+        (None, Some(position)) => position,
+        (None, None) => Wanted::Newest,
+    };
+
+    // First try the path as a database. A single database needs no moment, so more of its states can be restored.
     let name = database_name(root);
-    let mut absence = None;
+    let mut why_no_database = None;
     if let Some(name) = &name {
         match source.plan(name, wanted) {
-            Err(error) if error.is_absence() && position.is_none() => absence = Some(error),
-            plan => {
-                let plan = plan?;
-                let at_ms = position.map(|_| plan.time_ms).or(at_ms);
-                return Contents::for_database(source, workspace, name, plan, at_ms, needs_owner);
+            Ok(plan) => {
+                let owner_at_ms = if position.is_some() { Some(plan.time_ms) } else { at_ms };
+                return Contents::for_database(
+                    source,
+                    workspace,
+                    name,
+                    plan,
+                    owner_at_ms,
+                    needs_owner,
+                );
             }
+            Err(error) if error.is_absence() && position.is_none() => why_no_database = Some(error),
+            Err(error) => return Err(error.into()),
         }
     } else if position.is_some() {
         return Err(RestoreError::PositionOfFiles);
     }
+
+    // Then try it as a file or a directory.
     let contents = Contents::read(source, workspace, root, at_ms)?;
     if !contents.items.is_empty() {
         return Ok(contents);
     }
-    let deleted_ms =
-        name.as_ref().and_then(|name| source.catalog.databases().get(name)?.lines.last()?.ended_ms);
-    match (name, deleted_ms, absence) {
-        (Some(name), Some(deleted_ms), _) if at_ms.is_none() => {
-            let plan = source.plan(&name, Wanted::At(deleted_ms - 1))?;
-            Contents::for_database(
-                source,
-                workspace,
-                &name,
-                plan,
-                Some(deleted_ms - 1),
-                needs_owner,
-            )
-        }
-        (_, _, Some(error @ (BackupError::Deleted { .. } | BackupError::TooEarly { .. }))) => {
+
+    // If no time was given, a deleted database is restored as it was a millisecond before its deletion.
+    if at_ms.is_none()
+        && let Some(name) = &name
+        && let Some(deleted_ms) = deletion_time_ms(source, name)
+    {
+        let last_ms = deleted_ms - 1;
+        let plan = source.plan(name, Wanted::At(last_ms))?;
+        return Contents::for_database(source, workspace, name, plan, Some(last_ms), needs_owner);
+    }
+
+    // Nothing was found. If the path was a database at another time, that error is the more helpful one.
+    match why_no_database {
+        Some(error @ (BackupError::Deleted { .. } | BackupError::TooEarly { .. })) => {
             Err(error.into())
         }
         _ => Err(source.not_found(root, at_ms)),
     }
 }
 
+/// When the database of this name was deleted or excluded from the backup, or `None` if it still exists or never did.
+fn deletion_time_ms(source: &Source, name: &DatabaseName) -> Option<i64> {
+    // Each of the catalog's `lines` is a full copy of the database with the changes after it.
+    source.catalog.databases().get(name)?.lines.last()?.ended_ms
+}
+
 /// The search permission of a directory for its group, and for both its group and others.
 const GROUP_ENTERS: u32 = 0o010;
 const ALL_ENTER: u32 = 0o011;
 
-/// Returns the mode of `own` without the rights of those whom the directory above it has kept out. For an unknown
-/// directory, only the owner's rights stay.
-fn mode_behind(directory: Option<Permissions>, own: Permissions) -> u32 {
-    match directory {
-        Some(it) if it.mode & ALL_ENTER == ALL_ENTER => own.mode,
-        Some(it) if it.mode & GROUP_ENTERS != 0 && it.gid == own.gid => own.mode & !0o007,
-        _ => own.mode & !0o077,
+/// The mode that gives a file by itself as much protection as it had inside `directory`: whoever could not enter the
+/// directory loses their rights to the file. If the directory is unknown, only the owner keeps any rights.
+fn mode_behind(directory: Option<Permissions>, file: Permissions) -> u32 {
+    let without_others = file.mode & !0o007;
+    let owner_only = file.mode & !0o077;
+    let Some(directory) = directory else { return owner_only };
+    if directory.mode & ALL_ENTER == ALL_ENTER {
+        file.mode
+    } else if directory.mode & GROUP_ENTERS != 0 && directory.gid == file.gid {
+        without_others
+    } else {
+        owner_only
     }
 }
 
 impl Contents {
-    /// Restricts the root's mode for a copy outside the mount, so that the copy is as private as the directories above
-    /// the original have kept that. `way` has the permissions of the mount's top directory and those above it, if they
-    /// are known.
-    pub fn keep_private_outside(&mut self, way: Option<Vec<Permissions>>) {
-        match way {
-            // Only root can give a copy the original's group.
-            Some(way) if rustix::process::geteuid().is_root() => {
-                for directory in way {
+    /// Restricts the root's mode for a restore to a place outside the mount.
+    ///
+    /// A file with mode 644 is private while it lies in a directory with mode 700. Its restored copy is not in that
+    /// directory, so it gets mode 600 instead. `mount_ancestors` has the permissions of the mount's top directory and of
+    /// those above it, if they are known.
+    pub fn keep_private_outside(&mut self, mount_ancestors: Option<Vec<Permissions>>) {
+        let unknown_directory = None;
+        match mount_ancestors {
+            // Only root can give the copy the original's group. For any other user, only the owner's rights can stay.
+            Some(directories) if rustix::process::geteuid().is_root() => {
+                for directory in directories {
                     self.restrict_root(Some(directory));
                 }
             }
-            _ => self.restrict_root(None),
+            _ => self.restrict_root(unknown_directory),
         }
-        self.keep_private_at(Path::new(""));
+        // The directories between the mount's top and the root have protected the original too.
+        let mount_top = Path::new("");
+        self.keep_private_at(mount_top);
     }
 
-    /// The same for a copy at another path of the mount. The directories that are above both protect the copy too.
+    /// Like [`Self::keep_private_outside`], for a restore to another path of the mount. A directory that is above both
+    /// paths protects the copy as well, so it causes no restriction.
     pub fn keep_private_at(&mut self, new_root: &Path) {
         let root = self.root.clone();
-        for directory in root.ancestors().skip(1).filter(|it| !new_root.starts_with(it)) {
+        for directory in
+            root.ancestors().skip(1).filter(|directory| !new_root.starts_with(directory))
+        {
             self.restrict_root(self.parents.get(directory).map(|entry| entry.permissions));
         }
     }
 
-    /// Removes from the root, and from the journals beside it, the rights that this directory has withheld.
+    /// Applies [`mode_behind`] to the root and to the journals beside it, which are the items with the root's parent.
     fn restrict_root(&mut self, directory: Option<Permissions>) {
         for (path, item) in &mut self.items {
             if let Item::Entry(entry) | Item::Database(_, _, Some(entry)) = item

@@ -21,8 +21,8 @@ use litefs_py_base::durable;
 use litefs_py_files::{Entry, set_attributes, set_permissions, set_xattrs};
 use litefs_py_store::beside;
 
-/// Restores `contents` to the path `to`. `staging` has to be on the same file system. `force` replaces an existing
-/// file, but never a directory that has entries.
+/// Restores `contents` to the path `to`. `staging` is the temporary directory, and has to be on the same file system.
+/// `force` replaces an existing file, but never a directory that has entries.
 pub fn copy_out(
     source: &Source,
     contents: &Contents,
@@ -38,22 +38,30 @@ pub fn copy_out(
     remove(&directory)
         .and_then(|()| fs::create_dir(&directory))
         .map_err(cannot("make", &directory))?;
-    // The files that lie wholly in the tree are not downloaded, but need room too.
-    let mut small_bytes = 0;
+
+    // Large files consist of *blocks*, which are separate objects in the backup. A file without any lies wholly in the
+    // tree. It needs no download, but room on the disk.
+    let mut small_file_bytes = 0;
     for (entry, _) in contents.files() {
         let extents = contents.tree_copy()?.extents(entry)?;
         if extents.iter().all(|extent| extent.block.is_none()) {
-            small_bytes += extents.iter().map(|extent| extent.len).sum::<u64>();
+            small_file_bytes += extents.iter().map(|extent| extent.len).sum::<u64>();
         }
     }
+
+    // Download the databases and the large files.
     let mut downloads = Downloads::new(source, contents, staging);
-    downloads.fetch(|_| true, small_bytes)?;
+    let every_path = |_: &Path| true;
+    downloads.fetch(every_path, small_file_bytes)?;
     downloads.sync()?;
+
+    // Assemble the result, and rename it. A directory may always replace `to`, which was found empty above if it exists.
     let assembly = Assembly { contents, downloads: &downloads, top: directory.join("copy") };
     assembly.make_directories()?;
-    assembly.add_files(&source.progress("writing", small_bytes))?;
+    assembly.add_files(&source.progress("writing", small_file_bytes))?;
     assembly.add_databases()?;
-    assembly.finish(to, force || contents.is_directory())?;
+    let may_replace = force || contents.is_directory();
+    assembly.finish(to, may_replace)?;
     Ok(Outcome {
         resumed_bytes: downloads.resumed_bytes,
         skipped: downloads.damage,
@@ -70,10 +78,13 @@ struct Assembly<'a> {
 }
 
 impl Assembly<'_> {
-    /// Where a path of the mount goes in the temporary result. A path outside the root is a journal of it.
+    /// Where a path of the mount goes in the temporary result.
+    ///
+    /// `contents.root` is the path that is restored. If that is a SQLite file, its WAL and its rollback journal are
+    /// restored beside it. They are the only paths that are not at or below the root.
     fn destination(&self, path: &Path) -> PathBuf {
         match path.strip_prefix(&self.contents.root) {
-            Ok(within) => self.top.iter().chain(within).collect(),
+            Ok(relative) => self.top.iter().chain(relative).collect(),
             Err(_) => beside(&self.top, journal_suffix(path)),
         }
     }
@@ -83,7 +94,9 @@ impl Assembly<'_> {
             .map_err(cannot("set the extended attributes of", destination))
     }
 
+    /// Creates the directories, at first as private ones. [`Self::finish`] gives them their modes.
     fn make_directories(&self) -> Result<()> {
+        // An empty root is the top of the mount, which is not among the items.
         if self.contents.root.as_os_str().is_empty() {
             DirBuilder::new().mode(0o700).create(&self.top).map_err(cannot("make", &self.top))?;
         }
@@ -93,7 +106,9 @@ impl Assembly<'_> {
                 .mode(0o700)
                 .create(&destination)
                 .map_err(cannot("make", &destination))?;
-            item.entry().map_or(Ok(()), |entry| self.set_xattrs(entry, &destination))?;
+            if let Some(entry) = item.entry() {
+                self.set_xattrs(entry, &destination)?;
+            }
         }
         Ok(())
     }
@@ -101,26 +116,30 @@ impl Assembly<'_> {
     /// Writes the ordinary files and symbolic links, with their hard links and attributes.
     fn add_files(&self, progress: &Progress) -> Result<()> {
         let mut files = self.contents.files();
-        // The downloaded files are moved last, so that a repeated restore still has them if the slow writing is
-        // interrupted.
-        files.sort_by_key(|(_, names)| self.downloads.copy(names[0]).is_some());
+        // The small files are written first, which is slow, and the downloaded ones are moved last. If the writing is
+        // interrupted, a repeated restore still finds its downloads.
+        files.sort_by_key(|(_, names)| self.downloads.local_copy(names[0]).is_some());
         for (entry, mut names) in files {
             names.retain(|path| !self.downloads.damage.contains_key(*path));
-            let Some((path, others)) = names.split_first() else { continue };
+            let Some((path, other_names)) = names.split_first() else { continue };
+
+            // Create the file under its first name.
             let first = self.destination(path);
-            match self.downloads.copy(path) {
+            match self.downloads.local_copy(path) {
                 Some(copy) => fs::rename(copy, &first).map_err(cannot("make", &first))?,
-                None => self.downloads.write(path, entry, &first, progress)?,
+                None => self.downloads.write_file(path, entry, &first, progress)?,
             }
-            for other in others.iter().map(|path| self.destination(path)) {
-                // A file system without hard links gets a copy.
+
+            // Link the other names to it. If the file system has no hard links, each gets a file or symbolic link of
+            // its own.
+            for other in other_names.iter().map(|path| self.destination(path)) {
                 match fs::hard_link(&first, &other) {
                     Ok(()) => {}
                     Err(_) if entry.is_file() => {
                         fs::copy(&first, &other).map_err(cannot("write", &other))?;
                         sync(&other)?;
                     }
-                    Err(_) => self.downloads.write(path, entry, &other, progress)?,
+                    Err(_) => self.downloads.write_file(path, entry, &other, progress)?,
                 }
             }
             for destination in names.iter().map(|path| self.destination(path)) {
@@ -135,7 +154,7 @@ impl Assembly<'_> {
     /// Moves the downloaded databases into the result, except the damaged ones.
     fn add_databases(&self) -> Result<()> {
         for (path, item) in &self.contents.items {
-            let (Item::Database(_, _, entry), Some(copy)) = (item, self.downloads.copy(path))
+            let (Item::Database(_, _, entry), Some(copy)) = (item, self.downloads.local_copy(path))
             else {
                 continue;
             };
@@ -154,38 +173,42 @@ impl Assembly<'_> {
     }
 
     /// Syncs the directories, sets their attributes, and renames the result to `to`.
-    fn finish(&self, to: &Path, replaces: bool) -> Result<()> {
+    fn finish(&self, to: &Path, may_replace: bool) -> Result<()> {
         let Contents { items, root, .. } = self.contents;
-        // A read-only directory can be neither filled nor moved. So modes are set last, and the root's after its rename.
+        // A read-only directory can be neither filled nor moved. So modes are set last, from the deepest directory
+        // upwards, and the root's only after its rename.
         for (path, item) in items.iter().rev().filter(|(path, _)| *path != root) {
             finish_directory(item, &self.destination(path))?;
         }
+        // The journals beside the result go first, if there are any. The empty suffix is the result itself.
         for suffix in JOURNALS.into_iter().chain([""]) {
             let from = beside(&self.top, suffix);
             if from.symlink_metadata().is_ok() {
-                rename_into_place(&from, &beside(to, suffix), replaces)?;
+                rename_into_place(&from, &beside(to, suffix), may_replace)?;
             }
         }
         finish_directory(items.get(root).unwrap_or(&Item::ImpliedDirectory), to)
     }
 }
 
-/// Renames a file or a directory durably. Unless it `replaces`, an existing `to` is an error.
-fn rename_into_place(from: &Path, to: &Path, replaces: bool) -> Result<()> {
-    let flags = if replaces { RenameFlags::empty() } else { RenameFlags::NOREPLACE };
-    let named = match renameat_with(CWD, from, CWD, to, flags) {
+/// Renames a file or a directory durably. Without `may_replace`, an existing `to` is an error.
+fn rename_into_place(from: &Path, to: &Path, may_replace: bool) -> Result<()> {
+    let flags = if may_replace { RenameFlags::empty() } else { RenameFlags::NOREPLACE };
+    let renamed = match renameat_with(CWD, from, CWD, to, flags) {
         Err(Errno::EXIST) => return Err(RestoreError::Taken(to.to_owned())),
         // This file system does not support `RENAME_NOREPLACE` (rename(2)).
         Err(Errno::INVAL) if !to.exists() => fs::rename(from, to),
-        named => named.map_err(io::Error::from),
+        renamed => renamed.map_err(io::Error::from),
     };
-    named.and_then(|()| durable::sync_parent(to)).map_err(cannot("make", to))
+    renamed.and_then(|()| durable::sync_parent(to)).map_err(cannot("make", to))
 }
 
+/// Syncs a directory, and sets its owner, mode and times. For any other item this does nothing.
 fn finish_directory(item: &Item, path: &Path) -> Result<()> {
     if !item.is_directory() {
         return Ok(());
     }
     sync(path)?;
-    item.entry().map_or(Ok(()), |entry| set_attributes(entry, path)).map_err(cannot("write", path))
+    let Some(entry) = item.entry() else { return Ok(()) };
+    set_attributes(entry, path).map_err(cannot("write", path))
 }

@@ -1,7 +1,8 @@
 //! Downloads a whole backup, from which the first node of a new cluster begins.
 //!
 //! That is all databases, including the *tree*, in which the cluster stores its directories and ordinary files, and all
-//! *blocks*, the separate pieces of large files.
+//! *blocks*, the separate pieces of large files. [`NewCluster::plan`] chooses the state, and [`NewCluster::download`]
+//! fetches it. *Damage* is a missing or corrupt object in the backup, and the user may choose to restore the rest.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -15,17 +16,17 @@ use litefs_py_backup::{BackupClaims, JointPlan, check_room, read_block};
 use litefs_py_base::DatabaseName;
 use litefs_py_base::clock::signed_unix_ms;
 use litefs_py_base::parallel::in_parallel;
-use litefs_py_blocks::{BlockError, BlockStore};
+use litefs_py_blocks::{Block, BlockError, BlockStore};
 use litefs_py_files::TreeCopy;
 
 /// The state with which a new cluster begins, and the progress of its download.
 pub struct NewCluster {
     /// The directory that gets the databases.
     pub directory: PathBuf,
-    /// The states of the databases.
+    /// For each database, the backup files that give its chosen state.
     pub joint: JointPlan,
-    /// Identifies the original cluster as the backup's writer, so that the new one may continue the backup once that is
-    /// gone.
+    /// The random number by which the backup names the cluster that writes it, and the time of this restore. With these,
+    /// the new cluster may continue the backup, if the original one has not written to it since and no longer runs.
     pub claims: BackupClaims,
     /// The databases that are left out, and the files that lack a block.
     pub damage: Damage,
@@ -36,22 +37,30 @@ pub struct NewCluster {
 impl NewCluster {
     /// Chooses the state, and checks that its databases fit into `directory`. It writes nothing.
     pub fn plan(source: &Source, at_ms: Option<i64>, directory: PathBuf) -> Result<Self> {
-        let (joint, damage) = source.joint_plan(at_ms, &|_| true)?;
+        let all_databases = |_: &DatabaseName| true;
+        let (joint, damage) = source.joint_plan(at_ms, &all_databases)?;
         if joint.plans.is_empty() && damage.is_empty() {
             return Err(source.not_found(Path::new(""), at_ms));
         }
         warn_of_time(source, &joint);
-        // This machine's clock may be behind those of the original.
-        let newest = JointPlan::one_by_one(&source.target, &source.catalog, None, &|_| true);
+
+        // Anything in the backup that is newer than `restored_ms` will be taken as a sign that the original cluster is
+        // still writing. This machine's clock may be behind, so the time is at least that of the backup's newest state.
+        let newest = JointPlan::one_by_one(&source.target, &source.catalog, None, &all_databases);
         let restored_ms = signed_unix_ms().max(newest.map_or(0, |newest| newest.time_ms));
         let claims = BackupClaims::from_restore(source.catalog.summary.claim, restored_ms);
-        let new = Self { directory, joint, claims, damage, block_bytes: 0 };
-        let there = |name| new.file(name).metadata().map_or(0, |file| file.len());
-        let needed =
-            new.joint.plans.iter().map(|(name, plan)| plan.bytes().saturating_sub(there(name)));
-        let disk = new.directory.ancestors().find(|path| path.exists()).unwrap_or(&new.directory);
-        check_room(disk, needed.sum())?;
-        Ok(new)
+        let cluster = Self { directory, joint, claims, damage, block_bytes: 0 };
+
+        // Check the room, less what an earlier attempt has downloaded. The directory may not exist yet.
+        let downloaded_bytes = |name| cluster.file(name).metadata().map_or(0, |file| file.len());
+        let needed = cluster
+            .joint
+            .plans
+            .iter()
+            .map(|(name, plan)| plan.bytes().saturating_sub(downloaded_bytes(name)));
+        let existing_ancestor = cluster.directory.ancestors().find(|path| path.exists());
+        check_room(existing_ancestor.unwrap_or(&cluster.directory), needed.sum())?;
+        Ok(cluster)
     }
 
     /// The local file into which a database is downloaded.
@@ -59,7 +68,8 @@ impl NewCluster {
         self.directory.join(name_for(&database.as_str()))
     }
 
-    /// Downloads what an earlier attempt has not left in the directory and in `blocks`.
+    /// Downloads the databases into the directory, and the blocks into the node's store `blocks`. What an earlier
+    /// attempt has left there is not downloaded again.
     pub fn download(&mut self, source: &Source, blocks: &BlockStore) -> Result<()> {
         std::fs::create_dir_all(&self.directory).map_err(cannot("make", &self.directory))?;
         self.download_databases(source)?;
@@ -69,14 +79,16 @@ impl NewCluster {
         source.check_damage(&self.damage)
     }
 
+    /// Downloads all databases. A damaged one is moved from the plans to `damage`.
     fn download_databases(&mut self, source: &Source) -> Result<()> {
         let plans = Vec::from_iter(self.joint.plans.clone());
         let progress = source
             .progress("downloading databases", plans.iter().map(|(_, plan)| plan.bytes()).sum());
         let outcomes = in_parallel(THREADS, &plans, |(name, plan)| {
-            let done = source.download(plan, &self.file(name), &progress);
-            // Without the tree, nobody could say which files are lost.
-            if name.is_tree() { Ok(Ok(done?)) } else { unless_damaged(done) }
+            let downloaded = source.download(plan, &self.file(name), &progress);
+            // The outer error ends the restore, and the inner one is damage of this database. Damage of the tree ends
+            // the restore too, because without the tree nobody could say which files are lost.
+            if name.is_tree() { Ok(Ok(downloaded?)) } else { unless_damaged(downloaded) }
         })?;
         for ((name, _), outcome) in plans.iter().zip(outcomes) {
             if let Err(why) = outcome {
@@ -89,14 +101,18 @@ impl NewCluster {
 
     /// Downloads the blocks that the tree uses, and records the files that have a damaged one.
     fn download_blocks(&mut self, source: &Source, store: &BlockStore) -> Result<()> {
-        let tree = self.file(&DatabaseName::tree());
-        let blocks = TreeCopy::used_blocks(&tree).map_err(cannot("read", &tree))?;
+        let tree_file = self.file(&DatabaseName::tree());
+        let blocks = TreeCopy::used_blocks(&tree_file).map_err(cannot("read", &tree_file))?;
         self.block_bytes = blocks.iter().map(|(_, block)| block.bytes).sum();
         let missing = blocks.iter().filter(|(_, block)| !store.has(block));
-        check_room(&tree, missing.map(|(_, block)| block.bytes).sum())?;
+        check_room(&tree_file, missing.map(|(_, block)| block.bytes).sum())?;
+
+        // Each job returns the id of its block and the reason if the block is damaged, and `None` otherwise.
         let progress = source.progress("downloading large files", self.block_bytes);
         let damaged = in_parallel(THREADS, &blocks, |(_, block)| -> Result<_> {
-            if store.confirm(block).is_err() {
+            // `confirm` verifies and syncs a block that an earlier attempt has left.
+            let is_stored = store.confirm(block).is_ok();
+            if !is_stored {
                 match unless_damaged(read_block(&source.target, block))? {
                     Ok(content) => {
                         store.put(block, &content).map_err(cannot("fill", store.directory()))?;
@@ -111,11 +127,16 @@ impl NewCluster {
         if damaged.is_empty() {
             return Ok(());
         }
-        let tree = TreeCopy::open(&tree, Box::new(|block| Err(BlockError::Missing(*block))))?;
-        for (path, entry) in tree.below(Path::new(""))? {
-            let why =
-                tree.extents(&entry)?.iter().find_map(|extent| damaged.get(&extent.block?.id));
-            self.damage.extend(why.map(|why| (path, why.clone())));
+
+        // Find the files that use a damaged block. That reads no content, so the tree needs no way to get blocks.
+        let no_blocks = Box::new(|block: &Block| Err(BlockError::Missing(*block)));
+        let tree = TreeCopy::open(&tree_file, no_blocks)?;
+        let top_directory = Path::new("");
+        for (path, entry) in tree.below(top_directory)? {
+            let extents = tree.extents(&entry)?;
+            if let Some(why) = extents.iter().find_map(|extent| damaged.get(&extent.block?.id)) {
+                self.damage.insert(path, why.clone());
+            }
         }
         Ok(())
     }

@@ -1,7 +1,8 @@
 //! The backup from which a restore reads, and the reporting of the restore's progress.
 //!
 //! A [`Source`] wraps one *target*, the bucket or directory with the backup, and its *catalog*, the index of what can be
-//! restored. It makes [`Plan`]s, which list the backup files that give one state of a database, and downloads them.
+//! restored. It makes [`Plan`]s, which list the backup files that give one state of a database, and downloads them. A
+//! [`JointPlan`] has the plans of several databases for one time.
 //!
 //! It also decides what *damage*, a missing or corrupt object in the target, means: either the whole restore fails
 //! before it has changed anything, or only the affected paths are left out.
@@ -25,12 +26,13 @@ use litefs_py_config::BackupTarget;
 pub struct Source {
     pub target: Target,
     pub catalog: Catalog,
-    /// The node's `backup.exclude`, if there is a node.
+    /// The patterns of the databases that are not backed up, from the setting `backup.exclude` of this machine's node.
+    /// It is empty if there is no node.
     pub exclude: Vec<String>,
     pub observer: &'static dyn RestoreObserver,
     /// Whether a restore leaves out what is damaged, instead of failing.
     pub skips_damaged: bool,
-    /// Since when the target has lacked changes of the cluster, if a node has said so.
+    /// Since when the cluster has been unable to write its changes to the target, if a node has reported such an outage.
     pub behind_since_ms: Option<i64>,
 }
 
@@ -53,8 +55,8 @@ impl Source {
         })
     }
 
-    /// Makes further requests retry through an outage. That is worth it once the catalog has been read, which proves
-    /// the URL and the secrets right.
+    /// Prepares the source for downloads: its requests are retried for minutes during an outage, and the observer is
+    /// told. The catalog was read without such retries, so that a wrong URL or secret fails at once.
     #[must_use]
     pub fn for_restore(self, skips_damaged: bool) -> Self {
         let observer = self.observer;
@@ -62,8 +64,8 @@ impl Source {
         Self { target, skips_damaged, ..self }
     }
 
-    /// Finds one state of one database. For a time, it fails if the backup has only an older state than the cluster had
-    /// then.
+    /// Finds one state of one database. If a time is wanted, this fails when the backup is known to lack changes from
+    /// before that time, so that the user does not silently get an older state.
     pub fn plan(&self, database: &DatabaseName, wanted: Wanted) -> Result<Plan, BackupError> {
         let at_ms = match wanted {
             Wanted::Newest => None,
@@ -73,19 +75,24 @@ impl Source {
             }
         };
         let plan = JointPlan::for_database(&self.target, &self.catalog, database, at_ms)?;
-        self.check_is_not_behind(at_ms, plan.time_ms).map(|()| plan)
+        self.check_is_not_behind(at_ms, plan.time_ms)?;
+        Ok(plan)
     }
 
-    /// Fails if the time `at_ms` lies in an outage of the backup that still lasts, and the state found is from
-    /// `time_ms`. Only the node can tell, because a target that the leader cannot write does not know what it is
-    /// missing.
-    fn check_is_not_behind(&self, at_ms: Option<i64>, time_ms: i64) -> Result<(), BackupError> {
-        match (self.behind_since_ms, at_ms) {
-            (Some(since_ms), Some(at_ms)) if at_ms > since_ms.max(time_ms) + TOLERANCE_MS => {
-                Err(BackupError::Older { time_ms, why: Shortfall::Outage { since_ms } })
-            }
-            _ => Ok(()),
+    /// Fails if the wanted time `at_ms` lies in an outage of the backup that still lasts, so that the state that was
+    /// found, which is from `found_ms`, may be outdated. The catalog cannot show that, because nothing was written to
+    /// it since.
+    fn check_is_not_behind(&self, at_ms: Option<i64>, found_ms: i64) -> Result<(), BackupError> {
+        let (Some(since_ms), Some(at_ms)) = (self.behind_since_ms, at_ms) else { return Ok(()) };
+        // Any restore may lack the changes of the last few seconds, which is the tolerance.
+        let complete_until_ms = since_ms.max(found_ms) + TOLERANCE_MS;
+        if at_ms > complete_until_ms {
+            return Err(BackupError::Older {
+                time_ms: found_ms,
+                why: Shortfall::Outage { since_ms },
+            });
         }
+        Ok(())
     }
 
     /// The error for a path that did not exist at that time.
@@ -101,35 +108,41 @@ impl Source {
         RestoreError::Absent { what: what.into_owned(), place: self.target.url_of(""), when }
     }
 
-    /// Plans the needed databases as of one restore point. If damage is skipped, it tries each database by itself, and
-    /// also returns those for which no plan can be made.
+    /// Plans the needed databases as of one restore point. If the user has chosen to skip damage, the databases for
+    /// which no plan can be made are left out, and returned as the damage.
     pub(super) fn joint_plan(
         &self,
         at_ms: Option<i64>,
         is_needed: &dyn Fn(&DatabaseName) -> bool,
     ) -> Result<(JointPlan, Damage)> {
-        let plan = |is_needed: &dyn Fn(&DatabaseName) -> bool| {
-            let joint = JointPlan::new(&self.target, &self.catalog, at_ms, is_needed)?;
+        let plan_for = |is_included: &dyn Fn(&DatabaseName) -> bool| {
+            let joint = JointPlan::new(&self.target, &self.catalog, at_ms, is_included)?;
             self.check_is_not_behind(at_ms, joint.time_ms).map(|()| joint)
         };
+
+        // Normally one attempt for all databases decides.
         let mut damage = Damage::new();
-        match plan(is_needed) {
+        match plan_for(is_needed) {
+            Ok(joint) => return Ok((joint, damage)),
             Err(error) if error.is_damage() && self.skips_damaged => {}
-            joint => return Ok((joint?, damage)),
+            Err(error) => return Err(error.into()),
         }
+
+        // Find the damaged databases by planning each one alone, and then plan the others together. The tree, which is
+        // the database of all ordinary files, cannot be left out.
         for name in
             self.catalog.databases().keys().filter(|name| is_needed(name) && !name.is_tree())
         {
-            if let Err(why) = unless_damaged(plan(&|other| other == name))? {
+            if let Err(why) = unless_damaged(plan_for(&|other| other == name))? {
                 damage.insert(name.as_str().into(), why);
             }
         }
         let joint =
-            plan(&|name| is_needed(name) && !damage.contains_key(Path::new(name.as_str())))?;
+            plan_for(&|name| is_needed(name) && !damage.contains_key(Path::new(name.as_str())))?;
         Ok((joint, damage))
     }
 
-    /// Fails if there is any damage, unless the user has asked for the rest. A restore calls this before its first
+    /// Fails if there is any damage, unless the user has chosen to skip it. A restore calls this before its first
     /// change.
     pub(super) fn check_damage(&self, damage: &Damage) -> Result<()> {
         if self.skips_damaged {
@@ -154,9 +167,15 @@ impl Source {
         path: &Path,
         progress: &Progress,
     ) -> Result<u64, BackupError> {
-        let counted = Cell::new(0);
-        let count = |bytes: u64| progress.add(bytes.saturating_sub(counted.replace(bytes)));
-        backup::download(&self.target, plan, path, &count).inspect(|_| count(plan.bytes()))
+        // The download reports its total so far, but `progress` is shared with other downloads and takes increments.
+        let last_total = Cell::new(0);
+        let report_total = |total: u64| {
+            let previous_total = last_total.replace(total);
+            progress.add(total.saturating_sub(previous_total));
+        };
+        let resumed_bytes = backup::download(&self.target, plan, path, &report_total)?;
+        report_total(plan.bytes());
+        Ok(resumed_bytes)
     }
 }
 
@@ -201,10 +220,12 @@ impl Progress {
 
     pub fn add(&self, bytes: u64) {
         *self.done_bytes.lock() += bytes;
+        // Shows the new count.
         self.show_ahead(0);
     }
 
-    /// Shows the count plus some bytes that are done, but will be added later.
+    /// Shows the count plus `bytes`, without changing the count. This is for progress within one large file, whose size
+    /// is passed to [`Self::add`] at its end.
     pub fn show_ahead(&self, bytes: u64) {
         let done_bytes = self.done_bytes.lock();
         self.observer.progress(self.step, self.all_bytes.min(*done_bytes + bytes), self.all_bytes);

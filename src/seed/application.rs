@@ -55,23 +55,26 @@ impl std::ops::Deref for StoredOptions {
 pub struct Application {
     /// The options of `litefs-py app add`. The paths of a project are relative to its directory.
     pub options: StoredOptions,
+    /// The program and its arguments, if the application is a command.
     pub command: Vec<String>,
     /// The files of the Compose project. It is empty for other applications.
     pub(crate) project: Project,
-    /// The resources that it occupies on each machine, such as ports, so that two applications cannot take the same
-    /// ones. This field and the next are filled only while the seed is being made.
+    /// The resources that the application occupies on each machine, such as ports, so that two applications cannot take
+    /// the same ones. This field and the next are filled only while the seed is being made.
     #[serde(skip)]
-    pub(crate) claims: HostResources,
-    /// What it needs and a blank machine does not provide, for a warning to the user.
+    pub(crate) host_resources: HostResources,
+    /// What the application needs and a blank machine does not provide, for a warning to the user.
     #[serde(skip)]
     pub(crate) lacking: Vec<String>,
 }
 
 impl Application {
-    /// Checks the Compose project, if there is one, and reads the directory of its first file into the seed.
+    /// Fills in `host_resources` and `lacking`. If the application is a Compose project, this also checks that, and
+    /// reads the directory of its first Compose file into the seed.
     ///
-    /// `locate` resolves a path that the user has given. The `excluded` files are left out. The project's size is
-    /// subtracted from `room_bytes`, which is what the seed has left for projects.
+    /// `locate` resolves a path that the user has given. The `excluded` files are left out. `mount` is the path of the
+    /// replicated mount on the machines. The project's size is subtracted from `room_bytes`, which is what the seed has
+    /// left for projects.
     pub(crate) fn read_project(
         &mut self,
         locate: impl Fn(&Path) -> PathBuf,
@@ -79,27 +82,38 @@ impl Application {
         mount: &Path,
         room_bytes: &mut u64,
     ) -> Result<(), SeedError> {
-        self.claims = HostResources::from_options(&self.options);
+        // A seed carries neither systemd units nor programs, so the machines must get those in some other way.
+        self.host_resources = HostResources::from_options(&self.options);
         self.lacking =
             self.options.unit.iter().map(|unit| format!("the unit {}", unit.0)).collect();
         self.lacking.extend(self.command.first().map(|program| format!("the program {program}")));
-        let given = self.options.compose.iter().map(|one| find_compose_file(&locate(one)));
-        let given = given.collect::<Result<Vec<_>, _>>()?;
-        let Some(root) = given.first().and_then(|first| first.parent()) else { return Ok(()) };
-        let checked = check_project(
-            &Options { compose: given.clone(), ..self.options.parsed.clone() }.within(root),
-            mount,
-        )?;
-        self.claims.add_project(&checked.config);
+
+        // Find the Compose files. If there are none, the application is no Compose project.
+        let compose_files =
+            self.options.compose.iter().map(|given| find_compose_file(&locate(given)));
+        let compose_files = compose_files.collect::<Result<Vec<_>, _>>()?;
+        let Some(root) = compose_files.first().and_then(|first| first.parent()) else {
+            return Ok(());
+        };
+
+        // Check the project, and read it. `within` resolves the relative paths of the options against `root`.
+        let options = Options { compose: compose_files.clone(), ..self.options.parsed.clone() };
+        let checked = check_project(&options.within(root), mount)?;
+        self.host_resources.add_project(&checked.config);
         self.lacking.extend(checked.lacking);
         self.project = Project::read(root, excluded, room_bytes)?;
-        let within = |file: &PathBuf| match file.strip_prefix(root) {
-            Ok(within) if self.project.contains(within) => Ok(format!("./{}", within.display())),
+
+        // Store the paths of the Compose files relative to the project, which will be in another directory on the
+        // machines.
+        let to_relative = |file: &PathBuf| match file.strip_prefix(root) {
+            Ok(relative) if self.project.contains(relative) => {
+                Ok(format!("./{}", relative.display()))
+            }
             _ => {
                 Err(SeedError::Input(format!("{} has to be in {}", file.display(), root.display())))
             }
         };
-        let files: Vec<_> = given.iter().map(within).collect::<Result<_, _>>()?;
+        let files: Vec<_> = compose_files.iter().map(to_relative).collect::<Result<_, _>>()?;
         self.options.parsed.compose = files.iter().map(PathBuf::from).collect();
         self.options.texts.insert("compose".to_owned(), files);
         Ok(())
@@ -110,16 +124,18 @@ impl Application {
         self.project.top_names()
     }
 
-    /// Writes the project to `root`, and returns the options with the paths that it has there. It writes only once for
-    /// each seed, so that the user can correct the project in place. A stamp file beside `root` identifies that seed by
-    /// its time of expiry.
+    /// Writes the project to `root`, and returns the options with the paths that it has there. The project is written
+    /// only once for each seed, so that the user can correct it in place and try again.
     pub fn unpack(&self, root: &Path, seed: &Seed) -> Result<Options, SeedError> {
+        // A seed has no id, so its time of expiry serves as one. A stamp file beside `root` says which seed was
+        // unpacked.
         let stamp = root.with_added_extension("seed-expiry");
-        let version = seed.expires_seconds.to_string();
-        let is_there = root.exists() && fs::read_to_string(&stamp).is_ok_and(|it| it == version);
-        if !self.options.compose.is_empty() && !is_there {
+        let seed_id = seed.expires_seconds.to_string();
+        let is_unpacked =
+            root.exists() && fs::read_to_string(&stamp).is_ok_and(|text| text == seed_id);
+        if !self.options.compose.is_empty() && !is_unpacked {
             self.project.write(root)?;
-            durable::write(&stamp, version.as_bytes()).map_err(failed("write", &stamp))?;
+            durable::write(&stamp, seed_id.as_bytes()).map_err(failed("write", &stamp))?;
         }
         Ok(self.options.within(root))
     }
@@ -141,8 +157,13 @@ fn find_compose_file(given: &Path) -> Result<PathBuf, SeedError> {
 const PATHS_ON_EVERY_MACHINE: [&str; 5] =
     ["/usr", "/lib", "/etc/passwd", "/etc/group", "/etc/machine-id"];
 
+fn is_on_every_machine(path: &Path) -> bool {
+    PATHS_ON_EVERY_MACHINE.iter().any(|common| path.starts_with(common))
+}
+
 /// The result of [`check_project`].
 struct CheckedProject {
+    /// The parsed Compose configuration.
     config: Config,
     /// What the project needs, and a blank machine does not provide.
     lacking: Vec<String>,
@@ -153,39 +174,53 @@ struct CheckedProject {
 fn check_project(options: &Options, mount: &Path) -> Result<CheckedProject, SeedError> {
     let first = options.compose.first().cloned().unwrap_or_default();
     let refuse = |why: String| SeedError::Input(format!("{}: {why}", first.display()));
+
+    // Parse the project. `files` are all that Compose reads, and `relative_paths` are the sources of bind mounts and
+    // secrets that are given relative to the project.
     let invocation = Invocation::from_files(options.compose.clone(), options.env_file.clone());
     let Reading { model, files, relative_paths } =
         read(&invocation).map_err(|error| SeedError::Input(error.to_string()))?;
+
+    // These files and the local build contexts have to travel in the seed. A context that is not an absolute path by now
+    // is a URL.
     let root = model.directory();
-    let contexts = model
+    let build_contexts = model
         .config
         .services
         .values()
         .filter_map(|service| Some(service.build.as_ref()?.context.path()));
-    let carried =
-        files.into_iter().chain(contexts.filter(|it| it.is_absolute())).chain(relative_paths);
-    if let Some(outside) = carried.into_iter().find(|path| !path.starts_with(root)) {
+    let local_contexts = build_contexts.filter(|context| context.is_absolute());
+    let mut needed_paths = files.into_iter().chain(local_contexts).chain(relative_paths);
+    if let Some(outside) = needed_paths.find(|path| !path.starts_with(root)) {
         return Err(refuse(format!(
             "{} is outside the project's directory, which is all that a seed carries; move it there",
             outside.display()
         )));
     }
+
+    // Decide for each volume whether it is replicated, or stays local to each machine. This fails if the user still has
+    // to choose. `choose_written_files` adds the single files that the containers can write to the replicated ones.
     let mut choices = Choices {
         replicate: options.replicate.clone(),
         local: options.local.clone(),
         ..Choices::default()
     };
     choose_written_files(&model, &mut choices);
-    // The errors name options of the command line, for which the user's description of the cluster has keys.
-    let as_described = |error: GuardError| {
+    // The errors name options of the command line, but the user has written keys in a YAML file.
+    let with_yaml_keys = |error: GuardError| {
         refuse(error.to_string().replace("--replicate", "replicate:").replace("--local", "local:"))
     };
-    let layout = Layout::plan(&model, &BTreeMap::new(), &choices, mount).map_err(as_described)?;
+    // Only Docker knows the volumes that the images declare.
+    let image_volumes = BTreeMap::new();
+    let layout = Layout::plan(&model, &image_volumes, &choices, mount).map_err(with_yaml_keys)?;
+
+    // List what the project needs of each machine, such as paths, devices and networks, unless a blank one has that.
     let is_lacking = |need: &Need| {
-        !need.is_provided()
-            && !matches!(need, Need::Path(path) if PATHS_ON_EVERY_MACHINE.iter().any(|it| path.starts_with(it)))
+        let is_common_path = matches!(need, Need::Path(path) if is_on_every_machine(path));
+        !need.is_provided() && !is_common_path
     };
-    let needs = needs_of(&model, &layout, &[root], options.address.map(|address| address.ip));
+    let floating_ip = options.address.map(|address| address.ip);
+    let needs = needs_of(&model, &layout, &[root], floating_ip);
     let describe = |need: Need| match need {
         Need::Network { .. } => {
             format!("{need}, which becomes a plain bridge unless you create it")

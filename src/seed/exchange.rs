@@ -1,19 +1,19 @@
 //! The protocol with which machines agree on who founds a cluster, before any cluster exists.
 //!
 //! All machines have the same *seed*, a secret that lists them and gives them a shared TLS identity. Each runs
-//! [`serve`] on the port below that of its node. A *blank* machine, one without a node's configuration or data, asks
-//! all others for their [`State`], and [`next_step`] decides from the answers whether it founds the cluster, joins it,
-//! or waits. To join, it asks a member for a join token. Each connection carries one [`Request`] and one answer, in
-//! JSON.
+//! [`serve`] on its node's port minus one. A *blank* machine, one without a node's configuration or data, asks all
+//! others for their [`State`], and [`next_step`] decides from the answers whether it founds the cluster, joins it, or
+//! waits. To join, it asks a member for an *invitation*, which is a join token. Each connection carries one [`Request`]
+//! and one answer, in JSON.
 //!
 //! If the cluster replicates with LiteFS, only its primary can write. A member that has to migrate the schema asks for
 //! that role in the same way.
 //!
 //! # Rules
 //!
-//! - **Found only among blank machines.** Only the first machine of a seed founds the cluster, and only if every other
-//!   machine has just answered that it is blank. A machine stops being blank before it asks for a join token. Without
-//!   this, a reinstalled machine founds a second cluster while the members are down.
+//! - **A cluster is founded only when all machines are blank.** Only the first machine of a seed founds the cluster, and
+//!   only if every other machine has just answered that it is blank. A machine stops being blank before it asks for an
+//!   invitation. Without this, a reinstalled machine founds a second cluster while the members are down.
 
 use std::io;
 use std::time::Duration;
@@ -100,9 +100,14 @@ async fn answer(stream: TcpStream, tls: &SharedTls, host: &impl Host) -> io::Res
     let mut connection = timeout(CONNECT_TIMEOUT, tls.accept(stream)).await??;
     match receive(&mut connection).await? {
         Request::State(name) => {
-            // If two entries of the seed lead to this machine, it must not answer for both.
-            let other = || Err(format!("{} has its address", host.name()));
-            send(&mut connection, &if name == host.name() { host.state() } else { other() }).await
+            // If two entries of the seed lead to this machine, it must not answer for both. The asker shows the error
+            // after the name that it has asked for, as in "n2 (n1 has its address)".
+            let state = if name == host.name() {
+                host.state()
+            } else {
+                Err(format!("{} has its address", host.name()))
+            };
+            send(&mut connection, &state).await
         }
         Request::Invite(name) => send(&mut connection, &host.invite(&name).await).await,
         Request::HandOver(name) => send(&mut connection, &host.hand_over(&name).await).await,
@@ -168,6 +173,7 @@ pub async fn ask_for_states<'a>(
 #[derive(Debug, PartialEq, Eq)]
 pub enum Step<'a> {
     /// It founds the cluster.
+    // RENAME Found -> FoundCluster
     Found,
     /// It joins through one of these members.
     Join(Vec<&'a Machine>),
@@ -183,7 +189,7 @@ pub fn next_step<'a>(own: &Machine, founder: &Machine, others: &States<'a>) -> S
     if !members.is_empty() {
         return Step::Join(members);
     }
-    let missing = others.iter().filter_map(|(Machine { name, .. }, state)| match state {
+    let not_blank = others.iter().filter_map(|(Machine { name, .. }, state)| match state {
         Ok(State::Blank) => None,
         Ok(_) => Some(format!("{name} (it is being set up)")),
         Err(why) => {
@@ -191,9 +197,9 @@ pub fn next_step<'a>(own: &Machine, founder: &Machine, others: &States<'a>) -> S
             Some(format!("{name} ({why})"))
         }
     });
-    match &missing.collect::<Vec<_>>()[..] {
+    match &not_blank.collect::<Vec<_>>()[..] {
         [] if own == founder => Step::Found,
         [] => Step::Wait(format!("waiting for {} to found the cluster", founder.name)),
-        missing => Step::Wait(format!("waiting for {}", missing.join(" and "))),
+        not_blank => Step::Wait(format!("waiting for {}", not_blank.join(" and "))),
     }
 }

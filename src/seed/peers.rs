@@ -17,9 +17,13 @@ use litefs_py_base::text;
 use litefs_py_config::{self as config, Config};
 use litefs_py_mesh::SharedIdentity;
 
+/// `check_member` checks a name together with an address. With this valid address, it checks only the name.
+const DUMMY_ADDRESS: &str = "host:1";
+
+/// The shortest secret.
 const CHARACTERS_MIN: usize = 32;
-/// A random secret almost never has fewer different characters: of 32 hexadecimal digits, about one in thirty million
-/// does.
+/// The fewest different characters in a secret. A random one almost never has fewer: among secrets of 32 hexadecimal
+/// digits, about one in thirty million does.
 const DIFFERENT_CHARACTERS_MIN: usize = 8;
 /// The iterations of PBKDF2. Whoever reaches a machine's port sees a signature by the key, and can test guesses against
 /// it offline, so each guess has to be slow.
@@ -38,9 +42,13 @@ impl Secret {
         if text.len() < CHARACTERS_MIN {
             return Err(refuse(&format!("has fewer than {CHARACTERS_MIN} characters")));
         }
-        let all = text.as_bytes();
-        let is_periodic = (1..=all.len() / 2).any(|period| all.starts_with(&all[period..]));
-        if is_periodic || all.iter().collect::<BTreeSet<_>>().len() < DIFFERENT_CHARACTERS_MIN {
+        // A text with a period, such as `abcabcab`, begins with what is left after its first period.
+        let characters = text.as_bytes();
+        let is_periodic =
+            (1..=characters.len() / 2).any(|period| characters.starts_with(&characters[period..]));
+        if is_periodic
+            || characters.iter().collect::<BTreeSet<_>>().len() < DIFFERENT_CHARACTERS_MIN
+        {
             return Err(refuse("repeats itself"));
         }
         Ok(Self(text))
@@ -55,38 +63,39 @@ impl Secret {
     }
 }
 
-fn input(why: impl std::fmt::Display) -> SeedError {
+fn input_error(why: impl std::fmt::Display) -> SeedError {
     SeedError::Input(why.to_string())
 }
 
 /// Parses a peer, which is `NAME=HOST`, or a name that is also the host.
-fn machine(peer: &str, port: u16) -> Result<Machine, SeedError> {
-    let wrong = |why: &dyn std::fmt::Display| input(format!("the peer {peer:?}: {why}"));
+fn parse_peer(peer: &str, port: u16) -> Result<Machine, SeedError> {
+    let wrong = |why: &dyn std::fmt::Display| input_error(format!("the peer {peer:?}: {why}"));
     let (name, address) = peer.split_once('=').unwrap_or((peer, peer));
     let name = name.trim().to_owned();
-    check_member(&name, "host:1").map_err(|why| wrong(&why))?;
+    check_member(&name, DUMMY_ADDRESS).map_err(|why| wrong(&why))?;
+    // `host` parses an address into the host and an optional prefix length, as in `10.0.0.1/24`.
     match host(address.trim()) {
         Ok((host, None)) => Ok(Machine { name, host, port, prefix: None, mac: None }),
-        Ok(_) => Err(wrong(&"write its address without a prefix")),
+        Ok((_, Some(_))) => Err(wrong(&"write its address without a prefix")),
         Err(why) => Err(wrong(&why)),
     }
 }
 
-/// Parses all peers, and sorts them by name. The first one founds the cluster, so the order of a list must not decide
-/// that.
-fn machines(peers: &[String], port: u16) -> Result<Vec<Machine>, SeedError> {
+/// Parses all peers, and sorts them by name. The first machine of a seed founds the cluster, and the sorting makes that
+/// the same one in each container, however its list is ordered.
+fn parse_peers(peers: &[String], port: u16) -> Result<Vec<Machine>, SeedError> {
     let mut machines: Vec<Machine> = Vec::new();
     for peer in peers {
-        let new = machine(peer, port)?;
+        let new = parse_peer(peer, port)?;
         if machines.iter().any(|other| other.name == new.name || other.host == new.host) {
-            return Err(input(format!(
+            return Err(input_error(format!(
                 "the peer {peer:?} has the name or the host of another one"
             )));
         }
         machines.push(new);
     }
     if machines.is_empty() {
-        return Err(input(
+        return Err(input_error(
             "list the peers: one to begin with, and three to survive the loss of one",
         ));
     }
@@ -103,20 +112,21 @@ impl Seed {
         secret: &Secret,
         settings: &Config,
     ) -> Result<Self, SeedError> {
-        check_member(cluster, "host:1").map_err(|why| input(format!("the cluster: {why}")))?;
-        let machines = machines(peers, settings.mesh.listen.port())?;
+        check_member(cluster, DUMMY_ADDRESS)
+            .map_err(|why| input_error(format!("the cluster: {why}")))?;
+        let machines = parse_peers(peers, settings.mesh.listen.port())?;
         // The founder's name is part of the salt, so machines whose lists disagree on it do not answer each other.
         // Otherwise two of them could found a cluster at once.
         let key = secret.key(&format!("litefs-py seed {cluster} {}", machines[0].name));
         Ok(Self {
             cluster: cluster.to_owned(),
             expires_seconds: u64::MAX,
-            identity: SharedIdentity::from_secret(&key).map_err(input)?,
+            identity: SharedIdentity::from_secret(&key).map_err(input_error)?,
             machines,
             gateway: None,
             dns: Vec::new(),
             ssh_keys: Vec::new(),
-            settings: config::show_changed(settings).map_err(input)?,
+            settings: config::show_changed(settings).map_err(input_error)?,
             secrets: BTreeMap::new(),
             applications: BTreeMap::new(),
             witness: None,

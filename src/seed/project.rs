@@ -18,7 +18,8 @@ use crate::media::{IMAGE_FILE, SEED_FILE, USER_DATA_FILE};
 use litefs_py_base::report::size;
 use litefs_py_guard::remove_directory;
 
-/// The limit for all projects together. cloud-init holds several copies of its user data in memory.
+/// The limit for all projects together. A seed can be passed as user data of cloud-init, which holds several copies of
+/// that in memory.
 pub const PROJECTS_BYTES_MAX: u64 = 8 << 20;
 
 /// What each file and directory counts toward that limit, besides its content.
@@ -65,6 +66,14 @@ impl Entry {
     }
 }
 
+/// Whether this is one of the three files that `litefs-py seed` writes. Names such as `user-data` may also be the user's
+/// own, so they count only if the seed's main file is in the same directory.
+fn is_earlier_seed(path: &Path) -> bool {
+    let has_name_of_seed =
+        [SEED_FILE, USER_DATA_FILE, IMAGE_FILE].iter().any(|name| path.ends_with(name));
+    has_name_of_seed && path.with_file_name(SEED_FILE).exists()
+}
+
 /// The entries of a project by their relative paths, which begin with `.`. A directory sorts before what it contains.
 #[derive(Clone, Default, Serialize, Deserialize)]
 pub struct Project(BTreeMap<PathBuf, Entry>);
@@ -79,14 +88,13 @@ impl Project {
         room_bytes: &mut u64,
     ) -> Result<Self, SeedError> {
         let mut entries = BTreeMap::new();
-        let mut waiting = vec![PathBuf::from(".")];
-        while let Some(within) = waiting.pop() {
-            let path: PathBuf = root.join(&within).components().collect();
+        let mut to_visit = vec![PathBuf::from(".")];
+        while let Some(relative) = to_visit.pop() {
+            // Collecting the components removes the `.` from the middle of the path.
+            let path: PathBuf = root.join(&relative).components().collect();
             let unreadable = failed("read", &path);
-            let has_name_of_seed =
-                [SEED_FILE, USER_DATA_FILE, IMAGE_FILE].iter().any(|it| path.ends_with(it));
-            if within.ends_with(".git")
-                || (has_name_of_seed && path.with_file_name(SEED_FILE).exists())
+            if relative.ends_with(".git")
+                || is_earlier_seed(&path)
                 || excluded.contains(&path.canonicalize().map_err(&unreadable)?)
             {
                 continue;
@@ -100,12 +108,14 @@ impl Project {
                     size(PROJECTS_BYTES_MAX)
                 ))
             })?;
+
             let refuse = |why| Err(SeedError::Input(format!("{} {why}", path.display())));
-            let content = if within.to_str().is_none() {
+            if relative.to_str().is_none() {
                 return refuse("has a name that is not UTF-8; rename it");
-            } else if metadata.is_dir() {
+            }
+            let content = if metadata.is_dir() {
                 for entry in fs::read_dir(&path).map_err(&unreadable)? {
-                    waiting.push(within.join(entry.map_err(&unreadable)?.file_name()));
+                    to_visit.push(relative.join(entry.map_err(&unreadable)?.file_name()));
                 }
                 None
             } else if metadata.is_file() {
@@ -115,21 +125,22 @@ impl Project {
             };
             let mode = metadata.mode() & 0o777;
             let owner = (metadata.uid(), metadata.gid());
-            entries.insert(within, Entry { mode, owner, content });
+            entries.insert(relative, Entry { mode, owner, content });
         }
         Ok(Self(entries))
     }
 
     /// Returns whether the project has an entry at this relative path.
-    pub fn contains(&self, within: &Path) -> bool {
-        self.0.contains_key(&Path::new(".").join(within))
+    pub fn contains(&self, relative: &Path) -> bool {
+        self.0.contains_key(&Path::new(".").join(relative))
     }
 
     /// Returns the names at the top of the project: its files, and the directories that contain files.
     pub fn top_names(&self) -> Vec<String> {
         let files = self.0.iter().filter(|(_, entry)| entry.content.is_some());
+        // The first component of each path is the `.`, and the second is the name at the top.
         let tops =
-            files.filter_map(|(within, _)| Some(within.iter().nth(1)?.display().to_string()));
+            files.filter_map(|(relative, _)| Some(relative.iter().nth(1)?.display().to_string()));
         let mut names: Vec<_> = tops.collect();
         names.dedup();
         names
@@ -138,8 +149,8 @@ impl Project {
     /// Replaces the directory `root` with the project. If this has to create a parent, only its owner can enter that.
     pub fn write(&self, root: &Path) -> Result<(), SeedError> {
         remove_directory(root).map_err(failed("remove", root))?;
-        for (within, entry) in &self.0 {
-            let path: PathBuf = root.join(within).components().collect();
+        for (relative, entry) in &self.0 {
+            let path: PathBuf = root.join(relative).components().collect();
             entry.write(&path).map_err(failed("write", &path))?;
         }
         Ok(())

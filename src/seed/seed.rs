@@ -40,7 +40,8 @@ pub struct Seed {
     pub(crate) dns: Vec<IpAddr>,
     /// Lines for root's `authorized_keys`.
     pub ssh_keys: Vec<String>,
-    /// The text of a configuration with the settings of all nodes. Its members are placeholders.
+    /// The text of a configuration file with the settings of all nodes. The keys that identify a node and list the
+    /// members have placeholder values, which each machine replaces.
     pub(crate) settings: String,
     /// The secret files, by their names in [`SECRETS_DIRECTORY`].
     pub(crate) secrets: BTreeMap<String, Content>,
@@ -63,7 +64,7 @@ pub struct Machine {
     pub name: String,
     /// An IP address or a DNS name.
     pub host: String,
-    /// The port of its mesh, on which its node accepts the other nodes.
+    /// The port on which its node accepts the other nodes. Their connections are called the mesh.
     pub port: u16,
     /// The length of its network's prefix, in bits.
     pub(crate) prefix: Option<u8>,
@@ -74,16 +75,18 @@ pub struct Machine {
 
 /// Implements [`Seed::in_order_of_starting`], for applications that are not in a seed yet.
 pub(crate) fn in_order_of_starting(
-    all: &BTreeMap<String, Application>,
+    applications: &BTreeMap<String, Application>,
 ) -> Vec<(&String, &Application)> {
+    // A topological sort: each round appends the first application that waits for no other one.
     let mut ordered: Vec<(&String, &Application)> = Vec::new();
     loop {
         let is_placed = |name: &String| ordered.iter().any(|(placed, _)| *placed == name);
-        let is_next = |(name, one): &(&String, &Application)| {
-            !is_placed(name)
-                && one.options.with.iter().all(|other| is_placed(other) || !all.contains_key(other))
+        // A name that is no application does not hold anything up. It is reported elsewhere.
+        let must_wait_for = |other: &String| !is_placed(other) && applications.contains_key(other);
+        let can_start = |(name, application): &(&String, &Application)| {
+            !is_placed(name) && !application.options.with.iter().any(must_wait_for)
         };
-        let Some(next) = all.iter().find(is_next) else { return ordered };
+        let Some(next) = applications.iter().find(can_start) else { return ordered };
         ordered.push(next);
     }
 }
@@ -97,9 +100,14 @@ impl Machine {
         }
         let Ok(ip) = self.host.parse() else { return false };
         let Some(prefix) = self.prefix else { return false };
+        // Each address becomes a number and its width in bits, which is 32 for IPv4 and 128 for IPv6.
         let (own, width) = address_bits(ip);
         let (other, other_width) = address_bits(address);
-        width != other_width || (own ^ other) >> (width - prefix) != 0
+        if width != other_width {
+            return true;
+        }
+        let host_bits = width - prefix;
+        own >> host_bits != other >> host_bits
     }
 
     /// Returns the address at which the other nodes reach this machine's node.
@@ -112,6 +120,7 @@ impl Machine {
         self.address(self.exchange_port())
     }
 
+    /// The port of [`Self::exchange_address`], which is the node's port minus one.
     pub fn exchange_port(&self) -> u16 {
         self.port.saturating_sub(1)
     }
@@ -123,8 +132,8 @@ impl Machine {
 }
 
 impl Seed {
-    /// Returns the applications so that each comes after those that its option `with` names. Those that wait for each
-    /// other in a circle are left out.
+    /// Returns the applications in an order in which they can start. The option `with` of an application names others
+    /// that have to start before it. Applications that wait for each other in a cycle are left out.
     pub fn in_order_of_starting(&self) -> Vec<(&String, &Application)> {
         in_order_of_starting(&self.applications)
     }
@@ -194,7 +203,8 @@ impl Seed {
         if text.len() as u64 > SEED_BYTES_MAX { Err(SeedError::TooLarge) } else { Ok(text) }
     }
 
-    /// Reads a seed from its file. It reads no more than the limit, and accepts the encodings that editors save.
+    /// Reads a seed from its file, and fails if that is larger than [`SEED_BYTES_MAX`]. The user may have saved the
+    /// file with an editor, so `text::decode` accepts the text encodings that editors write. `path` is only for errors.
     pub fn read(file: impl Read, path: &Path) -> Result<Self, SeedError> {
         let mut bytes = Vec::new();
         file.take(SEED_BYTES_MAX + 1).read_to_end(&mut bytes).map_err(failed("read", path))?;

@@ -18,8 +18,9 @@ use litefs_py_base::panics;
 /// A file that is part of the log.
 pub struct Segment {
     pub file: Arc<dyn DiskFile>,
-    /// The highest index of an entry in it.
+    /// The highest index of an entry in the file, or `None` if the file has no entry.
     pub last_index: Option<u64>,
+    /// The size of the file in bytes, including its unused space.
     pub len: u64,
 }
 
@@ -39,8 +40,8 @@ impl Spare {
 
 /// The end of the name of a file that is still being prepared.
 pub const UNFINISHED: &str = ".new";
-/// Further retired segments are removed instead of kept as spares. A purge with the default settings retires this many,
-/// and each one that is made anew has to be filled with zeros.
+/// The most spares that are kept. Beyond this number, a retired segment is deleted. One purge with the default settings
+/// retires this many segments, and reusing them saves filling as many new files with zeros.
 const SPARES_MAX: usize = 4;
 
 /// The file name of the segment with this number.
@@ -64,6 +65,7 @@ pub struct Retired {
 enum Job {
     /// Prepare a spare, unless there is one.
     MakeSpare,
+    /// Delete these segments, or turn them into spares.
     Retire(Vec<Retired>),
 }
 
@@ -71,12 +73,13 @@ enum Job {
 /// for it.
 pub struct Janitor {
     disk: Arc<dyn Disk>,
+    /// The regular size of a segment. A segment is larger only if a single record needs more room.
     segment_bytes: u64,
     spares: Mutex<Vec<Spare>>,
-    /// The number of the last spare.
+    /// The highest `N` that was used in a file name `spare-N`.
     last_spare: Mutex<u64>,
-    /// The segments to remove, the oldest first. After an error they wait here, because removing a later one would leave
-    /// a gap.
+    /// The segments that still have to be removed, the oldest first. If removing one fails, the later ones wait here
+    /// too, because the numbers of the remaining segments must have no gap.
     retired: Mutex<VecDeque<Retired>>,
 }
 
@@ -114,9 +117,9 @@ impl JanitorJobs {
         } else {
             None
         };
-        let this = Self { janitor, jobs };
-        this.submit(Job::MakeSpare)?;
-        Ok(this)
+        let handle = Self { janitor, jobs };
+        handle.submit(Job::MakeSpare)?;
+        Ok(handle)
     }
 
     /// Returns a file of at least `len` bytes in which to begin a segment. If no spare is ready or large enough, this
@@ -130,12 +133,12 @@ impl JanitorJobs {
                 return Ok((spare, file));
             }
         }
-        let spare = self.janitor.make(len.max(self.janitor.segment_bytes))?;
+        let spare = self.janitor.create_spare(len.max(self.janitor.segment_bytes))?;
         let file = self.janitor.disk.open(&spare.name)?;
         Ok((spare, file))
     }
 
-    /// Removes segments, the oldest first.
+    /// Passes segments to the janitor for removal. They must be ordered from the oldest to the newest.
     pub fn retire(&self, retired: Vec<Retired>) -> io::Result<()> {
         if retired.is_empty() { Ok(()) } else { self.submit(Job::Retire(retired)) }
     }
@@ -160,56 +163,60 @@ impl JanitorJobs {
 impl Janitor {
     fn run(&self, jobs: &Receiver<Job>) {
         for job in jobs {
-            let done = match job {
-                Job::MakeSpare if self.spares.lock().is_empty() => {
-                    self.make(self.segment_bytes).map(|spare| self.spares.lock().push(spare))
-                }
+            let outcome = match job {
+                Job::MakeSpare if self.spares.lock().is_empty() => self
+                    .create_spare(self.segment_bytes)
+                    .map(|spare| self.spares.lock().push(spare)),
                 Job::MakeSpare => Ok(()),
                 Job::Retire(retired) => self.retire(retired),
             };
             // No acknowledged entry depends on this, and the next job of this kind tries again.
-            if let Err(error) = done {
+            if let Err(error) = outcome {
                 tracing::warn!(%error, "could not prepare or remove files of the Raft log");
             }
         }
     }
 
     /// Creates a spare of `len` zeros, which gets its final name only when it is complete.
-    fn make(&self, len: u64) -> io::Result<Spare> {
-        let name = self.spare_name();
+    fn create_spare(&self, len: u64) -> io::Result<Spare> {
+        let name = self.next_spare_name();
         let unfinished = format!("{name}{UNFINISHED}");
         self.disk.create(&unfinished, len)?;
         self.disk.rename(&unfinished, &name)?;
         Ok(Spare { name, len })
     }
 
-    fn spare_name(&self) -> String {
+    fn next_spare_name(&self) -> String {
         let mut last = self.last_spare.lock();
         *last += 1;
         format!("spare-{last}")
     }
 
-    /// Deletes or recycles these segments, after those that an earlier error has left.
+    /// Deletes these segments or renames them into spares. Segments that an earlier error has left in the queue go
+    /// first.
     fn retire(&self, retired: Vec<Retired>) -> io::Result<()> {
         let mut queue = self.retired.lock();
         queue.extend(retired);
         while let Some(Retired { number, segment }) = queue.front() {
             let name = file_name(*number);
             let len = segment.len;
-            // A reader may still hold the file, and must not see it overwritten.
-            let unused = Arc::strong_count(&segment.file) == 1;
-            let few = self.spares.lock().len() < SPARES_MAX;
-            let reuse = unused && few && len == self.segment_bytes;
-            let spare = Spare { name: self.spare_name(), len };
+            // A reader of the log may still have a handle of the file. Then the file is deleted and not reused, so that
+            // the reader does not see it overwritten.
+            let has_no_reader = Arc::strong_count(&segment.file) == 1;
+            let needs_spares = self.spares.lock().len() < SPARES_MAX;
+            let reuse = has_no_reader && needs_spares && len == self.segment_bytes;
+            let spare = Spare { name: self.next_spare_name(), len };
             let removed =
                 if reuse { self.disk.rename(&name, &spare.name) } else { self.disk.remove(&name) };
             let is_spare = match removed {
-                // An earlier attempt has removed it, and its sync has failed.
+                Ok(()) => reuse,
+                // An earlier attempt has removed the file, and then failed to sync the directory.
                 Err(error) if error.kind() == io::ErrorKind::NotFound => false,
-                removed => removed.map(|()| reuse)?,
+                Err(error) => return Err(error),
             };
-            // The directory is synced after each file, because a gap between segments counts as damage. It is synced
-            // before the file is reused, because its new header must not appear under the old name.
+            // The directory is synced after each file, for two reasons. A crash must not undo the removal of one
+            // segment and keep that of the next, because recovery takes a gap between segments for damage. And a reused
+            // file gets a new header, which a crash must not leave under the file's old name.
             self.disk.sync_directory()?;
             queue.pop_front();
             if is_spare {

@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex};
 
 use super::disk::{Disk, DiskFile};
 
-/// What happens at a crash to the bytes that were not synced.
+/// Which of the bytes that were written but not synced survive a crash.
 #[derive(Debug, Clone, Copy)]
 pub enum Tear {
     /// All are lost.
@@ -19,20 +19,22 @@ pub enum Tear {
     Everything,
     /// This many are kept, in the order in which they were written.
     Bytes(usize),
-    /// This seed decides for each 64 bytes of each write whether they are kept.
+    /// Each sector of 64 bytes is kept or lost at random, with this seed.
     Sectors(u64),
 }
 
 /// The content of one file.
 #[derive(Debug, Clone, Default)]
 struct FileState {
+    /// The bytes as of the last sync.
     durable: Vec<u8>,
     /// The writes since the last sync, each with its offset.
     unsynced: Vec<(usize, Vec<u8>)>,
 }
 
 impl FileState {
-    fn live(&self) -> Vec<u8> {
+    /// The bytes that a read returns: the durable ones, with the unsynced writes on top.
+    fn current_bytes(&self) -> Vec<u8> {
         let mut bytes = self.durable.clone();
         for (offset, part) in &self.unsynced {
             bytes[*offset..offset + part.len()].copy_from_slice(part);
@@ -47,17 +49,21 @@ type Names = BTreeMap<String, usize>;
 /// The whole state of a simulated disk.
 #[derive(Debug, Clone, Default)]
 struct World {
+    /// Every file that was ever created. A removed file stays here, because a crash may bring its name back.
     files: Vec<FileState>,
+    /// The directory as the running program sees it.
     names: Names,
-    /// The directory as it was last synced, and then after each change since.
-    histories: Vec<Names>,
+    /// The directories that a crash can leave: the one that was last synced, and then one for each change since.
+    possible_directories: Vec<Names>,
+    /// The number of operations so far that change or sync something. Reads are not counted.
     operations: u64,
+    /// The value of `operations` from which on all such operations fail.
     crash_at: Option<u64>,
 }
 
 impl World {
     /// Counts an operation. Fails from the operation on at which the disk is set to crash.
-    fn operation(&mut self) -> io::Result<()> {
+    fn count_operation(&mut self) -> io::Result<()> {
         if self.crash_at.is_some_and(|at| self.operations >= at) {
             return Err(io::Error::other("the simulated machine is down"));
         }
@@ -65,8 +71,9 @@ impl World {
         Ok(())
     }
 
-    fn names_changed(&mut self) {
-        self.histories.push(self.names.clone());
+    /// Adds the present directory to those that a crash can leave.
+    fn record_directory(&mut self) {
+        self.possible_directories.push(self.names.clone());
     }
 
     fn file(&self, name: &str) -> io::Result<usize> {
@@ -80,13 +87,14 @@ pub struct SimDisk(Arc<Mutex<World>>);
 
 struct SimFile {
     world: Arc<Mutex<World>>,
+    /// The file's index in `World::files`.
     number: usize,
 }
 
 impl SimDisk {
     pub fn new() -> Self {
         let disk = Self::default();
-        disk.0.lock().unwrap().names_changed();
+        disk.0.lock().unwrap().record_directory();
         disk
     }
 
@@ -107,13 +115,14 @@ impl SimDisk {
 
     /// How many states of the directory a crash can leave.
     pub fn directories(&self) -> usize {
-        self.0.lock().unwrap().histories.len()
+        self.0.lock().unwrap().possible_directories.len()
     }
 
-    /// Returns the disk as it is after a crash. `directory` selects one of the [`Self::directories`].
+    /// Returns the disk as it is after a crash. `directory` is a number below [`Self::directories`], and says how many
+    /// of the unsynced changes of the directory survive.
     pub fn after_crash(&self, tear: Tear, directory: usize) -> SimDisk {
         let world = self.0.lock().unwrap();
-        let mut left = match tear {
+        let mut bytes_left_to_keep = match tear {
             Tear::Bytes(bytes) => bytes,
             _ => usize::MAX,
         };
@@ -125,12 +134,13 @@ impl SimDisk {
                         Tear::Nothing => false,
                         Tear::Everything => true,
                         Tear::Bytes(_) => {
-                            let keep = left > 0;
-                            left = left.saturating_sub(1);
+                            let keep = bytes_left_to_keep > 0;
+                            bytes_left_to_keep = bytes_left_to_keep.saturating_sub(1);
                             keep
                         }
                         Tear::Sectors(seed) => {
                             let sector = ((offset + at) / 64) as u64;
+                            // The top bit of a multiplicative hash serves as a repeatable coin toss.
                             (sector ^ seed).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 63 == 0
                         }
                     };
@@ -140,13 +150,13 @@ impl SimDisk {
                 }
             }
         }
-        let names = world.histories[directory].clone();
-        let histories = vec![names.clone()];
-        let world = World { files, names, histories, operations: 0, crash_at: None };
+        let names = world.possible_directories[directory].clone();
+        let possible_directories = vec![names.clone()];
+        let world = World { files, names, possible_directories, operations: 0, crash_at: None };
         SimDisk(Arc::new(Mutex::new(world)))
     }
 
-    /// Corrupts data that was already synced.
+    /// Corrupts data that was already synced, by flipping one bit of the byte at `offset`.
     pub fn flip(&self, name: &str, offset: usize) {
         let mut world = self.0.lock().unwrap();
         let file = world.file(name).unwrap();
@@ -163,12 +173,12 @@ impl Disk for SimDisk {
 
     fn create(&self, name: &str, len: u64) -> io::Result<Arc<dyn DiskFile>> {
         let mut world = self.0.lock().unwrap();
-        world.operation()?;
+        world.count_operation()?;
         let durable = vec![0; usize::try_from(len).unwrap()];
         world.files.push(FileState { durable, unsynced: Vec::new() });
         let number = world.files.len() - 1;
         world.names.insert(name.into(), number);
-        world.names_changed();
+        world.record_directory();
         Ok(Arc::new(SimFile { world: Arc::clone(&self.0), number }))
     }
 
@@ -179,28 +189,28 @@ impl Disk for SimDisk {
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
         let mut world = self.0.lock().unwrap();
-        world.operation()?;
+        world.count_operation()?;
         let file = world.file(from)?;
         world.names.remove(from);
         world.names.insert(to.into(), file);
-        world.names_changed();
+        world.record_directory();
         Ok(())
     }
 
     fn remove(&self, name: &str) -> io::Result<()> {
         let mut world = self.0.lock().unwrap();
-        world.operation()?;
+        world.count_operation()?;
         world.file(name)?;
         world.names.remove(name);
-        world.names_changed();
+        world.record_directory();
         Ok(())
     }
 
     fn sync_directory(&self) -> io::Result<()> {
         let mut world = self.0.lock().unwrap();
-        world.operation()?;
-        world.histories.clear();
-        world.names_changed();
+        world.count_operation()?;
+        world.possible_directories.clear();
+        world.record_directory();
         Ok(())
     }
 }
@@ -211,7 +221,7 @@ impl DiskFile for SimFile {
     }
 
     fn read_exact_at(&self, bytes: &mut [u8], offset: u64) -> io::Result<()> {
-        let live = self.world.lock().unwrap().files[self.number].live();
+        let live = self.world.lock().unwrap().files[self.number].current_bytes();
         let start = usize::try_from(offset).unwrap();
         let end = start + bytes.len();
         let part = live.get(start..end).ok_or(io::ErrorKind::UnexpectedEof)?;
@@ -221,20 +231,20 @@ impl DiskFile for SimFile {
 
     fn write_all_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
         let mut world = self.world.lock().unwrap();
-        let failed = world.operation();
+        let outcome = world.count_operation();
         let offset = usize::try_from(offset).unwrap();
         let file = &mut world.files[self.number];
         assert!(offset + bytes.len() <= file.durable.len(), "a write beyond the prepared space");
-        // The machine may go down in the middle of it.
+        // The write is recorded even if it fails, because a machine can go down after a part of it has reached the disk.
         file.unsynced.push((offset, bytes.to_vec()));
-        failed
+        outcome
     }
 
     fn sync(&self) -> io::Result<()> {
         let mut world = self.world.lock().unwrap();
-        world.operation()?;
+        world.count_operation()?;
         let file = &mut world.files[self.number];
-        file.durable = file.live();
+        file.durable = file.current_bytes();
         file.unsynced.clear();
         Ok(())
     }

@@ -2,8 +2,16 @@
 //!
 //! Each such payload is a *staged file*, named by its SHA-256, and the entry holds only that [`StagedName`]. The node
 //! that makes the transaction writes the file before it proposes the entry, and every other node fetches the file
-//! before it accepts the entry. After a purge of the log, compaction removes the files that no entry names. A file that
-//! was used lately is spared, because its entry may still be on its way.
+//! before it accepts the entry.
+//!
+//! So a file exists for a while before any entry refers to it, and must not be removed in that time. A file is removed
+//! only when both of these hold:
+//! - No entry of the log refers to it.
+//! - Its *retention* is over: some time has passed since its last *use*, which is a call of [`StagedFiles::receive`] or
+//!   [`StagedFiles::has`] for it.
+//!
+//! The task that compacts the log calls [`StagedFiles::note_purged`] and [`StagedFiles::remove_unreferenced`] after each
+//! purge, and again whenever [`StagedFiles::is_removal_due`] says so.
 //!
 //! # Rules
 //! - **A staged file is kept as long as a log entry refers to it.** Without it, a node that catches up finds an entry
@@ -51,7 +59,8 @@ impl fmt::Display for StagedName {
 
 /// The staged files of a node. [`StagedDirectory`] is the real implementation.
 pub trait StagedFiles: Send + Sync + 'static {
-    /// Whether the file is there, complete and durable. Asking also delays its removal.
+    /// Whether the file exists with this length, and is durable. The call counts as a use of the file, so that the file
+    /// is not removed before the caller has put its entry into the log.
     fn has(&self, sha256: [u8; 32], len: u64) -> bool;
     /// Opens a file for reading.
     ///
@@ -63,16 +72,16 @@ pub trait StagedFiles: Send + Sync + 'static {
     /// # Errors
     /// The file cannot be created.
     fn receive(&self, sha256: [u8; 32], len: u64) -> io::Result<Box<dyn StagedWriter>>;
-    /// Removes the files that no entry of the log names. Files that were staged or asked for lately
-    /// stay, because the entry that names them may still be on its way.
+    /// Removes each file whose hash is not in `referenced`, unless its retention is still running.
     ///
     /// # Errors
     /// A file cannot be removed.
-    fn remove_unreferenced(&self, named: &HashSet<[u8; 32]>) -> io::Result<()>;
-    /// Notes that the entries which named these files are purged. No other entry is likely to name them, so they may be
-    /// removed sooner.
-    fn note_purged(&self, _named: &HashSet<[u8; 32]>) {}
-    /// Whether a file that [`Self::remove_unreferenced`] had to spare has been kept for long enough.
+    fn remove_unreferenced(&self, referenced: &HashSet<[u8; 32]>) -> io::Result<()>;
+    /// Notes that the entries which referred to these files are purged. No other entry is likely to refer to the files,
+    /// so their retention is shortened.
+    fn note_purged(&self, _hashes: &HashSet<[u8; 32]>) {}
+    /// Whether the retention has ended for a file that the last [`Self::remove_unreferenced`] had to keep, so that
+    /// another call would remove something.
     fn is_removal_due(&self) -> bool {
         false
     }
@@ -87,15 +96,15 @@ pub trait StagedWriter: Write + Send {
     fn finish(self: Box<Self>) -> io::Result<()>;
 }
 
-/// An unreferenced file stays this long after it was last asked for. A commit that is waiting for its outcome keeps
-/// asking.
+/// An unreferenced file stays this long after its last use. A commit that waits for its outcome renews that use again
+/// and again.
 const RETENTION: Duration = Duration::from_mins(10);
 
-/// A file whose entry was purged stays for the retention divided by this. It is not removed at once, because a retried
-/// commit can be in the log twice.
+/// The retention is divided by this for a file whose entry was purged. Such a file is not removed at once, because a
+/// commit that was retried may get a second entry, which refers to the same file.
 const PURGED_DIVISOR: u32 = 20;
 
-/// When a file was last asked for, and how long it is kept from then on.
+/// When a file was last used, and how long it is kept from then on.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct LastUse {
     at: Instant,
@@ -113,9 +122,11 @@ impl LastUse {
 pub struct StagedDirectory {
     path: PathBuf,
     retention: Duration,
-    last_asked: Mutex<HashMap<[u8; 32], LastUse>>,
-    /// Among the files that are kept only because they were used lately, the one that expires first.
-    oldest_retained: Mutex<Option<LastUse>>,
+    /// The last use of each file, by its hash. [`StagedFiles::remove_unreferenced`] forgets those whose retention is
+    /// over.
+    last_uses: Mutex<HashMap<[u8; 32], LastUse>>,
+    /// Among the unreferenced files that had to be kept, the last use of the one whose retention ends first.
+    next_to_expire: Mutex<Option<LastUse>>,
     /// Files whose directory entry is known to be durable.
     durable: Mutex<HashSet<[u8; 32]>>,
     /// The next number for the name of a temporary file.
@@ -129,21 +140,23 @@ impl StagedDirectory {
     /// The directory cannot be read or created.
     pub fn open(path: &Path) -> io::Result<Self> {
         std::fs::create_dir_all(path)?;
-        let mut last_asked = HashMap::new();
+        let mut last_uses = HashMap::new();
         for entry in std::fs::read_dir(path)? {
             let entry = entry?;
             match unhex(&entry.file_name().to_string_lossy()) {
+                // The earlier process's uses are unknown, so the retention of each complete file begins anew.
                 Some(sha256) => {
-                    last_asked.insert(sha256, LastUse::now());
+                    last_uses.insert(sha256, LastUse::now());
                 }
+                // Any other name is that of a temporary file.
                 None => std::fs::remove_file(entry.path())?,
             }
         }
         Ok(Self {
             path: path.to_owned(),
             retention: RETENTION,
-            oldest_retained: Mutex::new(last_asked.values().min().copied()),
-            last_asked: Mutex::new(last_asked),
+            next_to_expire: Mutex::new(last_uses.values().min().copied()),
+            last_uses: Mutex::new(last_uses),
             durable: Mutex::default(),
             next_part: AtomicU64::new(0),
         })
@@ -160,8 +173,8 @@ impl StagedDirectory {
         self.path.join(hex(sha256))
     }
 
-    fn note_asked(&self, sha256: [u8; 32]) {
-        self.last_asked.lock().insert(sha256, LastUse::now());
+    fn note_use(&self, sha256: [u8; 32]) {
+        self.last_uses.lock().insert(sha256, LastUse::now());
     }
 
     fn kept_until(&self, last: LastUse) -> Instant {
@@ -186,11 +199,12 @@ fn log_unsynced(error: &io::Error) {
 
 impl StagedFiles for StagedDirectory {
     fn has(&self, sha256: [u8; 32], len: u64) -> bool {
+        // `off_worker` hands this thread's other async tasks to another thread while the disk is accessed.
         off_worker(|| {
-            self.note_asked(sha256);
-            // A file gets its final name only after its bytes are durable.
-            let whole = std::fs::metadata(self.file(&sha256)).is_ok_and(|there| there.len() == len);
-            whole && self.make_durable(sha256).inspect_err(log_unsynced).is_ok()
+            self.note_use(sha256);
+            // A file gets its final name only after its bytes are durable, so only the name may still need a sync.
+            let exists = std::fs::metadata(self.file(&sha256)).is_ok_and(|file| file.len() == len);
+            exists && self.make_durable(sha256).inspect_err(log_unsynced).is_ok()
         })
     }
 
@@ -199,7 +213,7 @@ impl StagedFiles for StagedDirectory {
     }
 
     fn receive(&self, sha256: [u8; 32], len: u64) -> io::Result<Box<dyn StagedWriter>> {
-        self.note_asked(sha256);
+        self.note_use(sha256);
         let target = self.file(&sha256);
         let number = self.next_part.fetch_add(1, Ordering::Relaxed);
         let part = self.path.join(format!("{}.{number}.part", hex(&sha256)));
@@ -209,32 +223,36 @@ impl StagedFiles for StagedDirectory {
         Ok(Box::new(DirectoryWriter { file, part, target, sha256, left: len, hash }))
     }
 
-    fn remove_unreferenced(&self, named: &HashSet<[u8; 32]>) -> io::Result<()> {
-        let mut last_asked = self.last_asked.lock();
-        last_asked.retain(|_, when| Instant::now() < self.kept_until(*when));
+    fn remove_unreferenced(&self, referenced: &HashSet<[u8; 32]>) -> io::Result<()> {
+        // The lock is held to the end, so that no file is used between the decision and its removal.
+        let mut last_uses = self.last_uses.lock();
+        last_uses.retain(|_, last_use| Instant::now() < self.kept_until(*last_use));
         for entry in std::fs::read_dir(&self.path)? {
             let entry = entry?;
             let Some(sha256) = unhex(&entry.file_name().to_string_lossy()) else { continue };
-            if !named.contains(&sha256) && !last_asked.contains_key(&sha256) {
+            if !referenced.contains(&sha256) && !last_uses.contains_key(&sha256) {
                 self.durable.lock().remove(&sha256);
                 std::fs::remove_file(entry.path())?;
             }
         }
-        let retained = last_asked.iter().filter(|(sha256, _)| !named.contains(*sha256));
-        *self.oldest_retained.lock() =
-            retained.map(|(_, when)| *when).min_by_key(|when| self.kept_until(*when));
+        let retained = last_uses.iter().filter(|(sha256, _)| !referenced.contains(*sha256));
+        *self.next_to_expire.lock() = retained
+            .map(|(_, last_use)| *last_use)
+            .min_by_key(|last_use| self.kept_until(*last_use));
         Ok(())
     }
 
-    fn note_purged(&self, named: &HashSet<[u8; 32]>) {
-        let mut last_asked = self.last_asked.lock();
-        for (_, last) in last_asked.iter_mut().filter(|(sha256, _)| named.contains(*sha256)) {
-            last.divisor = PURGED_DIVISOR;
+    fn note_purged(&self, hashes: &HashSet<[u8; 32]>) {
+        let mut last_uses = self.last_uses.lock();
+        for (_, last_use) in last_uses.iter_mut().filter(|(sha256, _)| hashes.contains(*sha256)) {
+            last_use.divisor = PURGED_DIVISOR;
         }
     }
 
     fn is_removal_due(&self) -> bool {
-        self.oldest_retained.lock().is_some_and(|when| Instant::now() >= self.kept_until(when))
+        self.next_to_expire
+            .lock()
+            .is_some_and(|last_use| Instant::now() >= self.kept_until(last_use))
     }
 }
 
@@ -257,9 +275,11 @@ struct DirectoryWriter {
     file: File,
     part: TemporaryFile,
     target: PathBuf,
+    /// The hash that the content must have.
     sha256: [u8; 32],
     /// The number of bytes that have yet to be written.
     left: u64,
+    /// The hash of the bytes that were written so far.
     hash: Sha256,
 }
 
@@ -382,15 +402,15 @@ mod tests {
         let files = StagedDirectory::open(directory.path()).unwrap();
         let sha256 = [7; 32];
         let time = || {
-            let when = files.last_asked.lock()[&sha256];
+            let when = files.last_uses.lock()[&sha256];
             files.kept_until(when) - when.at
         };
-        files.note_asked(sha256);
+        files.note_use(sha256);
         files.note_purged(&HashSet::from([[8; 32]]));
         assert_eq!(time(), RETENTION);
         files.note_purged(&HashSet::from([sha256]));
         assert_eq!(time(), Duration::from_secs(30));
-        files.note_asked(sha256);
+        files.note_use(sha256);
         assert_eq!(time(), RETENTION);
     }
 

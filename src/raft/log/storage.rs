@@ -17,12 +17,24 @@ use tokio::sync::oneshot;
 
 use super::Log;
 use super::disk::DiskFile;
-use super::memory::{Found, Slot};
+use super::memory::{Found, RecordLocation, Slot};
 use super::record::{
     RECORD_HEADER, RecordKind, SEGMENT_HEADER, SegmentHeader, parse_record, record_len,
 };
 use crate::types::{Entry, LogId, Types, Vote, entry_id, log_id};
 use crate::wire::{WireEntry, WireVote, decode_body};
+
+/// Where [`Log::read`] gets one entry from.
+enum EntrySource {
+    Cached(Entry),
+    OnDisk {
+        /// What the log's index in memory knows of the entry: its id and its length.
+        slot: Slot,
+        location: RecordLocation,
+        /// The segment with the entry, or `None` if the log no longer has that segment.
+        file: Option<Arc<dyn DiskFile>>,
+    },
+}
 
 impl RaftLogReader<Types> for Log {
     async fn try_get_log_entries<RB: RangeBounds<u64> + Clone + Debug + OptionalSend>(
@@ -39,7 +51,8 @@ impl RaftLogReader<Types> for Log {
             Bound::Excluded(end) => *end,
             Bound::Unbounded => u64::MAX,
         };
-        self.read(start..end, u64::MAX)
+        let no_byte_limit = u64::MAX;
+        self.read(start..end, no_byte_limit)
     }
 
     /// Reads entries for another node. The limit is in bytes, because one entry may be large.
@@ -109,34 +122,37 @@ impl RaftLogStorage<Types> for Log {
 impl Log {
     /// Returns the entries of a range, as many as fit into `limit` bytes, but at least one.
     pub fn read(&self, range: Range<u64>, limit: u64) -> io::Result<Vec<Entry>> {
-        // The handle of each file is taken under the lock, because its segment may be removed while it is read. `Ok` is a
-        // cached entry here, and `Err` is one that still has to be read.
-        let found: Vec<_> = {
+        // Find the entries under the lock. The handle of each file is cloned here, because a purge may remove the
+        // segment once the lock is released.
+        let sources: Vec<_> = {
             let state = self.shared.state();
             let found = state.memory.find(range, limit).into_iter();
             found
                 .map(|found| match found {
-                    Found::Cached(entry) => Ok(entry),
+                    Found::Cached(entry) => EntrySource::Cached(entry),
                     Found::OnDisk(slot, location) => {
                         let segment = state.segments.get(&location.segment);
-                        Err((slot, location, segment.map(|segment| Arc::clone(&segment.file))))
+                        let file = segment.map(|segment| Arc::clone(&segment.file));
+                        EntrySource::OnDisk { slot, location, file }
                     }
                 })
                 .collect()
         };
+
+        // Read from the disk without the lock. The nonce of each segment is read only once.
         let mut nonces = BTreeMap::new();
-        let mut entries = Vec::with_capacity(found.len());
-        for found in found {
-            entries.push(match found {
-                Ok(entry) => entry,
-                Err((slot, location, Some(file))) => {
+        let mut entries = Vec::with_capacity(sources.len());
+        for source in sources {
+            entries.push(match source {
+                EntrySource::Cached(entry) => entry,
+                EntrySource::OnDisk { slot, location, file: Some(file) } => {
                     let nonce = match nonces.entry(location.segment) {
                         MapEntry::Occupied(known) => *known.get(),
-                        MapEntry::Vacant(unknown) => *unknown.insert(nonce_of(&*file)?),
+                        MapEntry::Vacant(unknown) => *unknown.insert(read_nonce(&*file)?),
                     };
                     read_entry(&*file, nonce, &slot, location.offset)?
                 }
-                Err((slot, _, None)) => {
+                EntrySource::OnDisk { slot, file: None, .. } => {
                     let why = format!("the segment of entry {} is gone", slot.id.index);
                     return Err(io::Error::other(why));
                 }
@@ -146,8 +162,8 @@ impl Log {
     }
 }
 
-/// Reads the random number in a segment's header, which is needed to verify its records.
-fn nonce_of(file: &dyn DiskFile) -> io::Result<u64> {
+/// Reads a segment's *nonce*: the random number in its header, which is part of the checksum of each of its records.
+fn read_nonce(file: &dyn DiskFile) -> io::Result<u64> {
     let mut header = [0; SEGMENT_HEADER];
     file.read_exact_at(&mut header, 0)?;
     SegmentHeader::decode(&header)
@@ -155,6 +171,7 @@ fn nonce_of(file: &dyn DiskFile) -> io::Result<u64> {
         .map_err(|_| io::Error::other("the header of a log segment cannot be read"))
 }
 
+/// Reads the record at `offset` of a segment, and checks that it is intact and has the entry that `slot` describes.
 fn read_entry(file: &dyn DiskFile, nonce: u64, slot: &Slot, offset: u32) -> io::Result<Entry> {
     let offset = offset as usize;
     let mut bytes = vec![0; record_len(slot.len as usize).max(RECORD_HEADER)];

@@ -24,6 +24,7 @@ const BODY_MAX: usize = 64 << 20;
 
 /// The state of the thread that writes the log.
 pub struct Writer {
+    /// The queue of writes and the log's index in memory, which this thread shares with the callers.
     shared: Arc<Shared>,
     disk: Arc<dyn Disk>,
     janitor: JanitorJobs,
@@ -39,7 +40,7 @@ struct CurrentSegment {
     file: Arc<dyn DiskFile>,
     /// The size of the file.
     len: usize,
-    /// The offset where `unwritten` will be written.
+    /// The offset up to which records were written to the file. `unwritten` will be written there.
     end: usize,
     /// The offset up to which the file is durable.
     synced: usize,
@@ -47,7 +48,8 @@ struct CurrentSegment {
     unwritten: Vec<u8>,
 }
 
-/// The latest vote, committed mark and purge. Each new segment begins with them, so that older segments can be removed.
+/// The latest vote, committed mark and purge. They are written again at the beginning of each new segment, so that
+/// removing older segments does not lose them.
 #[derive(Clone, Copy)]
 struct CarriedState {
     vote: Option<WireVote>,
@@ -56,6 +58,7 @@ struct CarriedState {
 }
 
 impl CarriedState {
+    /// The kind and the encoded body of each record with which a new segment begins.
     fn records(self) -> Vec<(RecordKind, Vec<u8>)> {
         let mut records = Vec::new();
         if let Some(vote) = self.vote {
@@ -70,7 +73,8 @@ impl CarriedState {
 }
 
 impl Writer {
-    /// Continues the last segment, or begins the first one.
+    /// Continues the `active` segment, which is the last one that recovery has found. Without one, this begins the first
+    /// segment of a new log.
     pub fn resume(
         shared: Arc<Shared>,
         disk: Arc<dyn Disk>,
@@ -81,24 +85,24 @@ impl Writer {
             let memory = &shared.state().memory;
             CarriedState { vote: memory.vote, committed: memory.committed, purged: memory.purged }
         };
-        let current = match active {
-            Some(active) => {
-                let segment = shared.state().segments.get(&active.number).map(|segment| {
-                    (Arc::clone(&segment.file), usize::try_from(segment.len).unwrap_or(usize::MAX))
-                });
-                let (file, len) =
-                    segment.ok_or_else(|| io::Error::other("the log segment is missing"))?;
-                CurrentSegment {
-                    number: active.number,
-                    nonce: active.nonce,
-                    file,
-                    len,
-                    end: active.end,
-                    synced: active.end,
-                    unwritten: Vec::new(),
-                }
+        let current = if let Some(active) = active {
+            let segment = shared.state().segments.get(&active.number).map(|segment| {
+                (Arc::clone(&segment.file), usize::try_from(segment.len).unwrap_or(usize::MAX))
+            });
+            let (file, len) =
+                segment.ok_or_else(|| io::Error::other("the log segment is missing"))?;
+            CurrentSegment {
+                number: active.number,
+                nonce: active.nonce,
+                file,
+                len,
+                end: active.end,
+                synced: active.end,
+                unwritten: Vec::new(),
             }
-            None => begin(&shared, &*disk, &janitor, 1, 0, 0)?,
+        } else {
+            let (number, previous_end, needed) = (1, 0, 0);
+            begin_segment(&shared, &*disk, &janitor, number, previous_end, needed)?
         };
         Ok(Writer { shared, disk, janitor, current, carried })
     }
@@ -107,13 +111,17 @@ impl Writer {
     /// nothing more is written or acknowledged, and the process is told to stop.
     pub fn run(mut self) {
         while let Some(mut batch) = self.shared.next_batch() {
-            let result = self.write(&batch);
-            let text = result.as_ref().err().map(ToString::to_string);
+            let result = self.write_batch(&batch);
+            let error_text = result.as_ref().err().map(ToString::to_string);
             if let Err(error) = result {
                 self.shared.fail(&error);
             }
-            let outcome =
-                || text.as_ref().map_or(Ok(()), |text| Err(io::Error::other(text.clone())));
+
+            // Answer every caller that waits for this batch. An `io::Error` cannot be cloned, so each gets a new one.
+            let outcome = || match &error_text {
+                None => Ok(()),
+                Some(text) => Err(io::Error::other(text.clone())),
+            };
             for work in batch.writes.drain(..) {
                 if let QueuedWrite::Entries { done, .. } | QueuedWrite::Vote { done, .. } = work {
                     done(outcome());
@@ -122,65 +130,72 @@ impl Writer {
             for done in batch.syncs.drain(..) {
                 done(outcome());
             }
-            if text.is_some() {
-                return self.shared.ended();
+            if error_text.is_some() {
+                self.shared.ended();
+                return;
             }
         }
-        // The last committed mark may be written and not synced yet.
+        // The log is closed. The last committed mark may be written and not synced yet.
         if let Err(error) = self.sync() {
             self.shared.fail(&error);
         }
         self.shared.ended();
     }
 
-    /// Writes one batch. It is synced unless it has only a committed mark that nobody waits for.
-    fn write(&mut self, batch: &WriteBatch) -> io::Result<()> {
-        let mut written = Vec::new();
+    /// Writes and syncs one batch, and tells the rest of the log which entries are durable.
+    fn write_batch(&mut self, batch: &WriteBatch) -> io::Result<()> {
+        // Encode all records of the batch into the buffer.
+        let mut entry_locations = Vec::new();
         let mut purged = None;
         for work in &batch.writes {
             match work {
                 QueuedWrite::Entries { records, .. } => {
                     for record in records {
-                        // A large transaction has its pages in a separate staged file. Its entry counts as flushed only
-                        // if that file is there.
+                        // A large transaction has its pages in a separate file, called a staged file. The entry must not
+                        // be acknowledged unless that file exists.
                         if let Some(staged) = &record.staged {
                             self.shared.check_staged(staged)?;
                         }
-                        let location = self.put(RecordKind::Entry, &record.body)?;
-                        written.push((record.id, location));
+                        let location = self.buffer_record(RecordKind::Entry, &record.body)?;
+                        entry_locations.push((record.id, location));
                     }
                 }
                 QueuedWrite::Vote { vote, .. } => {
                     self.carried.vote = Some(*vote);
-                    self.put(RecordKind::Vote, &encode_body(vote))?;
+                    self.buffer_record(RecordKind::Vote, &encode_body(vote))?;
                 }
                 QueuedWrite::Truncate { after } => {
-                    self.put(RecordKind::Truncate, &encode_body(after))?;
+                    self.buffer_record(RecordKind::Truncate, &encode_body(after))?;
                 }
                 QueuedWrite::Purge { upto } => {
                     self.carried.purged = Some(*upto);
-                    self.put(RecordKind::Purge, &encode_body(upto))?;
+                    self.buffer_record(RecordKind::Purge, &encode_body(upto))?;
                     purged = Some(*upto);
                 }
             }
         }
         if let Some(CommittedMark(committed)) = batch.mark {
             self.carried.committed = committed;
-            self.put(RecordKind::Committed, &encode_body(&committed))?;
+            self.buffer_record(RecordKind::Committed, &encode_body(&committed))?;
         }
-        self.flush()?;
+
+        // Write the buffer. `batch.syncs` are the callers that wait for the committed mark to be durable, so the sync
+        // is left out only if the batch has nothing but a committed mark for which nobody waits.
+        self.write_buffer()?;
         if !batch.writes.is_empty() || !batch.syncs.is_empty() {
             self.sync()?;
         }
-        self.shared.written(&written);
+
+        // The entries are durable, so they may be applied. The purge is durable too, so its segments may be removed.
+        self.shared.written(&entry_locations);
         if let Some(purged) = purged {
-            self.retire(purged)?;
+            self.retire_segments(purged)?;
         }
         Ok(())
     }
 
     /// Buffers a record, in a new segment if this one is full, and returns where it will be on disk.
-    fn put(&mut self, kind: RecordKind, body: &[u8]) -> io::Result<RecordLocation> {
+    fn buffer_record(&mut self, kind: RecordKind, body: &[u8]) -> io::Result<RecordLocation> {
         let needed = record_len(body.len());
         if body.len() > BODY_MAX {
             return Err(io::Error::other("the entry is too long for the log"));
@@ -188,13 +203,15 @@ impl Writer {
         if self.current.end + self.current.unwritten.len() + needed > self.current.len {
             self.next_segment(needed)?;
         }
-        Ok(self.place(kind, body))
+        Ok(self.buffer_in_current_segment(kind, body))
     }
 
     /// Buffers a record for the current segment, which must have room for it.
-    fn place(&mut self, kind: RecordKind, body: &[u8]) -> RecordLocation {
+    fn buffer_in_current_segment(&mut self, kind: RecordKind, body: &[u8]) -> RecordLocation {
         let current = &mut self.current;
         let offset = current.end + current.unwritten.len();
+        // Each record says how far the segment was durable before it, so that recovery can tell damage from a torn
+        // write.
         let synced = current.synced as u32;
         write_record(&mut current.unwritten, current.nonce, offset, kind, synced, body);
         RecordLocation { segment: current.number, offset: offset as u32 }
@@ -202,22 +219,24 @@ impl Writer {
 
     /// Completes the current segment, and begins one with room for a record of `needed` bytes.
     fn next_segment(&mut self, needed: usize) -> io::Result<()> {
-        self.flush()?;
-        // The header of the next segment says that this one is complete.
+        self.write_buffer()?;
+        // The next segment's header states where this one ends, and recovery takes any unreadable record before that
+        // offset for damage. So this segment must be durable first.
         self.sync()?;
         let number = self.current.number + 1;
-        let end = self.current.end as u64;
+        let previous_end = self.current.end as u64;
         let carried = self.carried.records();
         let needed = needed + carried.iter().map(|(_, body)| record_len(body.len())).sum::<usize>();
-        self.current = begin(&self.shared, &*self.disk, &self.janitor, number, end, needed)?;
+        self.current =
+            begin_segment(&self.shared, &*self.disk, &self.janitor, number, previous_end, needed)?;
         for (kind, body) in carried {
-            self.place(kind, &body);
+            self.buffer_in_current_segment(kind, &body);
         }
         Ok(())
     }
 
     /// Writes the buffered records, without a sync.
-    fn flush(&mut self) -> io::Result<()> {
+    fn write_buffer(&mut self) -> io::Result<()> {
         let current = &mut self.current;
         if current.unwritten.is_empty() {
             return Ok(());
@@ -236,8 +255,9 @@ impl Writer {
         Ok(())
     }
 
-    /// Hands the janitor the oldest segments, as far as all their entries are durably purged.
-    fn retire(&self, purged: EntryId) -> io::Result<()> {
+    /// Hands the oldest segments to the janitor for removal. This stops at the current segment, or at the first one that
+    /// has an entry after `purged`.
+    fn retire_segments(&self, purged: EntryId) -> io::Result<()> {
         let mut retired = Vec::new();
         {
             let mut state = self.shared.state();
@@ -256,9 +276,12 @@ impl Writer {
     }
 }
 
-/// Begins the segment with this number, with room for `needed` bytes of records. First its header becomes durable, then
-/// its name, and only then are records written.
-fn begin(
+/// Begins the segment with this number, with room for `needed` bytes of records. `previous_end` is the offset at which
+/// the records of the previous segment end.
+///
+/// The janitor supplies a *spare*, which is a preallocated file under a temporary name. Its header is synced before it
+/// is renamed, so that a crash never leaves a segment without a valid header.
+fn begin_segment(
     shared: &Shared,
     disk: &dyn Disk,
     janitor: &JanitorJobs,

@@ -1,11 +1,13 @@
 //! The follower's side of replication: answers the append requests that the leader sends over one stream.
 //!
-//! Several requests are in flight at once. They are handed to openraft in order, and answered in order. A *quiet* request
-//! only has a new commit index, and is not answered if it succeeds.
+//! Several requests are in flight at once. They are handed to openraft in order, and answered in order. The leader marks
+//! a request as *quiet* if it has nothing but a new commit index. Such a request gets no answer.
 //!
-//! Two things happen before openraft gets a request. It is checked for a *fork*: a leader that was restored from an older
-//! copy may contradict entries that this node knows to be committed. And the *staged files* that its entries name are
-//! fetched, each of which has the pages of a transaction that is too large for an entry.
+//! Two things happen before openraft gets a request:
+//! - The request is checked for a *fork*. A leader that was restored from an older copy may send entries that contradict
+//!   those which this node knows to be committed. This node then halts, and keeps its log as it is.
+//! - The *staged files* that the entries refer to are fetched from the leader. A staged file has the pages of a
+//!   transaction that is too large for an entry.
 
 use std::future::ready;
 use std::task::Poll;
@@ -26,86 +28,108 @@ const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Serves a stream of append requests from node `from`, until it ends or fails.
 pub async fn serve_appends(services: &Services, from: u64, stream: Stream) {
-    if let Err(error) = AppendReceiver(services).serve(from, stream).await {
+    if let Err(error) = (AppendReceiver { services }).serve(from, stream).await {
         tracing::debug!(from, %error, "a stream of append requests ended");
         services.health.note_failure(error.to_string());
     }
 }
 
 /// Serves one stream of append requests.
-struct AppendReceiver<'a>(&'a Services);
+struct AppendReceiver<'a> {
+    /// The parts of this node that answer other nodes: openraft, the log, and the checks of requests.
+    services: &'a Services,
+}
 
 impl AppendReceiver<'_> {
     /// Answers the requests of one leader until the stream ends.
     async fn serve(&self, from: u64, mut stream: Stream) -> Result<(), LinkError> {
-        let text = |error: &dyn std::fmt::Display| LinkError::new(error.to_string());
-        let raft = self.0.raft()?;
+        let link_error = |error: &dyn std::fmt::Display| LinkError::new(error.to_string());
+        let raft = self.services.raft()?;
         // The requests that openraft is working on. Each yields whether it is quiet, and its answer.
-        let mut appends: FuturesOrdered<BoxFuture<'_, (bool, Result<WireAppended, LinkError>)>> =
+        let mut pending: FuturesOrdered<BoxFuture<'_, (bool, Result<WireAppended, LinkError>)>> =
             FuturesOrdered::new();
-        // Whether openraft has entries that the log may not show yet. `conflicts` cannot rely on the log then.
+        // Whether a pending request may have entries that openraft has not put into the log yet. `conflicts_with_log`
+        // would then judge by an outdated log, so it is skipped.
         let mut may_log_lag = false;
         loop {
             tokio::select! {
                 biased;
-                Some((quiet, appended)) = appends.next(), if !appends.is_empty() => {
-                    may_log_lag &= !appends.is_empty();
-                    match (quiet, appended?) {
-                        (false, appended) => send(&mut stream, &AppendReply::Appended(appended)).await?,
-                        (true, WireAppended::Success) => {}
-                        // The leader gets the reason with the first answer of its next session.
-                        (true, _) => return Err(text(&"a quiet append request failed")),
+                // openraft has finished the oldest pending request.
+                Some((quiet, answer)) = pending.next(), if !pending.is_empty() => {
+                    if pending.is_empty() {
+                        may_log_lag = false;
+                    }
+                    match answer? {
+                        answer if !quiet => send(&mut stream, &AppendReply::Appended(answer)).await?,
+                        WireAppended::Success => {}
+                        // The leader expects no answer, so the stream is ended instead. The leader then opens a new
+                        // one, and learns the reason from the answer to its first request there.
+                        _ => return Err(link_error(&"a quiet append request failed")),
                     }
                 }
-                frame = stream.receiver.receive(), if appends.len() < REQUESTS_IN_FLIGHT_MAX => {
+                // The leader has sent another request.
+                frame = stream.receiver.receive(), if pending.len() < REQUESTS_IN_FLIGHT_MAX => {
                     let Some(frame) = frame? else { return Ok(()) };
                     let mut append: WireAppend =
-                        decode("an append request", &frame).map_err(|error| text(&error))?;
+                        decode("an append request", &frame).map_err(|error| link_error(&error))?;
                     drop(frame);
-                    // A request without entries is not checked for a fork. It adds nothing to the log, and the leader may
-                    // send it before it has compared the two logs.
-                    let previous = if append.entries.is_empty() { None } else { append.previous };
-                    let entries = append.entries.iter().map(|entry| entry.id);
-                    self.0.check_append(from, append.vote, previous.into_iter().chain(entries))?;
-                    self.0.note_committed(append.commit);
-                    let conflicts = !may_log_lag && self.conflicts(&append);
+
+                    self.check_leader_and_fork(from, &append)?;
+                    self.services.note_committed(append.commit);
+
+                    // A conflicting request is emptied, so that openraft sees the leader's vote but truncates nothing.
+                    // If openraft accepts the vote, its success is replaced by a conflict below.
+                    let conflicts = !may_log_lag && self.conflicts_with_log(&append);
                     if conflicts {
                         append = WireAppend { previous: None, commit: None, entries: Vec::new(), ..append };
                     }
                     may_log_lag |= !append.entries.is_empty();
+
                     self.fetch_staged(from, &append, &mut stream).await?;
+
                     let quiet = append.quiet;
-                    let request = append.request().map_err(|error| text(&error))?;
-                    let mut append: BoxFuture<'_, _> = Box::pin(async move {
-                        let appended = match raft.append_entries(request).await {
+                    let request = append.request().map_err(|error| link_error(&error))?;
+                    let mut appending: BoxFuture<'_, _> = Box::pin(async move {
+                        // The outer result fails if openraft has stopped, and the inner one if it refuses the request.
+                        let answer = match raft.append_entries(request).await {
                             Ok(Ok(_)) if conflicts => Ok(WireAppended::Conflict),
                             Ok(result) => Ok(WireAppended::from_openraft(&result)),
                             Err(error) => Err(LinkError::new(error.to_string())),
                         };
-                        (quiet, appended)
+                        (quiet, answer)
                     });
-                    // The first poll hands the request to openraft, so that it gets them in order.
-                    match futures::poll!(&mut append) {
-                        Poll::Ready(done) => appends.push_back(Box::pin(ready(done))),
-                        Poll::Pending => appends.push_back(append),
+                    // The first poll hands the request to openraft. Polling here keeps the requests in order.
+                    match futures::poll!(&mut appending) {
+                        Poll::Ready(done) => pending.push_back(Box::pin(ready(done))),
+                        Poll::Pending => pending.push_back(appending),
                     }
                 }
             }
         }
     }
 
-    /// Whether this node has another entry than the one that the request continues. The caller then answers with a
-    /// conflict itself, and openraft gets only the leader's vote.
+    /// Fails unless this node may accept entries from the sender. At a fork, this also halts the node.
+    fn check_leader_and_fork(&self, from: u64, append: &WireAppend) -> Result<(), LinkError> {
+        // A request without entries is not checked for a fork. It adds nothing to the log, and the leader may send it
+        // before it has compared the two logs.
+        let previous = if append.entries.is_empty() { None } else { append.previous };
+        let entries = append.entries.iter().map(|entry| entry.id);
+        self.services.check_append(from, append.vote, previous.into_iter().chain(entries))
+    }
+
+    /// Whether this node's log contradicts `append.previous`, the entry after which the request continues the log.
     ///
-    /// openraft would drop the log from there on at once (`ensure_log_consecutive` in
-    /// `engine/handler/following_handler/mod.rs`, 0.10.2), before the leader's search has reached a fork. The last
-    /// entries of a log may have been acknowledged to an application, although this node's stored commit index does not
-    /// say so yet.
-    fn conflicts(&self, append: &WireAppend) -> bool {
+    /// openraft must not see such a request, because it would at once truncate the log from that entry on
+    /// (`ensure_log_consecutive` in `engine/handler/following_handler/mod.rs`, 0.10.2). That is too early: the leader
+    /// is still searching for the last entry that both logs share, and the search may reveal a fork further back. The
+    /// truncated entries would then be lost, although they may have been acknowledged to an application. This node
+    /// cannot tell, because its stored commit index lags behind.
+    fn conflicts_with_log(&self, append: &WireAppend) -> bool {
         let Some(previous) = append.previous else { return false };
-        match self.0.log.id_at(previous.index) {
-            Some(own) => own != previous,
-            None => self.0.log.find_fork(append.vote.term, [previous]).is_some(),
+        match self.services.log.id_at(previous.index) {
+            Some(local_entry) => local_entry != previous,
+            // The index is purged, or beyond the end of the log. It can still contradict a committed entry by its term.
+            None => self.services.log.find_fork(append.vote.term, [previous]).is_some(),
         }
     }
 
@@ -117,11 +141,11 @@ impl AppendReceiver<'_> {
         append: &WireAppend,
         stream: &mut Stream,
     ) -> Result<(), LinkError> {
-        let missing = self.0.staged.missing(&append.entries);
+        let missing = self.services.staged.missing(&append.entries);
         if missing.is_empty() {
             return Ok(());
         }
-        let fetch = self.0.staged.fetch(from, missing);
+        let fetch = self.services.staged.fetch(from, missing);
         tokio::pin!(fetch);
         let mut due = interval(KEEP_ALIVE_INTERVAL);
         loop {

@@ -4,13 +4,18 @@
 //! and the rest are separate calls, so that they never wait behind entries. A snapshot has a stream of its own. The
 //! *witness*, the third voter of a two-node cluster, gets no messages: the local [`Proxy`] answers for it.
 //!
-//! openraft assumes that no disk goes back in time, but machines do get restored from older copies. So the leader
-//! compares the [`History`] of its log with a follower's before it replicates, and corrects the votes in the answers.
+//! openraft assumes that no disk goes back in time, but machines do get restored from older copies. A restored node has
+//! forgotten entries and votes, and this file handles three consequences:
+//! - The node may lead with a log that lacks committed entries. So a leader calls [`History::compare`] before it sends
+//!   entries or a snapshot. If the logs contradict each other, that call makes the follower halt, and fails.
+//! - The node may vote a second time in one term, so that the term has two leaders ([`Client::end_disputed_term`]).
+//! - The node may be told of a vote for itself, in a term in which it no longer knows that it was a candidate
+//!   ([`PeerVotes`]).
 //!
 //! # Rules
 //! - **A disputed term ends.** A leader steps down when a follower knows another leader of its term, and a node skips a
-//!   term in which it has forgotten its own candidacy. Without it, a restored node votes a second time in one term, and
-//!   the node that has followed the first leader refuses the second one forever.
+//!   term in which it has forgotten its own candidacy. Otherwise a node that has followed the first leader of a term
+//!   refuses the second leader of that term forever.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -60,8 +65,8 @@ const RETRY_DELAYS: [Duration; 4] = [
     Duration::from_millis(100),
 ];
 
-/// The answer to a heartbeat may come this long after the next one was due. Otherwise a distant node would complete no
-/// quorum.
+/// The timeout of a heartbeat is this much longer than the one that openraft asks for. Otherwise the answers of a
+/// distant node would always come too late to count for a quorum.
 const HEARTBEAT_PATIENCE: Duration = Duration::from_secs(1);
 
 /// Limits how often the warning is logged: a node whose disk is full refuses every snapshot.
@@ -70,11 +75,14 @@ static FAILED_SNAPSHOTS: LogThrottle = LogThrottle::new();
 /// The factory from which openraft gets its [`Client`]s, with all that they share.
 #[derive(Clone)]
 pub struct Network {
+    /// This node's id.
     pub id: NodeId,
+    /// The connections to the other nodes.
     pub links: Arc<dyn Links>,
     /// Streams for entries that were opened ahead of an election.
     pub spare_streams: Arc<SpareStreams>,
     pub log: Log,
+    /// Compares this node's log with a follower's.
     pub history: Arc<History>,
     /// Says whether this node may stand for election.
     pub joining: Arc<Joining>,
@@ -82,7 +90,9 @@ pub struct Network {
     pub pacer: Arc<Pacer>,
     /// Keeps the entries after a snapshot in the log while that snapshot is being sent.
     pub pins: Arc<Pins>,
+    /// Tracks the progress and the failures of snapshots.
     pub transfers: Arc<DatabaseTransfers>,
+    /// Answers in place of the witness.
     pub proxy: Arc<Proxy>,
 }
 
@@ -96,8 +106,10 @@ enum ClientPurpose {
 
 /// Sends to one other member, for one [`ClientPurpose`].
 pub struct Client {
+    /// The id of the other member.
     to: u64,
     purpose: ClientPurpose,
+    /// Corrects the vote in each answer before openraft sees it.
     votes: PeerVotes,
     network: Network,
     /// The stream for entries, while it is idle between two calls of `stream_append`.
@@ -123,18 +135,20 @@ impl Network {
 }
 
 impl Client {
-    /// Returns an answer that makes this leader step down, for a follower that knows another leader of this term and will
-    /// never follow. The follower's own answer does not do that, because openraft ignores a vote that it cannot order
-    /// (`update_vote` in `engine/handler/vote_handler/mod.rs`, 0.10.2).
-    async fn end_disputed_term(&self, own: WireVote) -> Result<WireAppended, LinkError> {
-        // A follower with another history has to halt first, or else it could win the next election.
-        self.network.history.compare(NodeId(self.to), own).await?;
+    /// Handles a follower that knows another leader of this term, and so will never follow this one. Returns a made-up
+    /// answer with a vote of the next term, which makes this leader step down.
+    ///
+    /// The follower's real answer would not do that. Its vote is neither higher nor lower than `own_vote`, and openraft
+    /// ignores such a vote (`update_vote` in `engine/handler/vote_handler/mod.rs`, 0.10.2).
+    async fn end_disputed_term(&self, own_vote: WireVote) -> Result<WireAppended, LinkError> {
+        // If the follower's log contradicts this one, the follower has to halt first, or it could win the next election.
+        self.network.history.compare(NodeId(self.to), own_vote).await?;
         tracing::warn!(
             node = self.to,
-            term = own.term,
+            term = own_vote.term,
             "a node knows another leader of this term, so this leader steps down; was a machine restored?"
         );
-        Ok(WireAppended::HigherVote(self.votes.after(own.term)))
+        Ok(WireAppended::HigherVote(self.votes.vote_of_next_term(own_vote.term)))
     }
 
     /// Fails if this node must not campaign: it is recovering a lost log, has halted, or lacks a commit that it has
@@ -172,6 +186,7 @@ impl RaftNetworkV2<Types> for Client {
     ) -> Result<AppendResult<Types>, RPCError<Types>> {
         let last = request.last_log_id();
         if let Some(proxy) = &self.proxy {
+            // The proxy acknowledges the heartbeat if this node has borrowed the witness's vote, and fails otherwise.
             return proxy.check(self.to).map(|()| Ok(last));
         }
         let heartbeat = WireAppend::from_openraft(&request);
@@ -184,10 +199,12 @@ impl RaftNetworkV2<Types> for Client {
             }
             answer => answer,
         };
+        // The outer result fails if the call has failed, and the inner one if the follower has refused the heartbeat.
         let result = answer.and_then(|answer| answer.result(request.prev_log_id, last));
         result.map(|result| self.votes.correct_append(result)).map_err(|error| rpc_error(&error))
     }
 
+    /// Sends a series of append requests, and yields their answers in the same order.
     fn stream_append<S>(
         &mut self,
         input: S,
@@ -200,6 +217,7 @@ impl RaftNetworkV2<Types> for Client {
         S: futures::Stream<Item = AppendEntriesRequest<Types>> + OptionalSend + Unpin + 'static,
     {
         if self.purpose == ClientPurpose::Heartbeats {
+            // This helper of openraft calls `append_entries` for each request.
             return stream_append_sequential(self, input, option);
         }
         if let Some(proxy) = self.proxy.clone() {
@@ -208,6 +226,7 @@ impl RaftNetworkV2<Types> for Client {
         let Self { to, votes, network, stream, shortcut, .. } = self;
         let Network { spare_streams, log, history, pacer, .. } = network;
         if stream.is_none() {
+            // The session will open a new stream, on which the search for the end of the follower's log starts over.
             *shortcut = ProbeShortcut::for_log(log);
         }
         let session =
@@ -253,6 +272,8 @@ impl RaftNetworkV2<Types> for Client {
             .map_err(|error| rpc_error(&error))
     }
 
+    /// Sends a snapshot, and returns the receiver's vote once the snapshot is installed there. openraft completes
+    /// `cancel` when it no longer wants the transfer.
     async fn full_snapshot(
         &mut self,
         vote: Vote,
@@ -264,28 +285,33 @@ impl RaftNetworkV2<Types> for Client {
             proxy.acknowledge_snapshot(self.to).await?;
             return Ok(SnapshotResponse::new(vote));
         }
+
+        // Send the snapshot. The pin keeps the entries after it from being purged meanwhile.
         let Network { links, history, pins, transfers, .. } = &self.network;
         let pin = pins.pin(snapshot.meta.last_log_id.as_ref().map_or(0, |id| id.index));
         let send = async {
             history.compare(NodeId(self.to), WireVote::from_openraft(&vote)).await?;
-            let theirs = send_snapshot(&**links, transfers, self.to, &vote, snapshot).await?;
-            if theirs == vote {
-                // The follower needs the checksums of some entries that the snapshot replaces, for later comparisons.
+            let peer_vote = send_snapshot(&**links, transfers, self.to, &vote, snapshot).await?;
+            if peer_vote == vote {
+                // The follower has accepted this leader. It will never get the entries that the snapshot replaces, but
+                // needs the checksums of some of them (the landmarks) for later comparisons of logs.
                 history.share_landmarks(NodeId(self.to)).await;
             }
-            Ok::<_, LinkError>(theirs)
+            Ok::<_, LinkError>(peer_vote)
         };
         let mut cancel = std::pin::pin!(cancel);
         let outcome = tokio::select! {
             closed = &mut cancel => return Err(StreamingError::Closed(closed)),
             outcome = send => outcome,
         };
-        // The other node is about to ask for the entries after the snapshot.
+        // The pin stays a few seconds longer, because the follower needs the entries after the snapshot next.
         pin.release_later();
+
         match outcome {
-            Ok(vote) => {
+            Ok(peer_vote) => {
                 transfers.note_success(Some(self.to));
-                Ok(SnapshotResponse::new(self.votes.correct(WireVote::from_openraft(&vote)).vote()))
+                let peer_vote = self.votes.correct(WireVote::from_openraft(&peer_vote));
+                Ok(SnapshotResponse::new(peer_vote.vote()))
             }
             Err(error) => {
                 if error.unreachable {
@@ -294,7 +320,8 @@ impl RaftNetworkV2<Types> for Client {
                     if let Some(others) = FAILED_SNAPSHOTS.may_log() {
                         tracing::warn!(to = self.to, %error, others, "could not send a snapshot");
                     }
-                    // Each attempt reads the checksums of all databases, and may send gigabytes.
+                    // openraft retries soon after this returns, and each attempt reads the checksums of all databases
+                    // and may send gigabytes. So this waits here, for longer after each failure, unless it is cancelled.
                     let delay = transfers.note_failure(Some(self.to), error.to_string());
                     if let Ok(closed) = tokio::time::timeout(delay, cancel).await {
                         return Err(StreamingError::Closed(closed));
@@ -311,6 +338,7 @@ impl RaftNetworkV2<Types> for Client {
         option: RPCOption,
     ) -> Result<TransferLeaderResponse<Types>, RPCError<Types>> {
         if self.proxy.is_some() {
+            // The witness keeps no Raft state, so it need not hear of the transfer.
             return Ok(WireTransferred::Ok.response());
         }
         let request = WireTransfer {
@@ -325,7 +353,7 @@ impl RaftNetworkV2<Types> for Client {
 
     fn backoff(&self) -> Option<Backoff> {
         if self.proxy.is_some() {
-            // The proxy pauses by itself, and only while it is stopped.
+            // A stopped proxy already waits before it fails a request, and a running one must be used without delay.
             return Some(Backoff::new(std::iter::repeat(Duration::ZERO)));
         }
         let longest = *RETRY_DELAYS.last().unwrap_or(&Duration::from_millis(100));
@@ -333,11 +361,12 @@ impl RaftNetworkV2<Types> for Client {
     }
 }
 
-/// Corrects the votes in a peer's answers that only a restored disk can cause.
+/// Corrects the vote in a peer's answer, if it is for a candidacy that this node has forgotten.
 ///
-/// The peer may have voted for this node in a term that this node has forgotten. openraft would adopt that vote and go
-/// on campaigning or leading in the earlier term (`update_internal_server_state` in
-/// `engine/handler/vote_handler/mod.rs`, 0.10.2).
+/// For example, this node was a candidate in term 7, the peer voted for it, and then this node was restored to term 5.
+/// The peer's answers carry the vote "term 7, for this node". openraft would adopt that vote, and go on campaigning or
+/// leading in a term that this node has already used (`update_internal_server_state` in
+/// `engine/handler/vote_handler/mod.rs`, 0.10.2). So openraft is shown a vote of term 8 instead.
 pub struct PeerVotes {
     pub own_id: u64,
     pub peer: u64,
@@ -345,19 +374,21 @@ pub struct PeerVotes {
 }
 
 impl PeerVotes {
-    /// Returns a vote that makes this node a follower in the term after `term`. It elects nobody, because each
-    /// candidate has to ask for its votes.
-    pub fn after(&self, term: u64) -> WireVote {
+    /// Makes up a vote for the peer in the term after `term`. When openraft sees it, this node becomes a follower in
+    /// that term. The vote elects nobody, because a candidate counts only the votes that it has asked for.
+    pub fn vote_of_next_term(&self, term: u64) -> WireVote {
         WireVote { term: term + 1, node: self.peer, committed: false }
     }
 
-    /// Returns the peer's vote, or one of the next term if the peer's is for a candidacy that this node has forgotten.
-    pub fn correct(&self, theirs: WireVote) -> WireVote {
-        let is_forgotten =
-            theirs.node == self.own_id && self.log.vote().is_some_and(|own| own.term < theirs.term);
-        if is_forgotten { self.after(theirs.term) } else { theirs }
+    /// Returns the peer's vote, or a vote of the next term if the peer's is for a candidacy that this node has
+    /// forgotten.
+    pub fn correct(&self, peer_vote: WireVote) -> WireVote {
+        let is_forgotten = peer_vote.node == self.own_id
+            && self.log.vote().is_some_and(|stored| stored.term < peer_vote.term);
+        if is_forgotten { self.vote_of_next_term(peer_vote.term) } else { peer_vote }
     }
 
+    /// Applies [`Self::correct`] to the answer to a request for a vote or a pre-vote, if that was refused.
     pub fn correct_response(&self, mut response: WireVoteResponse) -> VoteResponse<Types> {
         if !response.granted {
             response.vote = self.correct(response.vote);
@@ -365,6 +396,7 @@ impl PeerVotes {
         response.response()
     }
 
+    /// Applies [`Self::correct`] to the answer to an append request, if that was refused because of a higher vote.
     pub fn correct_append(&self, result: AppendResult<Types>) -> AppendResult<Types> {
         match result {
             Err(AppendError::HigherVote(vote)) => {

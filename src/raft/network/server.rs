@@ -2,9 +2,11 @@
 //!
 //! The *mesh*, which is the set of TLS connections between the nodes, passes them to the [`RaftHandlers`]. [`Services`]
 //! checks each request, and then hands it to openraft. The checks cover what openraft assumes never happens:
-//! - A node has lost its log. It is then *joining*, and neither votes nor accepts entries before it has asked the others.
-//! - Machines were restored from older copies. A leader's log may then contradict committed entries, which is a *fork*,
-//!   and this node halts. Or one term has had two leaders, which are *rivals*.
+//! - This node has lost its log, and with it the memory of its votes. It is then *joining*: it accepts no entries before
+//!   it has asked the others for their terms, and does not vote before it has caught up.
+//! - A leader was restored from an older copy, and its log contradicts entries that this node knows to be committed.
+//!   That is a *fork*, and this node halts until the operator has chosen one of the two histories.
+//! - A restored node has voted twice in one term, so that the term has two leaders. They are *rivals*.
 //!
 //! The *witness* is a third machine without data, whose vote one node of a two-node cluster can borrow to commit alone.
 
@@ -42,7 +44,8 @@ use crate::snapshot::{SnapshotData, database, receive_snapshot};
 use crate::state_machine::Raft;
 use crate::types::{SnapshotMeta, Types, Vote, log_id};
 use crate::wire::{
-    WireAppended, WireMeta, WireTransferred, WireVote, WireVoteRequest, WireVoteResponse,
+    WireAppend, WireAppended, WireMeta, WireTransferred, WireVote, WireVoteRequest,
+    WireVoteResponse,
 };
 use crate::witness::{Proxy, WitnessLink};
 use litefs_py_base::{EntryId, NodeId};
@@ -61,6 +64,7 @@ impl RaftHandlers {
     pub fn serve(&self, from: NodeId, purpose: Purpose, stream: Stream) -> BoxFuture<'_, ()> {
         match purpose {
             Purpose::Raft => Box::pin(serve_appends(&self.services, from.0, stream)),
+            // Only `Bulk` is expected here. `serve_transfer` refuses a stream that does not begin with its request.
             Purpose::Bulk
             | Purpose::Rpc
             | Purpose::Litefs
@@ -117,21 +121,28 @@ static FAILED_TRANSFERS: LogThrottle = LogThrottle::new();
 pub struct Services {
     /// Set once openraft runs. Until then callers get an error and try again.
     pub raft: OnceLock<Raft>,
+    /// Says whether this node may vote and accept entries. It may not while it is joining, or after a halt.
     pub joining: Arc<Joining>,
+    /// This node's election timer, and its lease: the time after a heartbeat in which it votes for no other leader.
     pub elections: Arc<Elections>,
     pub log: Log,
+    /// Describes this node's log to a leader that checks it for a fork.
     pub history: Arc<History>,
+    /// Stores the reason for a halt, so that the node does not start again.
     pub halt: Halt,
     /// Serves and fetches the files of transactions that are too large for a log entry.
     pub staged: StagedTransfer,
     /// Receives the databases of a snapshot.
     pub inbox: Inbox,
+    /// Remembers the leader's commit index and the last failure of replication, for health checks.
     pub health: ReplicationHealth,
     /// On the leader: batches the entries for followers on which nobody waits.
     pub pacer: Arc<Pacer>,
+    /// On the leader: confirms with a quorum that it still leads, for linearizable reads.
     pub read_index: ReadIndex,
     /// Casts the witness's vote while this node has borrowed it.
     pub proxy: Arc<Proxy>,
+    /// The connection to the witness.
     pub witness: WitnessLink,
 }
 
@@ -140,8 +151,10 @@ impl Services {
         self.raft.get().ok_or_else(|| LinkError::new("this node is still starting"))
     }
 
-    /// Fails unless this node may take what a leader sends. If one of the `entries` that the leader would add to its
-    /// history contradicts a committed one, this node halts, so that it never serves a mixture of two histories.
+    /// Fails unless this node may accept a heartbeat, entries or a snapshot from the leader with this `vote`.
+    ///
+    /// `entries` are the ids of entries in that leader's log. If one of them contradicts a committed entry of this node,
+    /// this also halts the node, so that it never serves a mixture of two histories.
     pub(super) fn check_append(
         &self,
         from: u64,
@@ -154,15 +167,17 @@ impl Services {
             return Err(LinkError::new("this node knows another leader of that term"));
         }
         let Some(fork) = self.log.find_fork(vote.term, entries) else { return Ok(()) };
-        self.halt(self.raft()?, from, fork.index);
+        self.halt_at_fork(self.raft()?, from, fork.index);
         Err(halted())
     }
 
-    /// The stored vote, if it is for another leader of the same term. The sender has to hear of it and step down, or
-    /// this node would refuse it forever. openraft refuses such a leader too, but not if the other one was this node
-    /// before its restart (`enable_leader_restore` in `config/config.rs`, 0.10.2).
+    /// Returns this node's stored vote, if that names another leader for the term of `vote`. The sender of `vote` has to
+    /// hear of its rival and step down, or this node would refuse it forever.
+    ///
+    /// openraft's own check misses one case: the rival is this node itself, before a restart (`enable_leader_restore` in
+    /// `config/config.rs`, 0.10.2).
     fn rival_of(&self, vote: WireVote) -> Option<WireVote> {
-        self.log.vote().filter(|own| own.is_rival_of(vote))
+        self.log.vote().filter(|stored| stored.is_rival_of(vote))
     }
 
     /// Notes the commit index that a leader has reported, which may be beyond this node's log.
@@ -172,10 +187,12 @@ impl Services {
     }
 
     /// Stops taking part in the group because of a fork at `index`, and writes the reason down for the operator.
-    fn halt(&self, raft: &Raft, leader: u64, index: u64) {
-        if !self.joining.halt() {
+    fn halt_at_fork(&self, raft: &Raft, leader: u64, index: u64) {
+        let is_first_halt = self.joining.halt();
+        if !is_first_halt {
             return;
         }
+        // Switches off openraft's own elections.
         raft.runtime_config().elect(false);
         let members = Arc::clone(&raft.metrics().borrow_watched().membership_config);
         let name_of = |id: u64| match members.membership().get_node(&id) {
@@ -185,9 +202,9 @@ impl Services {
         self.halt.record(&name_of(*raft.node_id()), &name_of(leader), index);
     }
 
-    /// Acts on what the leader reports about the two histories: halts at a fork, or stores the checksums of purged
-    /// entries by which later forks are recognised.
-    async fn take_finding(
+    /// Acts on what the leader reports about the two logs. Either it has found a fork, and this node halts. Or it sends
+    /// *landmarks*: the checksums of some entries that a snapshot has replaced, by which a later fork is recognised.
+    async fn handle_finding(
         &self,
         raft: &Raft,
         leader: u64,
@@ -195,7 +212,7 @@ impl Services {
     ) -> std::io::Result<()> {
         match finding {
             Finding::Fork { index } => {
-                self.halt(raft, leader, index);
+                self.halt_at_fork(raft, leader, index);
                 Ok(())
             }
             Finding::Landmarks(marks) => {
@@ -214,21 +231,25 @@ impl Services {
     fn check_candidate(&self, from: u64, request: &WireVoteRequest) -> Result<(), LinkError> {
         check_sender(from, request.vote)?;
         self.joining.may_elect(request.last)?;
-        if self.staged.links.reaches(from) {
+        let links = &self.staged.links;
+        if links.reaches(from) {
             return Ok(());
         }
         Err(LinkError::new("no vote: this node cannot reach the candidate at its address"))
     }
 
-    /// Fails if a node that has lost its log may have committed alone with the witness's vote. This node must not help
-    /// it to join then, because that would refill it with an older history.
+    /// Fails if `joiner`, a node that has lost its log, may have held the witness's vote. It may then have committed
+    /// entries that this node lacks. If this node helped it to join, the cluster would silently continue without those
+    /// entries.
     async fn check_joiner(&self, raft: &Raft, joiner: u64) -> Result<(), HandlerError> {
-        let witness = CoreState::read(raft).await.map_err(HandlerError::failed)?.witness;
-        if witness.is_none() || witness == self.proxy.voter() {
+        let witness_id = CoreState::read(raft).await.map_err(HandlerError::failed)?.witness;
+        // The joiner cannot hold the vote if the cluster has no witness, or if this node holds it.
+        if witness_id.is_none() || witness_id == self.proxy.voter() {
             return Ok(());
         }
-        let record = self.witness.ask(None).await.map_err(HandlerError::failed)?.record;
-        if record.voter == witness && record.holder != Some(NodeId(joiner)) {
+        // The witness's record names the holder. A record for another voter id says nothing about the present vote.
+        let record = self.witness.read_record().await.map_err(HandlerError::failed)?.record;
+        if record.voter == witness_id && record.holder != Some(NodeId(joiner)) {
             return Ok(());
         }
         Err(HandlerError::failed("the node without a log may have held the witness's vote"))
@@ -244,37 +265,19 @@ impl Services {
         let raft = self.raft().map_err(HandlerError::failed)?;
         match method {
             AppendCall::NUMBER => {
-                let append = AppendCall::read_request(request)?;
-                if let Some(rival) = self.rival_of(append.vote) {
-                    return AppendCall::write_answer(&WireAppended::HigherVote(rival));
-                }
-                self.check_append(from, append.vote, None).map_err(HandlerError::failed)?;
-                self.note_committed(append.commit);
-                if !append.entries.is_empty() {
-                    return Err(HandlerError::failed(
-                        "a call cannot have entries; they come over a stream",
-                    ));
-                }
-                let vote = append.vote;
-                let arrived = tokio::time::Instant::now();
-                let request = append.request().map_err(HandlerError::failed)?;
-                let result = raft.append_entries(request).await.map_err(HandlerError::failed)?;
-                let answer = WireAppended::from_openraft(&result);
-                // The silence of a leader that has been replaced says nothing about its successor.
-                if !matches!(answer, WireAppended::HigherVote(_)) {
-                    self.elections.timers.note_heartbeat(vote, arrived);
-                }
-                AppendCall::write_answer(&answer)
+                let heartbeat = AppendCall::read_request(request)?;
+                AppendCall::write_answer(&self.answer_heartbeat(raft, from, heartbeat).await?)
             }
             VoteCall::NUMBER => {
                 let mut request = VoteCall::read_request(request)?;
                 self.check_candidate(from, &request).map_err(HandlerError::failed)?;
-                // openraft's leader lease is longer than this node's. If this node's has ended, the request is marked
-                // as a transfer of leadership, which is the only way past openraft's.
-                let view = CoreState::read(raft).await.map_err(HandlerError::failed)?;
-                request.transfer |= self.elections.has_no_leader(raft, &view);
+                // openraft refuses to vote while its own lease for the last leader runs, which is set to seconds. The
+                // shorter lease of `elections` is meant to decide. So once that has ended, the request is marked as a
+                // transfer of leadership, for which openraft ignores its lease.
+                let core = CoreState::read(raft).await.map_err(HandlerError::failed)?;
+                request.transfer |= self.elections.has_no_leader(raft, &core);
                 let response =
-                    raft.vote(request.request(view.vote)).await.map_err(HandlerError::failed)?;
+                    raft.vote(request.request(core.vote)).await.map_err(HandlerError::failed)?;
                 VoteCall::write_answer(&WireVoteResponse::from_openraft(&response))
             }
             PreVoteCall::NUMBER => {
@@ -283,6 +286,7 @@ impl Services {
                 let response = self.elections.answer_pre_vote(raft, &request).await;
                 PreVoteCall::write_answer(&response.map_err(HandlerError::failed)?)
             }
+            // The leader hands its leadership over to another node.
             TransferCall::NUMBER => {
                 let request = TransferCall::read_request(request)?;
                 check_sender(from, request.from).map_err(HandlerError::failed)?;
@@ -296,25 +300,60 @@ impl Services {
                     raft.handle_transfer_leader(request).await.map_err(HandlerError::failed)?;
                 TransferCall::write_answer(&WireTransferred::from_openraft(&response))
             }
+            // A follower asks this leader for the entry that a linearizable read has to wait for.
             ReadIndexCall::NUMBER => {
+                // The follower will wait for that entry next, so nothing is held back from it for a batch.
                 self.pacer.expedite(from, tokio::time::Instant::now());
                 let read = self.read_index.read(raft, &self.proxy);
-                let asked = tokio::time::timeout(READ_INDEX_TIMEOUT, read).await;
-                let index = asked.map_err(|_| HandlerError::failed("no quorum answered"))?;
+                let in_time = tokio::time::timeout(READ_INDEX_TIMEOUT, read).await;
+                let index = in_time.map_err(|_| HandlerError::failed("no quorum answered"))?;
                 ReadIndexCall::write_answer(&index.map_err(HandlerError::failed)?)
             }
+            // A joining node asks for this node's term and last entry.
             JoiningCall::NUMBER => {
                 self.check_joiner(raft, from).await?;
                 JoiningCall::write_answer(&self.joining.join_status(&self.log))
             }
+            // The leader asks for the checksums of some entries, to look for a fork.
             SampleCall::NUMBER => SampleCall::write_answer(&self.history.sample()),
             FindingCall::NUMBER => {
                 let finding = FindingCall::read_request(request)?;
-                self.take_finding(raft, from, finding).await.map_err(HandlerError::failed)?;
+                self.handle_finding(raft, from, finding).await.map_err(HandlerError::failed)?;
                 FindingCall::write_answer(&())
             }
             _ => Err(HandlerError::UnknownMethod(method)),
         }
+    }
+
+    /// Passes a heartbeat of the leader `from` to openraft, and notes its arrival for the election timer.
+    async fn answer_heartbeat(
+        &self,
+        raft: &Raft,
+        from: u64,
+        heartbeat: WireAppend,
+    ) -> Result<WireAppended, HandlerError> {
+        if let Some(rival) = self.rival_of(heartbeat.vote) {
+            return Ok(WireAppended::HigherVote(rival));
+        }
+        let no_entries = std::iter::empty();
+        self.check_append(from, heartbeat.vote, no_entries).map_err(HandlerError::failed)?;
+        self.note_committed(heartbeat.commit);
+        if !heartbeat.entries.is_empty() {
+            return Err(HandlerError::failed(
+                "a call cannot have entries; they come over a stream",
+            ));
+        }
+        let vote = heartbeat.vote;
+        let arrived = tokio::time::Instant::now();
+        let request = heartbeat.request().map_err(HandlerError::failed)?;
+        let result = raft.append_entries(request).await.map_err(HandlerError::failed)?;
+        let answer = WireAppended::from_openraft(&result);
+        // The election timer adapts to the gaps between the heartbeats of the present leader. Those of a leader that has
+        // been replaced are not counted.
+        if !matches!(answer, WireAppended::HigherVote(_)) {
+            self.elections.timers.note_heartbeat(vote, arrived);
+        }
+        Ok(answer)
     }
 
     /// Serves a stream for a snapshot, a database or a staged file.
@@ -336,6 +375,7 @@ impl Services {
                 received.inspect_err(|error| self.health.note_failure(error.to_string()))
             }
             Request::Database(wanted) => database::send(&self.inbox, from, wanted, stream).await,
+            // These two variants of an earlier protocol hold an empty enum, so they cannot be decoded.
             Request::LtxSnapshot(retired) | Request::LtxDatabase(retired) => match retired {},
             Request::Staged { sha256, len } => {
                 self.staged.send(StagedName { sha256, len }, stream).await
@@ -350,14 +390,14 @@ impl Services {
         meta: WireMeta,
         data: SnapshotData,
     ) -> Result<Vote, LinkError> {
-        let text = |error: &dyn std::fmt::Display| LinkError::new(error.to_string());
+        let link_error = |error: &dyn std::fmt::Display| LinkError::new(error.to_string());
         // The check is repeated, because the transfer may have taken hours.
         self.check_append(vote.node, vote, meta.applied)?;
-        let last_membership = meta.membership().map_err(|error| text(&error))?;
+        let last_membership = meta.membership().map_err(|error| link_error(&error))?;
         let meta = SnapshotMeta { last_log_id: meta.applied.map(log_id), last_membership };
         let snapshot = SnapshotOf::<Types, SnapshotData> { meta, snapshot: data };
         let installed = self.raft()?.install_full_snapshot(vote.vote(), snapshot).await;
-        Ok(installed.map_err(|error| text(&error))?.vote)
+        Ok(installed.map_err(|error| link_error(&error))?.vote)
     }
 }
 

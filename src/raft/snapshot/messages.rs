@@ -5,8 +5,17 @@
 //! receiver of a database or a snapshot sends [`Reply`]s. A long byte string is an *item*: `Part::Chunk`s, and then
 //! `Part::End`.
 //!
-//! A database goes in rounds. Each begins with an [`Offer`] of the database at one *position*, the state after one
-//! transaction. The receiver replies with the pages that it lacks, and only those are sent.
+//! A database is sent in *rounds*, because applications keep writing it. Each round has these messages:
+//!
+//! 1. [`Part::Offer`] announces the database at one *position*, the state after one transaction. The checksums of its
+//!    pages follow as an item.
+//! 2. [`Reply::Missing`] says which of those pages the receiver lacks.
+//! 3. [`Part::Round`] says whether this round is the last. The missing pages follow as [`Part::Pages`], up to a
+//!    `Part::End`.
+//! 4. [`Reply::RoundReceived`] confirms them.
+//!
+//! A snapshot is [`Request::Snapshot`], [`Reply::Ready`], [`Part::State`] with its item, the rounds of each database,
+//! [`Part::Done`] and [`Reply::Installed`].
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -16,8 +25,8 @@ use crate::wire::{WireMeta, WireVote};
 use litefs_py_base::{Checksum, DatabaseName, Incarnation, Position};
 use litefs_py_logic::ltx::lock_page;
 
-/// The content of a variant that is never sent, and stays only so that the later variants keep their numbers. It cannot
-/// be decoded.
+/// The content of a variant that is never sent. The encoding identifies variants by their order, so such a variant stays
+/// as a placeholder. This enum is empty, so a message with the variant cannot be decoded.
 #[derive(Debug, Serialize, Deserialize)]
 pub enum Retired {}
 
@@ -43,11 +52,11 @@ pub enum Request {
 /// A message from the side that sends the data.
 #[derive(Debug, Serialize, Deserialize)]
 pub enum Part {
-    /// The replicated state follows, in chunks.
+    /// The replicated state, which is the cluster's metadata, follows as an item.
     State,
     LtxDatabase(Retired),
     Chunk(Bytes),
-    /// The item is complete.
+    /// The item is complete, or all pages of the round have been sent.
     End,
     /// Everything has been sent.
     Done,
@@ -55,12 +64,14 @@ pub enum Part {
     Failed(String),
     /// A database is offered page by page; the checksums of its pages follow in chunks.
     Offer(Offer),
-    /// The missing pages follow. If `last` is set, they are all of the position that was offered, and none is missing
-    /// afterwards.
+    /// The missing pages follow. If `last` is set, they are read at the offered position, so that the receiver has the
+    /// whole database afterwards. Otherwise some may be newer than the offer, and another round follows.
     Round {
         last: bool,
     },
+    /// Some of the missing pages.
     Pages {
+        /// The page numbers, in the order of the pages in `lz4`.
         numbers: Vec<u32>,
         /// The pages, one after the other, compressed.
         lz4: Bytes,
@@ -72,12 +83,12 @@ pub enum Part {
 pub enum Reply {
     /// The receiver is still working.
     KeepAlive,
-    /// The snapshot is installed, or was not needed; with the vote of the receiver.
+    /// The snapshot is installed, or was not needed. The value is the receiver's vote afterwards.
     Installed(WireVote),
     Failed(String),
-    /// The receiver takes the snapshot.
+    /// The receiver accepts the request for a snapshot, so the sender may begin.
     Ready,
-    /// A piece of the bitmap of the missing pages.
+    /// A piece of the bitmap of the missing pages, which has one bit for each offered page.
     Missing(Bytes),
     /// The pages of a round have arrived.
     RoundReceived,
@@ -89,7 +100,7 @@ pub struct DatabaseHeader {
     pub name: DatabaseName,
     /// Tells the database from earlier ones of the same name.
     pub incarnation: Incarnation,
-    /// The last log entry that the database includes, or in a request has to include.
+    /// The index of the last log entry that the database includes. In a request, this is the lowest acceptable index.
     pub index: u64,
 }
 
@@ -114,7 +125,9 @@ pub struct Offer {
     pub header: DatabaseHeader,
     /// The page size in bytes.
     pub page_size: u32,
+    /// The number of pages.
     pub pages: u32,
+    /// The number of the database's last transaction, and the checksum of the whole database.
     pub position: Position,
 }
 
@@ -144,8 +157,9 @@ impl Offer {
         if self.pages == 0 || checksums.len() != self.pages as usize {
             return Err(OfferError::Count { checksums: checksums.len(), pages: self.pages });
         }
-        let lock = lock_page(size);
-        let pages = (1..).zip(checksums).filter(|(pgno, _)| *pgno != lock);
+        // The checksum of a database is the XOR (`toggle`) of those of its pages, without SQLite's lock-byte page.
+        let lock_byte_page = lock_page(size);
+        let pages = (1..).zip(checksums).filter(|(pgno, _)| *pgno != lock_byte_page);
         let total = pages.fold(Checksum(0), |total, (_, sum)| total.toggle(Checksum(*sum)));
         if total == self.position.checksum { Ok(()) } else { Err(OfferError::Sum) }
     }

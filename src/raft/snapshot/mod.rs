@@ -3,13 +3,16 @@
 //! A snapshot ([`SnapshotData`]) is the replicated state, which is the cluster's metadata as of one log entry, and
 //! every database as of that entry or a later one. The leader sends it to a node whose next entries are no longer in
 //! the log ([`send_snapshot`]): the state first, and then the databases. The receiver writes everything to files, and
-//! installs the snapshot only once it is complete ([`receive_snapshot`]). One of the databases is the *tree*, which
-//! stores the ordinary files of the mount.
+//! installs the snapshot only once it is complete ([`receive_snapshot`]).
 //!
-//! Each transfer has a stream of its own, with the [`messages`] that [`transfer`] sends and receives. Databases go page
-//! by page, so that only missing pages are sent ([`pages`]). Two smaller transfers use the same messages: a single
-//! [`database`] for a node whose copy is damaged, and the [`staged`] file of a transaction that is too large for an
-//! entry.
+//! One of the databases is the *tree*, which stores the ordinary files of the mount. A row in an application's database
+//! may refer to such a file, for example to an upload, and must never be visible without that file. So the tree is sent
+//! last, which makes it at least as new as the other databases, and it is installed first.
+//!
+//! Each transfer has a stream of its own. [`messages`] defines what is sent on it, and [`transfer`] has the helpers for
+//! sending and receiving. Databases go page by page, so that only missing pages are sent ([`pages`]). Two smaller
+//! transfers use the same messages: [`database`] copies a single database to a node whose copy is damaged, and
+//! [`staged`] copies the separate file of a transaction that is too large for a log entry.
 
 pub mod database;
 pub mod messages;
@@ -60,7 +63,7 @@ impl SnapshotData {
     }
 
     pub fn received(state: State, mut databases: Vec<IncomingDatabase>) -> Self {
-        // The tree is installed first, so that no reader finds a row before the file that it names.
+        // The tree is installed first (`false` sorts before `true`), so that no reader finds a row before its file.
         databases.sort_by_key(|database| !database.name.is_tree());
         Self { state: Arc::new(state), source: Source::Received(databases) }
     }
@@ -73,7 +76,8 @@ impl SnapshotData {
         }
     }
 
-    /// The databases to install. Only openraft's own tests install a live snapshot, which then has none.
+    /// The databases to install. This fails for a node's own snapshot, unless that has no databases: openraft's test
+    /// suite installs such a snapshot.
     pub fn into_databases(self) -> io::Result<Vec<IncomingDatabase>> {
         match self.source {
             Source::Received(databases) => Ok(databases),
@@ -96,6 +100,8 @@ pub async fn send_snapshot(
     let data = &snapshot.snapshot;
     let not_own = || LinkError::new("a received snapshot cannot be forwarded");
     let replica = data.live_replica().ok_or_else(not_own)?;
+
+    // Announce the snapshot, and wait until the receiver is ready.
     let mut stream = links.stream(to, Purpose::Bulk).await?;
     let meta =
         WireMeta::from_openraft(snapshot.meta.last_log_id.as_ref(), &snapshot.meta.last_membership);
@@ -108,16 +114,20 @@ pub async fn send_snapshot(
     }
     tracing::info!(to, applied = ?data.state.applied(), "sending a snapshot");
     replica.sends_snapshot();
+
+    // Send the state. `read_parts` cuts it into chunks on another thread, and `send_parts` sends those.
     let state = data.state.encode();
-    let (sender, mut parts) = mpsc::channel(PARTS_AHEAD);
-    read_parts(sender, None, move |emit| {
+    let (queue, mut parts) = mpsc::channel(PARTS_AHEAD);
+    let final_part = None;
+    read_parts(queue, final_part, move |emit| {
         emit(Part::State)?;
         read_chunks(&mut state.as_slice(), emit)
     });
     send_parts(&mut *stream.sender, &mut parts).await?;
+
+    // Send each database as it is when its turn comes, which is as of entry `index` or a later one. The tree goes last,
+    // so that it has every file that a row of the other databases refers to.
     let index = data.state.applied().index;
-    // Each database is sent as it is when its turn comes. The tree goes last, so that it has every file that a row of the
-    // other databases names.
     let mut databases: Vec<_> = data.state.databases().collect();
     databases.sort_by_key(|(name, _)| name.is_tree());
     for (name, database) in databases {
@@ -134,7 +144,7 @@ pub async fn send_snapshot(
 static FAILED_SNAPSHOTS: LogThrottle = LogThrottle::new();
 
 /// Receives a snapshot from the leader `from`, passes it to `install`, and sends the leader the result. This cancels an
-/// earlier snapshot that is still arriving.
+/// earlier snapshot that is still arriving. `install` returns this node's vote after the installation.
 pub async fn receive_snapshot<F>(
     inbox: &Inbox,
     from: u64,
@@ -144,28 +154,32 @@ pub async fn receive_snapshot<F>(
 where
     F: Future<Output = Result<Vote, LinkError>>,
 {
+    // Only one transfer at a time may write the files of incoming databases, and the `permit` is the right to do so.
     let installed = inbox.permits.supersede(|permit| async {
         let Stream { sender, receiver } = &mut stream;
         sender.send(encode(&Reply::Ready)).await?;
-        let data = receive_items(inbox, from, permit, &mut **sender, &mut **receiver).await?;
+        let data = receive_contents(inbox, from, permit, &mut **sender, &mut **receiver).await?;
         keep_alive(&mut **sender, install(data)).await?
     });
     let installed = installed.await;
+
+    // Record the outcome for status reports. `transfers` keeps failures by node, and `None` stands for this node.
+    let this_node = None;
     match &installed {
-        Ok(_) => inbox.transfers.note_success(None),
+        Ok(_) => inbox.transfers.note_success(this_node),
         Err(error) if error.unreachable => {}
         Err(error) => {
-            inbox.transfers.note_failure(None, error.to_string());
+            inbox.transfers.note_failure(this_node, error.to_string());
             if let Some(others) = FAILED_SNAPSHOTS.may_log() {
                 tracing::warn!(%error, others, "this node cannot catch up");
             }
         }
     }
-    answer(stream.sender, installed).await
+    send_outcome(stream.sender, installed).await
 }
 
 /// Sends the leader the outcome of its snapshot, and closes the stream.
-async fn answer(
+async fn send_outcome(
     mut sender: Box<dyn Sender>,
     installed: Result<Vote, LinkError>,
 ) -> Result<(), LinkError> {
@@ -178,7 +192,7 @@ async fn answer(
 }
 
 /// Receives the state and all databases.
-async fn receive_items(
+async fn receive_contents(
     inbox: &Inbox,
     from: u64,
     permit: ReceivePermit,
@@ -190,6 +204,7 @@ async fn receive_items(
     loop {
         match receive(receiver, "a part of a snapshot").await? {
             Part::State if state.is_none() => state = Some(receive_state(receiver).await?),
+            // An offer announces the next database.
             Part::Offer(offer) if databases.len() < DATABASES_MAX => {
                 databases.push(receive_pages(inbox, from, &permit, sender, receiver, offer).await?);
             }

@@ -38,22 +38,24 @@ pub const DATABASES_MAX: usize = 100_000;
 /// has ended.
 pub type PartSink<'a> = &'a mut dyn FnMut(Part) -> io::Result<()>;
 
-/// Runs `read` on a thread of its own, and queues the parts that it produces in `parts`. They are followed by `end` if
-/// `read` succeeds, and by `Part::Failed` if not.
+/// Runs `read` on a blocking thread, and puts the parts that it produces into `queue`. If `read` succeeds, they are
+/// followed by `final_part`, if there is one. If it fails, they are followed by `Part::Failed`.
 pub fn read_parts(
-    parts: mpsc::Sender<Part>,
-    end: Option<Part>,
+    queue: mpsc::Sender<Part>,
+    final_part: Option<Part>,
     read: impl FnOnce(PartSink<'_>) -> io::Result<()> + Send + 'static,
 ) {
     tokio::task::spawn_blocking(move || {
         let mut emit =
-            |part| parts.blocking_send(part).map_err(|_| io::Error::other("the stream has ended"));
+            |part| queue.blocking_send(part).map_err(|_| io::Error::other("the stream has ended"));
         let last = match read(&mut emit) {
-            Ok(()) => end,
+            Ok(()) => final_part,
             Err(error) => Some(Part::Failed(error.to_string())),
         };
-        // Fails only if the stream has ended, and then nobody needs to know.
-        let _ = last.map(emit);
+        if let Some(part) = last {
+            // Fails only if the stream has ended, and then nobody needs to know.
+            let _ = emit(part);
+        }
     });
 }
 

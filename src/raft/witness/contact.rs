@@ -2,7 +2,9 @@
 //!
 //! [`measure`] samples Raft's state at short ticks, and publishes how well this node works with the other one, its
 //! *partner*. The `loan` module borrows the vote when the [`Contact`] is lost, and returns it when the contact is steady.
-//! A wrong judgement only borrows or returns the vote at a bad time, and has no bearing on safety.
+//! The partner is lost if it is *silent*, which means that no heartbeat or answer to one arrives, or if it *lags*, which
+//! means that it does not sync this leader's entries. A wrong judgement only borrows or returns the vote at a bad time,
+//! and has no bearing on safety.
 
 use std::time::Duration;
 
@@ -14,15 +16,16 @@ use crate::group::view::CoreState;
 use crate::node::Inner;
 use litefs_py_base::NodeId;
 
-/// The number of ticks in the link's `patience`, which is 0.5 s by default. Time is counted in ticks, so that a pause
-/// of this process is not blamed on the partner.
+/// The number of ticks in `WitnessLink::patience`, the base of all times here. That is 0.5 s by default, so a tick is
+/// 50 ms. Time is counted in ticks and not read from a clock, so that a pause of this process is not blamed on the
+/// partner.
 const TICKS: u32 = 10;
 
 /// The partner is lost after this much silence. The leader's limit is the shorter one, so that it borrows first, and a
 /// cut cable between the two does not move the leadership.
 const LEADER_SILENCE_TICKS: u32 = TICKS;
 const FOLLOWER_SILENCE_TICKS: u32 = 2 * TICKS;
-/// A partner that answers heartbeats may take this long to sync an entry.
+/// The partner is also lost if it lags for this long, even though it answers heartbeats.
 const LAG_TICKS: u32 = 6 * TICKS;
 /// The partner has to keep up for this long before the vote is returned.
 const STEADY_TICKS: u32 = 4 * TICKS;
@@ -44,11 +47,12 @@ pub enum Contact {
 struct ContactMeter {
     is_leader: bool,
     silence_ticks: u32,
-    /// The length that this node's log had when the partner last reached the previous target.
-    target: u64,
-    /// For how long the partner's log has been shorter than `target`.
+    /// The log length that the partner has to reach next. Whenever it does, the target moves to this node's present
+    /// length. So a partner that is always a few entries behind a busy leader does not count as lagging.
+    target_length: u64,
+    /// For how long the partner's log has been shorter than `target_length`.
     lag_ticks: u32,
-    /// For how long the partner has been neither silent nor lagging.
+    /// For how long both `silence_ticks` and `lag_ticks` have stayed below [`TICKS`].
     steady_ticks: u32,
 }
 
@@ -59,33 +63,43 @@ struct Sample {
     has_new_contact: bool,
     /// Whether the partner's process was found dead since the previous tick.
     has_died: bool,
-    /// The lengths of the durable logs of this node and of its partner. Only a leader knows both.
+    /// The lengths of the durable logs of this node and of its partner, in this order. It is `None` on a follower, which
+    /// does not know its partner's.
     lengths: Option<(u64, u64)>,
 }
 
 impl ContactMeter {
+    /// Takes the sample of one tick, and returns the judgement.
     fn tick(&mut self, sample: &Sample) -> Contact {
         if sample.is_leader != self.is_leader {
             *self = Self { is_leader: sample.is_leader, ..Self::default() };
         }
-        let limit = if self.is_leader { LEADER_SILENCE_TICKS } else { FOLLOWER_SILENCE_TICKS };
-        self.silence_ticks = match (sample.has_died, sample.has_new_contact) {
-            (true, _) => limit,
-            (false, true) => 0,
-            (false, false) => self.silence_ticks.saturating_add(1),
+
+        // Count the silence. A known death counts as the full silence at once.
+        let silence_max =
+            if self.is_leader { LEADER_SILENCE_TICKS } else { FOLLOWER_SILENCE_TICKS };
+        self.silence_ticks = if sample.has_died {
+            silence_max
+        } else if sample.has_new_contact {
+            0
+        } else {
+            self.silence_ticks.saturating_add(1)
         };
+
+        // Count the lag.
         match sample.lengths {
-            Some((_, theirs)) if theirs < self.target => {
+            Some((_, partner_length)) if partner_length < self.target_length => {
                 self.lag_ticks = self.lag_ticks.saturating_add(1);
             }
             lengths => {
-                self.target = lengths.map_or(0, |(ours, _)| ours);
+                self.target_length = lengths.map_or(0, |(own_length, _)| own_length);
                 self.lag_ticks = 0;
             }
         }
+
         let keeps_up = self.silence_ticks < TICKS && self.lag_ticks < TICKS;
         self.steady_ticks = if keeps_up { self.steady_ticks.saturating_add(1) } else { 0 };
-        if self.silence_ticks >= limit || self.lag_ticks >= LAG_TICKS {
+        if self.silence_ticks >= silence_max || self.lag_ticks >= LAG_TICKS {
             Contact::Lost
         } else if self.steady_ticks >= STEADY_TICKS {
             Contact::Steady
@@ -101,36 +115,43 @@ pub async fn measure(node: &Inner, partner: NodeId, contact: &watch::Sender<Cont
     let mut meter = ContactMeter::default();
     let mut previous_contact = None;
     let tick = (link.patience / TICKS).max(Duration::from_millis(1));
-    // Discards a death from before this measurement.
+    // The link holds the news that a node's process has died. News from before this measurement is discarded.
     link.take_death();
-    while let Ok(view) = CoreState::read(&node.raft).await {
-        let (last_contact, lengths) = if view.is_leader {
+    while let Ok(core) = CoreState::read(&node.raft).await {
+        let (last_contact, lengths) = if core.is_leader {
+            // openraft's metrics say when the partner last answered a heartbeat, and which entry it has synced.
             let metrics = node.raft.metrics();
             let metrics = metrics.borrow_watched();
-            let last_contact = metrics.heartbeat.as_ref().and_then(|all| *all.get(&partner.0)?);
-            let matched = metrics.replication.as_ref().and_then(|all| *all.get(&partner.0)?);
+            let last_contact =
+                metrics.heartbeat.as_ref().and_then(|by_node| *by_node.get(&partner.0)?);
+            let matched =
+                metrics.replication.as_ref().and_then(|by_node| *by_node.get(&partner.0)?);
             let lengths = (node.log.flushed(), matched.map_or(0, |id| id.index + 1));
             (last_contact.map(|at| *at), Some(lengths))
-        } else if view.follows(partner) {
-            (view.last_contact, None)
+        } else if core.follows(partner) {
+            (core.last_contact, None)
         } else {
+            // Neither node is known to lead, which counts as silence.
             (None, None)
         };
         let sample = Sample {
-            is_leader: view.is_leader,
+            is_leader: core.is_leader,
             has_new_contact: last_contact.is_some() && last_contact != previous_contact,
             has_died: link.take_death() == Some(partner),
             lengths,
         };
         previous_contact = last_contact;
-        let now = meter.tick(&sample);
-        // The witness prefers a process that works with its partner to a clone of that process.
-        if now == Contact::Steady {
+        let judgement = meter.tick(&sample);
+
+        // Each request to the witness says whether this process works with its partner. If the machine was cloned, the
+        // witness takes the process that does so for the real one.
+        if judgement == Contact::Steady {
             link.identity.lock().note_steady_contact();
         } else {
             link.identity.lock().note_unsteady_contact();
         }
-        contact.send_if_modified(|before| std::mem::replace(before, now) != now);
+        // Watchers are woken only if the judgement has changed.
+        contact.send_if_modified(|published| std::mem::replace(published, judgement) != judgement);
         sleep(tick).await;
     }
 }

@@ -1,17 +1,19 @@
 //! This node's requests to the witness, the third machine that lends its Raft vote to one of two nodes.
 //!
-//! The witness keeps a *record* that names the holder of the vote. [`WitnessLink`] reads and *swaps* (compare-and-swap)
-//! that record on the witness whose `Registration` (address and token) is in the Raft log, and caches the last answer.
-//! The task that borrows the vote uses it, and so do status reports. Each request also describes this node, so that the
-//! witness can refuse a restored image of it, or a *clone*: a second process that runs as the same node.
+//! The witness keeps a *record* that names the holder of the vote. [`WitnessLink`] reads that record, *swaps* it
+//! (compare-and-swap), and caches the last answer for status reports and for the task that borrows the vote. It finds
+//! the witness by its *registration*, which is an entry of the Raft log with the witness's address and token.
+//!
+//! Each request also describes this node, so that the witness can refuse a restored image or a clone of it.
 //!
 //! # Rules
-//! - **Each request names the node's last committed entry.** That raises the record's *floor*, which the log of a
-//!   borrower must reach. Without it, node B is restored from last night's image, boots before node A, and leads
-//!   without the day's transactions.
-//! - **Only one process speaks for a node.** The witness lends nothing to a process while it hears from a better one of
-//!   the same node ([`ProcessIdentity`]), and a node refuses a process while another one answers at that member's
-//!   address. Without it, a clone that cannot reach its original borrows the vote, or leads the other nodes in the
+//! - **Each request names the node's last committed entry.** The witness remembers the highest one as the record's
+//!   *floor*, and lends the vote only to a node whose log reaches the floor. Otherwise node B could be restored from
+//!   last night's image, boot before node A, and lead without the day's transactions.
+//! - **Only one process speaks for a node.** A *clone* is a second process that runs as the same node, on a copy of its
+//!   machine. Each request has a [`ProcessIdentity`], and the witness lends nothing to a process while it hears from a
+//!   more credible one of the same node. Likewise, a node refuses a process while another one answers at that member's
+//!   address. Otherwise a clone that cannot reach its original could borrow the vote, or lead the other nodes in the
 //!   original's term.
 
 use std::io;
@@ -52,7 +54,7 @@ pub enum NoAnswer {
 /// The outcome of a request, and the witness to which it went.
 #[derive(Clone)]
 struct Outcome {
-    asked: WitnessRegistration,
+    registration: WitnessRegistration,
     answer: Result<Answer, WitnessError>,
 }
 
@@ -60,35 +62,43 @@ struct Outcome {
 struct WitnessSession {
     registration: WitnessRegistration,
     client: Arc<dyn Witness>,
-    /// The record in the last answer. A witness that was restored from a backup catches up with it.
-    seen: Option<WitnessRecord>,
-    /// The id of the last answer. Repeating it proves that this process was alive to receive that answer.
+    /// The record in the last answer. If the witness was restored from a backup, it learns its newer record from this.
+    last_record: Option<WitnessRecord>,
+    /// The id of the last answer, or 0 before the first. A request can arrive after its sender has died, so only
+    /// repeating this id proves to the witness that the process was still alive when that answer was given.
     receipt: u64,
 }
 
 /// The connection to the cluster's present witness, which follows changes of the registration.
 pub struct WitnessLink {
-    /// How long a leader waits for a silent partner: 0.5 s by default. The other times of a loan are multiples of it.
+    /// How long a leader waits for the other node before it borrows the vote: 0.5 s by default. All other times that
+    /// concern the witness are multiples of it.
     pub patience: Duration,
     pub(super) identity: Mutex<ProcessIdentity>,
+    /// Fails if this node's disk is too full for it to work alone. It is called before the vote is borrowed.
     pub(super) check_room: CheckRoom,
+    /// This node's id.
     node: NodeId,
+    /// Makes the client for a registration.
     dial: Dial,
+    /// The Raft state machine, for the replicated state and the log.
     machine: Arc<SharedMachine>,
-    /// A registration at the end of the log that was not known to be committed, with its entry ([`Self::look_ahead`]).
+    /// The registration that [`Self::find_unapplied_registration`] has found, with the id of its entry.
     unapplied: Mutex<Option<(EntryId, WitnessRegistration)>>,
     /// The present client. It is locked during a request, so that the answers are in order.
     session: tokio::sync::Mutex<Option<WitnessSession>>,
+    /// The outcome of the last request.
     outcome: watch::Sender<Option<Outcome>>,
     /// The witness's time in the last answer, and when that arrived.
     clock: Mutex<Option<(i64, Instant)>>,
-    /// The last node whose process was found dead, until the task that watches the partner takes the news.
+    /// The last node whose process was found dead. This is only a mailbox for the failure detector, which empties it.
     dead: Mutex<Option<NodeId>>,
 }
 
 impl WitnessLink {
     pub fn new(config: &RaftConfig, machine: &Arc<SharedMachine>) -> Self {
         Self {
+            // This is 5/3 of the longest election timeout, which is 300 ms by default.
             patience: config.election.1 * 5 / 3,
             identity: Mutex::new(ProcessIdentity::new()),
             check_room: Arc::clone(&config.check_room),
@@ -103,21 +113,25 @@ impl WitnessLink {
         }
     }
 
-    /// The witness to ask: the one found by [`Self::look_ahead`] while its entry is in the log and unapplied, and
-    /// otherwise the one in the replicated state.
+    /// The witness to ask. That is normally the one in the replicated state. A registration that was found by
+    /// [`Self::find_unapplied_registration`] takes precedence, until its entry is applied or has left the log.
     pub fn registration(&self) -> Result<WitnessRegistration, NoAnswer> {
         let state = self.machine.now().state;
-        let unapplied = self.unapplied.lock().clone().filter(|(entry, _)| {
-            entry.index > state.applied().index
-                && self.machine.log.id_at(entry.index) == Some(*entry)
-        });
-        let newest = unapplied.map(|(_, registration)| registration);
-        newest.or_else(|| state.witness().cloned()).ok_or(NoAnswer::NoWitness)
+        let unapplied = self.unapplied.lock().clone();
+        if let Some((entry, registration)) = unapplied
+            && entry.index > state.applied().index
+            && self.machine.log.id_at(entry.index) == Some(entry)
+        {
+            return Ok(registration);
+        }
+        state.witness().cloned().ok_or(NoAnswer::NoWitness)
     }
 
-    /// Looks for a newer registration at the end of the log. This node may need that witness to learn that it is
-    /// committed.
-    pub async fn look_ahead(&self) -> io::Result<()> {
+    /// Searches the end of the log for a registration that is not known to be committed, and uses it from here on.
+    ///
+    /// The operator may have replaced the witness just before the other node failed. This node cannot apply that entry
+    /// without a quorum, and it gets a quorum only from the new witness.
+    pub async fn find_unapplied_registration(&self) -> io::Result<()> {
         let log = self.machine.log.clone();
         if let Some(found) = blocking(move || find_registration(&log)).await? {
             *self.unapplied.lock() = Some(found);
@@ -125,9 +139,15 @@ impl WitnessLink {
         Ok(())
     }
 
-    /// Reads the record. With `swap`, replaces it first, if that follows the present generation.
-    pub async fn ask(&self, swap: Option<WitnessRecord>) -> Result<Answer, NoAnswer> {
-        self.send(Question { swap, ..Question::default() }).await
+    /// Asks the witness for its record.
+    pub async fn read_record(&self) -> Result<Answer, NoAnswer> {
+        self.send(Question::default()).await
+    }
+
+    /// Asks the witness to replace its record by `next`, whose generation must be one more than that of the present
+    /// record. `Answer::is_swapped` says whether the witness did so.
+    pub async fn swap_record(&self, next: WitnessRecord) -> Result<Answer, NoAnswer> {
+        self.send(Question { swap: Some(next), ..Question::default() }).await
     }
 
     /// Makes the witness write to its disk, so that a worn one is noticed before this node needs to borrow the vote.
@@ -135,78 +155,94 @@ impl WitnessLink {
         self.send(Question { must_write: true, ..Question::default() }).await
     }
 
+    /// Adds the description of this node to a request, sends it, and caches the outcome.
     async fn send(&self, question: Question) -> Result<Answer, NoAnswer> {
+        // Keep the session if the registration is unchanged, and begin a new one otherwise.
         let mut session = self.session.lock().await;
-        let registration = self.registration().inspect_err(|_| *session = None)?;
-        let former = session.take_if(|session| session.registration != registration);
-        // A witness with the same token has only changed its address, so the record that was seen is still its own.
-        let moved = former.filter(|former| former.registration.token == registration.token);
-        let WitnessSession { client, seen, receipt, .. } =
+        let registration = match self.registration() {
+            Ok(registration) => registration,
+            Err(no_witness) => {
+                *session = None;
+                return Err(no_witness);
+            }
+        };
+        let outdated = session.take_if(|session| session.registration != registration);
+        // With the same token it is the same witness at a new address, so the new session inherits the last record.
+        let same_witness =
+            outdated.filter(|outdated| outdated.registration.token == registration.token);
+        let WitnessSession { client, last_record, receipt, .. } =
             session.get_or_insert_with(|| WitnessSession {
                 registration: registration.clone(),
                 client: (self.dial)(&registration),
-                seen: moved.and_then(|moved| moved.seen),
+                last_record: same_witness.and_then(|outdated| outdated.last_record),
                 receipt: 0,
             });
-        let caller = Some(self.caller(seen.clone(), *receipt));
-        let answer = client.ask(Question { caller, ..question }).await;
-        // Only a witness of an old release does not judge the caller.
-        let answer = answer
-            .and_then(|answer| answer.recognition.map(|_| answer).ok_or(WitnessError::TooOld));
+
+        let caller = Some(self.caller(last_record.clone(), *receipt));
+        let answer = match client.ask(Question { caller, ..question }).await {
+            // `recognition` says whether the witness takes the caller for a copy. Only an old release leaves it out.
+            Ok(answer) if answer.recognition.is_none() => Err(WitnessError::TooOld),
+            answer => answer,
+        };
+
         if let Ok(answer) = &answer {
-            *seen = Some(answer.record.clone());
+            *last_record = Some(answer.record.clone());
             *receipt = answer.receipt;
             *self.clock.lock() = Some((answer.unix_ms, Instant::now()));
             self.identity.lock().note_recognition(answer.recognition);
         }
-        self.outcome.send_replace(Some(Outcome { asked: registration, answer: answer.clone() }));
+        self.outcome.send_replace(Some(Outcome { registration, answer: answer.clone() }));
         Ok(answer?)
     }
 
     /// Describes this process and its log for the witness.
-    fn caller(&self, seen: Option<WitnessRecord>, receipt: u64) -> Caller {
-        let ProcessIdentity { process, credit, voter } = *self.identity.lock();
+    fn caller(&self, last_record: Option<WitnessRecord>, receipt: u64) -> Caller {
+        let ProcessIdentity { process, credibility, voter } = *self.identity.lock();
         Caller {
             node: self.node,
             process,
-            credit,
+            credit: credibility,
             silence_max_ms: (self.patience * SILENCE_PATIENCES).as_millis() as u64,
             voter,
             committed: self.machine.log.committed(),
             last: self.machine.log.last(),
-            seen,
+            seen: last_record,
             receipt: Some(receipt),
         }
     }
 
-    /// The outcome of the last request to the present witness.
-    pub fn last(&self) -> Result<Answer, NoAnswer> {
+    /// The cached outcome of the last request to the present witness.
+    pub fn last_answer(&self) -> Result<Answer, NoAnswer> {
         let registration = self.registration()?;
         let outcome = self.outcome.borrow().clone();
         match outcome {
-            Some(Outcome { asked, answer }) if asked == registration => Ok(answer?),
+            Some(outcome) if outcome.registration == registration => Ok(outcome.answer?),
             _ => Err(NoAnswer::NotAsked),
         }
     }
 
-    /// Waits until the record in the last answer fulfils the condition, and returns it. This sends no request itself.
-    pub async fn until(&self, holds: impl Fn(&WitnessRecord) -> bool) -> WitnessRecord {
+    /// Waits until the record in the last answer fulfils `condition`, and returns it. This sends no request itself, and
+    /// relies on [`Self::poll`] for new answers.
+    pub async fn wait_for_record(
+        &self,
+        condition: impl Fn(&WitnessRecord) -> bool,
+    ) -> WitnessRecord {
         let mut outcomes = self.outcome.subscribe();
         loop {
-            match self.last() {
-                Ok(answer) if holds(&answer.record) => return answer.record,
-                // This cannot fail, because the link has the sender.
+            match self.last_answer() {
+                Ok(answer) if condition(&answer.record) => return answer.record,
+                // Waiting cannot fail, because `self` has the sender.
                 _ => drop(outcomes.changed().await),
             }
         }
     }
 
-    /// Asks the witness periodically, forever. That keeps the last answer fresh and the connection open, and tells the
-    /// witness how far the log is, so that a node that is restored from an older image cannot borrow.
+    /// Reads the record periodically, forever. That keeps the last answer fresh and the connection open, and raises the
+    /// witness's floor as the log grows.
     pub async fn poll(&self) {
         let mut was_reachable = true;
         loop {
-            let answer = self.ask(None).await;
+            let answer = self.read_record().await;
             if was_reachable && let Err(NoAnswer::Failed(error)) = &answer {
                 tracing::warn!(%error, "this node cannot borrow the witness's vote now");
             }
@@ -234,6 +270,7 @@ impl WitnessLink {
 /// The last registration among the entries that are not known to be committed.
 fn find_registration(log: &Log) -> io::Result<Option<(EntryId, WitnessRegistration)>> {
     let next_index = |entry: Option<EntryId>| entry.map_or(0, |entry| entry.index + 1);
+    // A limit of 0 bytes still reads one entry.
     for index in (next_index(log.committed())..next_index(log.last())).rev() {
         if let Some(entry) = log.read(index..index + 1, 0)?.pop()
             && let Payload::Normal(Proposal::Change(Change::Witness(Some(found)))) = entry.payload
@@ -249,33 +286,43 @@ fn find_registration(log: &Log) -> io::Result<Option<(EntryId, WitnessRegistrati
 pub struct ProcessIdentity {
     /// A random id, which differs between two copies of one machine.
     pub process: u64,
-    /// The evidence that this is the real node. It grows by working with the other voting node, and by holding the vote.
-    pub credit: Credibility,
-    /// The witness's id in Raft, while this node may borrow its vote.
+    /// The evidence that this process is the real node. The levels are, in ascending order:
+    /// - `Clone`: the witness has called it a clone.
+    /// - `New`: there is no evidence yet.
+    /// - `Proven`: it has held the vote, or has replicated with the other voting node.
+    /// - `Paired`: it is replicating with that node at present.
+    pub credibility: Credibility,
+    /// The witness's id as a Raft voter, or `None` unless this is one of the two nodes that may borrow its vote.
     pub voter: Option<NodeId>,
 }
 
 impl ProcessIdentity {
     pub fn new() -> Self {
-        Self { process: rand::random(), credit: Credibility::New, voter: None }
+        Self { process: rand::random(), credibility: Credibility::New, voter: None }
     }
 
+    /// Notes that replication with the other node works.
     pub fn note_steady_contact(&mut self) {
-        self.credit = Credibility::Paired;
+        self.credibility = Credibility::Paired;
     }
 
+    /// Notes that replication with the other node does not work well. This lowers `Paired` to `Proven`, and nothing
+    /// else.
     pub fn note_unsteady_contact(&mut self) {
-        self.credit = self.credit.min(Credibility::Proven);
+        self.credibility = self.credibility.min(Credibility::Proven);
     }
 
+    /// Notes that this process has borrowed the vote.
     pub fn note_loan(&mut self) {
-        self.credit = self.credit.max(Credibility::Proven);
+        self.credibility = self.credibility.max(Credibility::Proven);
     }
 
-    /// Remembers it if the witness calls this process a clone, so that it stays one when its original stops.
+    /// Notes the witness's judgement of this process. If that is "clone", the process says so in its later requests, so
+    /// that it still counts as a clone when its original stops. A process that replicates with the other node ignores
+    /// it.
     pub fn note_recognition(&mut self, recognition: Option<Recognition>) {
-        if recognition == Some(Recognition::Clone) && self.credit != Credibility::Paired {
-            self.credit = Credibility::Clone;
+        if recognition == Some(Recognition::Clone) && self.credibility != Credibility::Paired {
+            self.credibility = Credibility::Clone;
         }
     }
 }
@@ -290,11 +337,11 @@ mod tests {
         own.note_recognition(Some(Recognition::Clone));
         own.note_recognition(Some(Recognition::Sole));
         own.note_unsteady_contact();
-        assert_eq!(own.credit, Credibility::Clone);
+        assert_eq!(own.credibility, Credibility::Clone);
         own.note_steady_contact();
         own.note_recognition(Some(Recognition::Clone));
-        assert_eq!(own.credit, Credibility::Paired);
+        assert_eq!(own.credibility, Credibility::Paired);
         own.note_unsteady_contact();
-        assert_eq!(own.credit, Credibility::Proven);
+        assert_eq!(own.credibility, Credibility::Proven);
     }
 }

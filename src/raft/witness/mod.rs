@@ -19,7 +19,7 @@ mod voting;
 pub use link::WitnessLink;
 pub use proxy::Proxy;
 
-use crate::RaftNode;
+use crate::{Membership, RaftNode};
 use litefs_py_base::NodeId;
 use litefs_py_witness::{Answer, LoanRefusal, Recognition};
 
@@ -41,23 +41,25 @@ pub struct WitnessReport {
 impl RaftNode {
     /// Whether this node is a quorum by itself, because it casts the witness's vote.
     pub fn works_alone(&self) -> bool {
-        self.inner.services.proxy.voter().is_some_and(|voter| {
-            let membership = self.membership();
-            let membership = membership.borrow();
-            membership.witness == Some(voter) && !membership.pair.is_empty() && !membership.joint
-        })
+        let Some(borrowed_voter) = self.inner.services.proxy.voter() else { return false };
+        let membership = self.membership();
+        let membership = membership.borrow();
+        // The borrowed vote makes a quorum only while it is the witness's present one, and the voters are not changing.
+        membership.witness == Some(borrowed_voter)
+            && witness_votes(&membership)
+            && !membership.joint
     }
 
     /// The present time on the witness's clock, extrapolated from its last answer. It is `None` unless the witness votes
     /// and has answered.
     pub fn witness_unix_ms(&self) -> Option<i64> {
-        let votes = !self.membership().borrow().pair.is_empty();
+        let votes = witness_votes(&self.membership().borrow());
         if votes { self.inner.services.witness.unix_ms() } else { None }
     }
 
     /// Makes the witness write to its disk now, so that [`Self::witness`] says whether it can.
     pub async fn refresh_witness(&self) {
-        // The link keeps the outcome.
+        // The link caches the outcome, and `Self::witness` reports it.
         let _ = self.inner.services.witness.test_disk().await;
     }
 
@@ -67,57 +69,74 @@ impl RaftNode {
         let services = &self.inner.services;
         let registration = services.witness.registration().ok()?;
         let membership = self.membership().borrow().clone();
-        let voter = if membership.pair.is_empty() { None } else { membership.witness };
-        let answer = services.witness.last();
-        let record = answer.as_ref().ok().map(|answer| &answer.record);
-        let holder = record.filter(|record| record.voter == voter).and_then(|record| record.holder);
+        // The witness's id as a Raft voter, or `None` if it has no vote.
+        let voter_id = if witness_votes(&membership) { membership.witness } else { None };
+        let answer = services.witness.last_answer();
+
+        // A record for another voter id is left over from an earlier vote of the witness, and its holder does not count.
+        let recorded_holder = match &answer {
+            Ok(answer) if answer.record.voter == voter_id => answer.record.holder,
+            _ => None,
+        };
         let problem = match &answer {
             Err(why) => Some(why.to_string()),
             Ok(answer) => {
-                let own_voter = if membership.pair.contains(&own_id) { voter } else { None };
-                self.problem(answer, registration.id, own_voter)
+                let borrowable_vote =
+                    if membership.pair.contains(&own_id) { voter_id } else { None };
+                self.problem(answer, registration.id, borrowable_vote)
             }
         };
         let warning = match &answer {
-            Ok(answer) if voter.is_some() => warning(answer),
+            Ok(answer) if voter_id.is_some() => clone_warning(answer),
             _ => None,
         };
         Some(WitnessReport {
             address: registration.address,
-            votes: voter.is_some(),
+            votes: voter_id.is_some(),
             is_reachable: answer.is_ok(),
-            holder: if services.proxy.voter().is_some() { Some(own_id) } else { holder },
+            holder: if services.proxy.voter().is_some() { Some(own_id) } else { recorded_holder },
             problem,
             warning: warning.map(str::to_owned),
         })
     }
 
-    /// Why this node could not use the witness that has given this answer. `voter` is the witness's id in Raft, if it
-    /// votes beside this node.
+    /// Why this node could not use the witness that has given this answer. `borrowable_vote` is the witness's id as a
+    /// voter, if this is one of the two nodes that may borrow its vote.
     fn problem(
         &self,
         answer: &Answer,
         registration_id: u64,
-        voter: Option<NodeId>,
+        borrowable_vote: Option<NodeId>,
     ) -> Option<String> {
+        // The witness may belong to another cluster, or its disk may have failed.
         if let Err(why) = answer.check_usable(registration_id) {
             return Some(why.to_string());
         }
-        self.refusal(answer, voter?).map(|why| why.to_string())
+        self.refusal(answer, borrowable_vote?).map(|why| why.to_string())
     }
 
     /// Why the witness would refuse this node, even if nobody held the vote.
     fn refusal(&self, answer: &Answer, voter: NodeId) -> Option<LoanRefusal> {
-        // The log may have caught up since the answer, so it is compared anew.
-        let of_process = answer.recognition.and_then(|recognition| recognition.check().err());
-        let of_log = answer.record.may_lend(voter, self.inner.id, self.inner.log.last()).err();
-        of_process
-            .filter(|why| *why != LoanRefusal::Behind)
-            .or(of_log.filter(|why| !matches!(why, LoanRefusal::Held(_))))
+        // The witness has judged this process when it answered, and may have taken it for a clone, for example.
+        let at_answer = answer.recognition.and_then(|recognition| recognition.check().err());
+        // The record is compared with this node's log as it is at this moment.
+        let at_present = answer.record.may_lend(voter, self.inner.id, self.inner.log.last()).err();
+        match (at_answer, at_present) {
+            // If the witness found the log behind, that may no longer be true, so the present comparison decides.
+            (Some(why), _) if why != LoanRefusal::Behind => Some(why),
+            (_, Some(LoanRefusal::Held(_))) => None,
+            (_, why) => why,
+        }
     }
 }
 
-fn warning(answer: &Answer) -> Option<&'static str> {
+/// Whether the witness is a voter. `pair` has the two nodes that vote beside it, and is empty otherwise.
+fn witness_votes(membership: &Membership) -> bool {
+    !membership.pair.is_empty()
+}
+
+/// The warning for a witness that takes this process for the original of a node, and also hears from a copy of it.
+fn clone_warning(answer: &Answer) -> Option<&'static str> {
     let has_clone = answer.recognition == Some(Recognition::Original);
     has_clone.then_some("the witness hears from a clone of a node; switch the clone off")
 }

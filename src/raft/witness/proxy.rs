@@ -5,10 +5,11 @@
 //! by itself. Otherwise the proxy is stopped, and answers like a node that is down.
 //!
 //! # Rules
-//! - **The proxy acknowledges only what its own node has synced.** Without it, node B and the proxy of node A commit an
-//!   entry, A loses its power and that entry, and A elects itself while B is away.
-//! - **The log is not kept for the witness.** A stopped proxy fails within a moment, and compaction ignores the witness.
-//!   Without it, the log fills the disk.
+//! - **The proxy acknowledges only what its own node has synced.** A leader sends entries before it has synced them.
+//!   Without the rule, node B and the proxy of node A could be the quorum for an entry that is not on A's disk. A could
+//!   then lose its power and that entry, and elect itself with the borrowed vote while B is away.
+//! - **The log is not kept for the witness.** A stopped proxy fails each request within a moment, and the compaction of
+//!   the log does not wait for the witness. Otherwise the log would fill the disk.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,8 +26,9 @@ use crate::log::Log;
 use crate::types::{LogId, Types};
 use litefs_py_base::NodeId;
 
-/// A stopped proxy fails a request after this time, or the log would fill the disk. openraft retries at once, and
-/// purges no entry that is in flight (`try_purge_log` in `engine/handler/replication_handler/mod.rs`, 0.10.2).
+/// A stopped proxy waits this long to be started before it fails a request. It has to wait, because openraft retries at
+/// once. It must not wait forever, because openraft purges no entry while a request for it is in flight (`try_purge_log`
+/// in `engine/handler/replication_handler/mod.rs`, 0.10.2).
 const STOPPED_PAUSE: Duration = Duration::from_millis(250);
 
 /// The local stand-in for the witness. Its methods take the voter id to which openraft has addressed a request.
@@ -45,6 +47,7 @@ impl Proxy {
         Arc::new(Self { voter: watch::Sender::default(), log })
     }
 
+    /// The id of the witness whose vote this node casts, or `None` while the proxy is stopped.
     pub fn voter(&self) -> Option<NodeId> {
         *self.voter.borrow()
     }
@@ -60,7 +63,11 @@ impl Proxy {
     /// Waits until the proxy is next started.
     pub async fn next_start(&self) {
         let mut voter = self.voter.subscribe();
-        while voter.changed().await.is_ok() && voter.borrow_and_update().is_none() {}
+        while voter.changed().await.is_ok() {
+            if voter.borrow_and_update().is_some() {
+                return;
+            }
+        }
     }
 
     /// Succeeds if the proxy is running for this voter.
@@ -68,10 +75,10 @@ impl Proxy {
         if self.voter() == Some(NodeId(voter)) { Ok(()) } else { Err(stopped().into()) }
     }
 
-    /// Waits up to [`STOPPED_PAUSE`] for the proxy to run for this voter.
-    async fn wait_briefly(&self, voter: u64) -> Result<(), Unreachable<Types>> {
-        let mut now = self.voter.subscribe();
-        let started = async { now.wait_for(|now| *now == Some(NodeId(voter))).await.is_ok() };
+    /// Succeeds as soon as the proxy runs for this voter, and fails if it does not within [`STOPPED_PAUSE`].
+    async fn wait_until_started(&self, voter: u64) -> Result<(), Unreachable<Types>> {
+        let mut running_for = self.voter.subscribe();
+        let started = async { running_for.wait_for(|id| *id == Some(NodeId(voter))).await.is_ok() };
         timeout(STOPPED_PAUSE, started).await.map(drop).map_err(|_| stopped())
     }
 
@@ -81,34 +88,43 @@ impl Proxy {
         voter: u64,
         request: &VoteRequest<Types>,
     ) -> Result<VoteResponse<Types>, RPCError<Types>> {
-        self.check(voter).map(|()| VoteResponse::new(request.vote, None, true))
+        self.check(voter)?;
+        let (last_entry, is_granted) = (None, true);
+        Ok(VoteResponse::new(request.vote, last_entry, is_granted))
     }
 
-    /// Acknowledges a snapshot without sending it. It has only entries that this node has synced, so a crash loses none
-    /// that are acknowledged here.
+    /// Acknowledges a snapshot without sending it anywhere. There is no need to wait for the disk, because a snapshot
+    /// has only entries that this node has synced.
     pub async fn acknowledge_snapshot(&self, voter: u64) -> Result<(), Unreachable<Types>> {
-        self.wait_briefly(voter).await
+        self.wait_until_started(voter).await
     }
 
-    /// Returns the answers to these append requests, up to the first error.
+    /// Acknowledges these append requests one by one. The stream of answers ends after the last request, or after the
+    /// first error.
     pub fn acknowledge_all(
         self: Arc<Self>,
         voter: u64,
         requests: impl Stream<Item = AppendEntriesRequest<Types>> + Send + Unpin + 'static,
     ) -> BoxStream<'static, Result<AppendResult<Types>, RPCError<Types>>> {
-        let next = move |state: Option<(Arc<Self>, _)>| async move {
+        // Yields one answer, and the state for the next one. That state is `None` after an error, which ends the stream.
+        let next_answer = move |state: Option<(Arc<Self>, _)>| async move {
             let (proxy, mut requests) = state?;
-            // Asking for a request makes openraft read the log, so a stopped proxy does not ask.
-            let answer = match proxy.wait_briefly(voter).await {
-                Ok(()) => proxy.acknowledge(voter, StreamExt::next(&mut requests).await?).await,
+            // Taking a request makes openraft read its entries from the log, so a stopped proxy takes none.
+            let answer = match proxy.wait_until_started(voter).await {
+                Ok(()) => {
+                    let request = StreamExt::next(&mut requests).await?;
+                    proxy.acknowledge(voter, request).await
+                }
                 Err(error) => Err(error.into()),
             };
-            let state = answer.is_ok().then_some((proxy, requests));
-            Some((answer.map(Ok), state))
+            let next_state = answer.is_ok().then_some((proxy, requests));
+            // The inner result would be a refusal by the follower, and the proxy never refuses.
+            Some((answer.map(Ok), next_state))
         };
-        unfold(Some((self, requests)), next).boxed()
+        unfold(Some((self, requests)), next_answer).boxed()
     }
 
+    /// Waits until this node has synced the entries of a request, and returns the last one as acknowledged.
     async fn acknowledge(
         &self,
         voter: u64,
@@ -121,6 +137,7 @@ impl Proxy {
             // committed entry.
             self.log.wait_flushed(last.index).await.map_err(|error| Unreachable::new(&error))?;
         }
+        // The proxy may have been stopped during the wait.
         self.check(voter).map(|()| last)
     }
 }

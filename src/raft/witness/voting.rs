@@ -1,16 +1,18 @@
 //! On the leader: makes the witness a Raft voter, and takes its vote away again.
 //!
 //! The witness is a third machine without data. It keeps a *record* that says which of two nodes has borrowed its vote,
-//! and may commit alone. An operator only adds or removes the witness's `Registration` in the replicated state. The
-//! leader then calls [`RaftNode::adjust_witness`] repeatedly, which brings the record and Raft's membership into line
-//! with that.
+//! and may commit alone. An operator only adds or removes the witness's *registration*, its address and token in the
+//! replicated state. The leader then calls [`RaftNode::adjust_witness`] repeatedly, and each call takes one step:
 //!
-//! Every change of the voting nodes takes the witness's vote away in the same step. The witness then gets a new voter id
-//! and a new record, so whatever an earlier holder or an old disk knows of the vote is useless.
+//! - To give the vote, it writes a new record with a new random voter id, and adds that id to Raft's voters.
+//! - To take the vote away, it removes that id from Raft's membership.
+//!
+//! Every change of the voting nodes also takes the witness's vote away, and the first step then gives it a new one. The
+//! voter id is new each time, so that an earlier holder of the vote, or a restored disk, cannot use what it remembers.
 //!
 //! # Rules
-//! - **The witness votes only beside exactly two voting nodes.** Without it, a holder of the vote has no single *partner*
-//!   that must catch up before the vote is returned.
+//! - **The witness votes only beside exactly two voting nodes.** A node that has borrowed the vote returns it when its
+//!   *partner*, the other voting node, has caught up. With any other number of nodes there would be no such partner.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -35,7 +37,7 @@ fn failed(why: &impl ToString) -> RaftError {
 
 impl RaftNode {
     /// On the leader: takes the next step that the registration of the witness calls for. Returns whether there was
-    /// one. The caller makes no other change of the members meanwhile.
+    /// one. The caller makes no other change of the members meanwhile. `cluster` is the cluster's name, for the record.
     ///
     /// # Errors
     /// The step is not possible now.
@@ -49,6 +51,7 @@ impl RaftNode {
     async fn take_witness_step(&self, cluster: &str) -> Result<bool, RaftError> {
         let membership = self.membership().borrow().clone();
         let state = self.state();
+        // Compare the witness's id in Raft's membership with its registration. The order of the arms matters.
         match (membership.witness, state.witness()) {
             // A change of the voters is under way.
             _ if membership.joint => Ok(false),
@@ -57,13 +60,14 @@ impl RaftNode {
             (None, Some(registration)) => {
                 self.renew_record(&membership, registration, cluster).await
             }
-            // The witness has lost its vote, and is left over as a learner.
+            // The witness has lost its vote, and is left over as a learner. (`pair` has the nodes that vote beside it.)
             (Some(id), _) if membership.pair.is_empty() => {
                 self.remove_learner(id).await.map(|()| true)
             }
-            // The witness votes. It loses the vote if it is unregistered, or if its record has to be renewed.
+            // The witness votes. It loses the vote if it is no longer registered, or if its record is unusable. In the
+            // second case, the next call gives it a new record and a new vote.
             (Some(id), registration) => {
-                if registration.is_some() && !self.has_lost_record(id).await {
+                if registration.is_some() && !self.is_record_unusable(id).await {
                     return Ok(false);
                 }
                 if !self.has_partner() {
@@ -77,12 +81,13 @@ impl RaftNode {
                          from copies, what they acknowledged later is lost"
                     );
                 }
+                // `membership.voters` has only the nodes, so this removes the witness.
                 self.set_voters(membership.voters, FormerVoters::Removed).await.map(|()| true)
             }
         }
     }
 
-    /// On the leader: whether each voting node is connected and has caught up.
+    /// On the leader: whether this node does not work alone, and each other voting node is connected and has caught up.
     pub fn has_partner(&self) -> bool {
         let status = self.status();
         let mut others = status.voters.iter().filter(|id| **id != status.id);
@@ -90,20 +95,24 @@ impl RaftNode {
             && others.all(|id| self.inner.links.reaches(id.0) && status.has_caught_up(*id))
     }
 
-    /// Whether the witness's record is of no use to this cluster: it is for another voter id, or its *floor*, the
-    /// committed entry that a borrower's log must reach, is beyond the leader's log. Such a floor was reported by a
-    /// clone of a node, or both nodes were restored.
-    async fn has_lost_record(&self, voter: NodeId) -> bool {
+    /// Whether the witness's record has to be replaced. That has two possible causes:
+    /// - The record is for another voter id than `voter`.
+    /// - Its *floor*, the committed entry that a borrower's log must reach, is beyond this leader's log, so that
+    ///   neither node could borrow. Such a floor was reported by a clone of a node, or both nodes were restored from
+    ///   older copies.
+    async fn is_record_unusable(&self, voter: NodeId) -> bool {
         let link = &self.inner.services.witness;
-        let is_lost = |Answer { record, recognition, .. }: Answer| {
-            // While a running process has that floor, these two nodes may be the clones. The witness then does not
-            // recognise this node, which must not take the record from that process.
-            let is_foreign = recognition.is_some() && record.floor > self.inner.log.last();
-            (record.voter != Some(voter) || is_foreign)
-                && recognition.is_none_or(Recognition::is_rightful)
+        // `recognition` says whether the witness takes this process for the real node, or for an old copy or a clone.
+        let is_unusable = |Answer { record, recognition, .. }: Answer| {
+            let is_floor_too_high = recognition.is_some() && record.floor > self.inner.log.last();
+            // If the process that has reported the floor is still running, these two nodes may be the clones. The
+            // witness then does not take this process for the real node, and the record must be left to the other
+            // process.
+            let may_replace = recognition.is_none_or(Recognition::is_rightful);
+            (record.voter != Some(voter) || is_floor_too_high) && may_replace
         };
-        // The last answer may be older than the record.
-        link.last().is_ok_and(is_lost) && link.ask(None).await.is_ok_and(is_lost)
+        // The cached answer may be outdated, so a fresh one has to confirm it.
+        link.last_answer().is_ok_and(is_unusable) && link.read_record().await.is_ok_and(is_unusable)
     }
 
     /// Replaces the record of a witness that has no vote, and makes it a voter if exactly two nodes vote. Returns whether
@@ -116,10 +125,12 @@ impl RaftNode {
     ) -> Result<bool, RaftError> {
         let link = &self.inner.services.witness;
         let gets_vote = membership.voters.len() == 2;
-        match link.last() {
-            // Waiting for a witness that is down would hold up other changes.
+
+        // Decide by the cached answer, if possible.
+        match link.last_answer() {
+            // Waiting for a witness that is down would hold up other changes of the members.
             Err(NoAnswer::Failed(error)) => return Err(failed(&error)),
-            // The record is already that of a witness without a vote.
+            // The record already says that a cluster owns the witness, and that it has no vote.
             Ok(answer)
                 if !gets_vote && answer.record.owner.is_some() && answer.record.voter.is_none() =>
             {
@@ -127,27 +138,35 @@ impl RaftNode {
             }
             _ => {}
         }
-        let answer = link.ask(None).await.map_err(|error| failed(&error))?;
+        let answer = link.read_record().await.map_err(|error| failed(&error))?;
+        // This fails if the witness belongs to another cluster, or if its disk has failed.
         answer.check_usable(registration.id).map_err(|error| failed(&error))?;
-        // The record was read before this confirms the leadership. So if a later leader has given the witness a vote,
-        // either the confirmation fails, or the compare-and-swap of the record below does.
+
+        // Confirm with a quorum that this node still leads, which also yields the last committed entry. This has to come
+        // after reading the record. Then, if a later leader has given the witness a vote, either the confirmation fails
+        // or the compare-and-swap below does.
         let committed =
             self.inner.services.read_index.read(&self.inner.raft, &self.inner.services.proxy);
         let committed = tokio::time::timeout(READ_TIMEOUT, committed).await;
         let committed = committed.map_err(|_| RaftError::Timeout(READ_TIMEOUT))??;
-        let view = CoreState::read(&self.inner.raft).await?;
-        let is_settled = view.witness.is_none()
-            && view.quorum(None).voters() == membership.voters
+
+        // The voters must still be those of `membership`, and the entry that has set them must be committed.
+        let core = CoreState::read(&self.inner.raft).await?;
+        let borrowed_vote = None;
+        let are_voters_stable = core.witness.is_none()
+            && core.quorum(borrowed_vote).voters() == membership.voters
             && membership.index.is_none_or(|index| committed.index >= index);
-        if !is_settled {
+        if !are_voters_stable {
             return Err(failed(&"the voters are changing"));
         }
+
+        // Write the new record, and only then make the witness a voter.
         // Nodes are numbered from 1, so an id with the top bit set collides with none of theirs.
         let voter = gets_vote.then(|| NodeId(rand::random::<u64>() | 1 << 63));
         let owner = Some(Owner { id: registration.id, cluster: cluster.to_owned() });
         let record =
             WitnessRecord { owner, voter, floor: Some(committed), ..answer.record.emptied() };
-        if !link.ask(Some(record)).await.map_err(|error| failed(&error))?.is_swapped {
+        if !link.swap_record(record).await.map_err(|error| failed(&error))?.is_swapped {
             return Err(failed(&"the witness has not stored its record"));
         }
         if let Some(voter) = voter {

@@ -5,11 +5,14 @@
 //! data. An extent lies either in the tree, or in a *block*, a separate object with a SHA-256.
 //!
 //! [`Comparison`] finds the paths that have to be written. A database is compared by its checksum. A file counts as
-//! unchanged only after all of it was read, because its size and times do not show that the cluster has lost one of its
-//! blocks. [`ExtraFiles`] finds the opposite: what the mount has, and the backup's state lacks.
+//! unchanged only after all of it was read: if the cluster has lost one of its blocks, the file is unreadable, but its
+//! size and times are still right. [`ExtraFiles`] finds the opposite: what the mount has, and the backup's state lacks.
+//!
+//! A database that the setting `backup.exclude` covers has no backup. So it is neither overwritten nor removed, unless
+//! the user restores exactly that path.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::{self, File, Metadata};
+use std::fs::{self, DirEntry, File, FileType, Metadata};
 use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -44,8 +47,8 @@ struct FileVersion<'a> {
     ctime_ns: i64,
 }
 
-fn ctime_ns(found: &Metadata) -> i64 {
-    found.ctime() * 1_000_000_000 + found.ctime_nsec()
+fn ctime_ns(metadata: &Metadata) -> i64 {
+    metadata.ctime() * 1_000_000_000 + metadata.ctime_nsec()
 }
 
 impl<'a> Comparison<'a> {
@@ -58,29 +61,41 @@ impl<'a> Comparison<'a> {
     pub fn changed(&mut self, mount: &Mount) -> Result<BTreeSet<&'a Path>> {
         let contents = self.contents;
         let mut changed = BTreeSet::new();
-        for (path, item) in
-            contents.items.iter().filter(|(path, _)| !mount.is_left_alone(contents, path))
-        {
-            let present = mount.databases.get(path);
+
+        // Compare the paths that are databases, in the backup or on the mount.
+        for (path, item) in &contents.items {
+            if mount.is_left_alone(contents, path) {
+                continue;
+            }
+            // The position of the mount's database at this path, if it has one.
+            let live_position = mount.databases.get(path);
             match item {
-                // A database that is restored by itself is always written.
-                Item::Database(_, plan, _)
-                    if !contents.is_directory()
-                        || present.is_none_or(|at| at.checksum != plan.position.checksum) =>
-                {
-                    changed.insert(path.as_path());
+                Item::Database(_, plan, _) => {
+                    // A database that is restored by itself, and not as part of a directory, is written even if it is
+                    // equal.
+                    let is_restored_alone = !contents.is_directory();
+                    let differs =
+                        live_position.is_none_or(|live| live.checksum != plan.position.checksum);
+                    if is_restored_alone || differs {
+                        changed.insert(path.as_path());
+                    }
                 }
-                // The backup has an ordinary file here, which SQLite has opened since, so that it has become a replicated
-                // database. It is restored together with its journals.
-                Item::Entry(entry) if present.is_some() && !entry.is_directory() => {
-                    let group = JOURNALS.into_iter().chain([""]).map(|suffix| beside(path, suffix));
-                    let group = group.filter_map(|path| contents.items.get_key_value(&path));
-                    changed.extend(group.map(|(path, _)| path.as_path()));
+                // The backup has an ordinary file here. SQLite has opened it since, which has made it a replicated
+                // database. The file (the empty suffix) is restored together with its journals, if the backup has any.
+                Item::Entry(entry) if live_position.is_some() && !entry.is_directory() => {
+                    for suffix in JOURNALS.into_iter().chain([""]) {
+                        if let Some((related, _)) =
+                            contents.items.get_key_value(&beside(path, suffix))
+                        {
+                            changed.insert(related.as_path());
+                        }
+                    }
                 }
                 _ => {}
             }
         }
-        // The hard links of a file are restored all together, or not at all.
+
+        // Compare the ordinary files. The hard links of a file are restored all together, or not at all.
         let files = contents.files();
         let progress =
             self.source.progress("comparing", files.iter().map(|(entry, _)| entry.size).sum());
@@ -105,22 +120,27 @@ impl<'a> Comparison<'a> {
         names: &[&'a Path],
         progress: &Progress,
     ) -> Result<bool> {
-        let Some(found) = names.first().and_then(|path| mount.metadata(path)) else {
+        let Some(live) = names.first().and_then(|path| mount.metadata(path)) else {
             return Ok(false);
         };
-        let is_same =
-            |path: &&Path| mount.metadata(path).is_some_and(|other| other.ino() == found.ino());
-        // Usually the file has exactly these names. It may have links outside the restored path only if it has as many
-        // as in the backup, and has not changed at all since.
-        let has_right_names = found.nlink() == names.len() as u64
-            || (found.nlink() == u64::from(entry.hard_links) + 1
-                && ctime_ns(&found) == entry.ctime_ns);
+
+        // Usually the file must have no links but `names`. Links outside the restored path are accepted only if the file
+        // has as many as in the backup, and its ctime shows that none was added or removed since.
+        let has_only_these_names = live.nlink() == names.len() as u64;
+        // `hard_links` counts the names after the first.
+        let has_links_of_backup =
+            live.nlink() == u64::from(entry.hard_links) + 1 && ctime_ns(&live) == entry.ctime_ns;
+        let has_right_links = has_only_these_names || has_links_of_backup;
         let has_same_kind_and_size =
-            found.mode() & libc::S_IFMT == entry.kind() && found.len() == entry.size;
-        if !(has_same_kind_and_size && has_right_names && names[1..].iter().all(is_same)) {
+            live.mode() & libc::S_IFMT == entry.kind() && live.len() == entry.size;
+        let is_same_inode =
+            |path: &&Path| mount.metadata(path).is_some_and(|other| other.ino() == live.ino());
+        if !(has_same_kind_and_size && has_right_links && names[1..].iter().all(is_same_inode)) {
             return Ok(false);
         }
-        let key = FileVersion { path: names[0], inode: found.ino(), ctime_ns: ctime_ns(&found) };
+
+        // Only now is the content read, and only once for each version of the file.
+        let key = FileVersion { path: names[0], inode: live.ino(), ctime_ns: ctime_ns(&live) };
         if let Some(is_equal) = self.is_equal_cache.get(&key) {
             return Ok(*is_equal);
         }
@@ -129,21 +149,20 @@ impl<'a> Comparison<'a> {
         Ok(is_equal)
     }
 
-    /// Whether the file at `place` has the data and the holes of `entry`, or the link has its target. An unreadable file
-    /// counts as different.
-    fn has_content(&self, entry: &Entry, place: &Path, progress: &Progress) -> Result<bool> {
+    /// Whether the file at the absolute path `live_path` has the data and the holes of `entry`, or the symbolic link
+    /// there has its target. An unreadable file counts as different.
+    fn has_content(&self, entry: &Entry, live_path: &Path, progress: &Progress) -> Result<bool> {
         let tree = self.contents.tree_copy()?;
         if !entry.is_file() {
             let target = tree.link_target(entry)?;
-            return Ok(
-                fs::read_link(place).is_ok_and(|found| found.as_os_str() == target.as_os_str())
-            );
+            return Ok(fs::read_link(live_path)
+                .is_ok_and(|live_target| live_target.as_os_str() == target.as_os_str()));
         }
-        let Ok(file) = File::open(place) else { return Ok(false) };
-        // The page cache may still have the data of a block that the nodes have lost, so it is dropped, as far as
-        // possible.
+        let Ok(file) = File::open(live_path) else { return Ok(false) };
+        // The page cache may still have the data of a block that the nodes have lost, which would hide the loss. So the
+        // file's cache is dropped, as far as possible.
         let _ = fadvise(&file, 0, None, Advice::DontNeed);
-        let mut end = 0;
+        let mut compared_up_to = 0;
         let mut last_block = None::<Content>;
         for extent in tree.extents(entry)? {
             let Ok(bytes) = extent.read_from(&file) else { return Ok(false) };
@@ -155,24 +174,26 @@ impl<'a> Comparison<'a> {
                 // The extent is a part of a block, which has to be downloaded. The next extent may be in the same one.
                 (None, Some(block)) => {
                     if last_block.as_ref().is_none_or(|content| content.sha256 != block.sha256) {
+                        // A block that is damaged in the backup becomes `None`, so that the file counts as different.
                         last_block = unless_damaged(read_block(&self.source.target, &block))?.ok();
                     }
                     last_block.as_ref().is_some_and(|content| extent.cut_from(content) == bytes)
                 }
             };
             // The range between two extents has to be a hole.
-            if !is_equal || has_data(&file, end..extent.offset) {
+            if !is_equal || has_data(&file, compared_up_to..extent.offset) {
                 return Ok(false);
             }
-            end = extent.end();
-            progress.show_ahead(end);
+            compared_up_to = extent.end();
+            progress.show_ahead(compared_up_to);
         }
-        Ok(!has_data(&file, end..entry.size))
+        // The rest of the file has to be a hole too.
+        Ok(!has_data(&file, compared_up_to..entry.size))
     }
 }
 
-/// Names in the top directory that belong to the mount itself.
-const OWN_NAMES: [&str; 3] = [".primary", ".lag", "lost+found"];
+/// Names in the top directory that belong to the mount itself, and not to the user.
+const MOUNT_OWN_NAMES: [&str; 3] = [".primary", ".lag", "lost+found"];
 
 /// What [`ExtraFiles::visit`] does with the files that it finds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -197,55 +218,70 @@ impl ExtraFiles<'_> {
         let listed: io::Result<Vec<_>> =
             fs::read_dir(self.mount.absolute_path(directory)).map_err(failed)?.collect();
         let mut paths = Vec::new();
-        for found in listed.map_err(failed)? {
-            let path = directory.join(found.file_name());
-            let kind = found.file_type().map_err(failed)?;
-            if self.skipped.contains_key(&path)
-                || self.is_companion(&path)
-                || OWN_NAMES.iter().any(|name| path == Path::new(name))
-                // A running application needs its stored definition, however new that is.
-                || path.starts_with(DEFINITIONS_DIRECTORY)
-            {
+        for child in listed.map_err(failed)? {
+            let path = directory.join(child.file_name());
+            let kind = child.file_type().map_err(failed)?;
+            if self.is_exempt(&path) {
                 continue;
             }
+            // The content of a directory goes first, so that the directory is empty when its own turn comes.
             if kind.is_dir() {
                 paths.extend(self.visit(&path, action)?);
             }
-            // The backup has no sockets and pipes, and may have no ordinary files at all.
-            let has_backup = if self.mount.databases.contains_key(&path) {
-                !self.mount.is_excluded(self.contents, &path)
-            } else {
-                self.contents.tree.is_some()
-                    && (kind.is_dir() || kind.is_file() || kind.is_symlink())
-            };
-            // An empty file whose name `backup.exclude` covers is never among the items, so it may have existed then.
-            let may_have_been = self.contents.was_excluded(&path)
-                && found.metadata().is_ok_and(|file| file.is_file() && file.len() == 0);
-            if !has_backup || may_have_been || self.contents.items.contains_key(&path) {
+            if !self.is_extra(&path, kind, &child) {
                 continue;
             }
             if !kind.is_dir() {
                 paths.push(path);
             }
             if action == ExtraFileAction::Remove {
-                let place = found.path();
-                match if kind.is_dir() { fs::remove_dir(&place) } else { remove(&place) } {
+                let live_path = child.path();
+                let removed =
+                    if kind.is_dir() { fs::remove_dir(&live_path) } else { remove(&live_path) };
+                match removed {
+                    // The directory still has something that is not extra, so it stays.
                     Err(error) if error.kind() == io::ErrorKind::DirectoryNotEmpty => {}
-                    removed => removed.map_err(cannot("remove", &place))?,
+                    removed => removed.map_err(cannot("remove", &live_path))?,
                 }
             }
         }
         Ok(paths)
     }
 
-    /// Whether this is one of the files that the mount shows beside a database, such as its WAL.
+    /// Whether this path stays in any case, with everything below it.
+    fn is_exempt(&self, path: &Path) -> bool {
+        // The directory of definitions describes the cluster's applications. They need it to run, however new it is.
+        self.skipped.contains_key(path)
+            || self.is_companion(path)
+            || MOUNT_OWN_NAMES.iter().any(|name| path == Path::new(name))
+            || path.starts_with(DEFINITIONS_DIRECTORY)
+    }
+
+    /// Whether the backup proves that `child`, which is at `path` on the mount, did not exist in the restored state. It
+    /// proves that only for things that it would contain if they had existed.
+    fn is_extra(&self, path: &Path, kind: FileType, child: &DirEntry) -> bool {
+        let would_be_in_backup = if self.mount.databases.contains_key(path) {
+            !self.mount.is_excluded(self.contents, path)
+        } else {
+            // A backup has no sockets and pipes. Without a tree it has no ordinary files at all.
+            self.contents.tree.is_some() && (kind.is_dir() || kind.is_file() || kind.is_symlink())
+        };
+        // In the tree, an empty file looks like the placeholder of a database. So `contents` leaves out each empty file
+        // whose name `backup.exclude` covers, even if it existed.
+        let may_have_existed = self.contents.was_excluded(path)
+            && child.metadata().is_ok_and(|file| file.is_file() && file.len() == 0);
+        would_be_in_backup && !may_have_existed && !self.contents.items.contains_key(path)
+    }
+
+    /// Whether this is one of the files that the mount shows beside a database: its WAL, its rollback journal, its
+    /// wal-index, or the file `-pos` with its position.
     fn is_companion(&self, path: &Path) -> bool {
         let is_database = |path: &Path| {
             self.mount.databases.contains_key(path)
                 || self.skipped.contains_key(path)
                 || matches!(self.contents.items.get(path), Some(Item::Database(..)))
         };
-        let base = |suffix| path.to_str()?.strip_suffix(suffix).map(Path::new);
-        JOURNALS.into_iter().chain(["-shm", "-pos"]).filter_map(base).any(is_database)
+        let without_suffix = |suffix| path.to_str()?.strip_suffix(suffix).map(Path::new);
+        JOURNALS.into_iter().chain(["-shm", "-pos"]).filter_map(without_suffix).any(is_database)
     }
 }

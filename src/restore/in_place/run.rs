@@ -1,13 +1,16 @@
 //! Drives a restore in place, which replaces a path on the live replicated mount by its state in the backup.
 //!
-//! [`InPlace::prepare`] downloads what differs while applications still run. The caller then stops them, and calls
-//! [`InPlace::run`]. That downloads what has changed since, backs up the present data, and writes the ordinary files to
-//! a hidden [`Staging`] directory on the mount. Only then does a [`Switch`] make the visible changes.
-//! [`InPlace::differences`] verifies the result.
+//! 1. [`InPlace::prepare`] downloads what differs, while applications still run. The caller then stops them.
+//! 2. [`InPlace::run`] downloads what has changed since, backs up the present data, and *stages* the ordinary files: it
+//!    writes them to a hidden [`Staging`] directory on the mount.
+//! 3. Only then does a [`Switch`] make the visible changes. It renames the staged files, and replaces each database in
+//!    one transaction, so that programs can keep it open.
+//! 4. [`InPlace::differences`] verifies the result.
 //!
-//! Databases are not staged. Each is replaced in one transaction, so programs can keep it open. A SQLite file that was
-//! copied onto the mount is an ordinary file until SQLite first uses it. If the backup has it as such a file and the
-//! mount has it as a database, it is written as a database, which *absorbs* its journal and WAL from the backup.
+//! There is one special case. A SQLite file that was copied onto the mount is an ordinary file until SQLite first uses
+//! it, and a replicated database from then on. So the backup may have an ordinary file, with a `-wal` or `-journal`
+//! file beside it, where the mount has a database. The path is then written as a database. The content of the two
+//! journals goes into that database, and they are not restored as files: they are *absorbed*.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -31,6 +34,7 @@ pub struct InPlace<'a> {
     source: &'a Source,
     /// The state to restore.
     contents: &'a Contents,
+    /// The local directory for the downloads.
     workspace: &'a Workspace,
     comparison: Comparison<'a>,
     downloads: Downloads<'a>,
@@ -63,10 +67,12 @@ impl<'a> InPlace<'a> {
         Ok(restore)
     }
 
-    /// Carries out the restore. `mount` has to be described anew, because programs have written during the download.
-    /// Every error but [`RestoreError::Incomplete`] leaves the mount as it was, and never with some old and some new
-    /// files.
+    /// Carries out the restore. `mount` must be a fresh description of the mount, because programs have written during
+    /// the download. `undo` backs up the present data, so that another restore can undo this one.
+    ///
+    /// Every error but [`RestoreError::Incomplete`] leaves the mount as it was.
     pub fn run(&mut self, mount: &Mount, undo: &dyn Undo, options: Options) -> Result<Outcome> {
+        // Download and plan the changes, and check that they are possible.
         let changed = self.fetch_changed(mount)?;
         let contents = self.contents;
         let observer = self.source.observer;
@@ -74,10 +80,13 @@ impl<'a> InPlace<'a> {
         if !options.is_new {
             self.check_owners(mount, &changes)?;
         }
+        // `differences` needs these two later.
         self.written.clone_from(&changes.databases);
         self.absorbed.clone_from(&changes.absorbed);
         let mut staging = Staging::new(mount, &contents.root, contents.is_directory())?;
         check_room(&mount.path, changes.file_bytes + changes.database_bytes)?;
+
+        // Paths whose backup is damaged are skipped. If that is the restored path itself, nothing is left to do.
         let skipped = &self.downloads.damage;
         let switch =
             Switch { contents, mount, undo, options, observer, changes: &changes, skipped };
@@ -89,18 +98,22 @@ impl<'a> InPlace<'a> {
         if skipped.contains_key(&contents.root) {
             return Ok(outcome);
         }
+
+        // Back up the present data, and stage the files. Nothing visible changes before `switch.run`.
         outcome.undo = switch.back_up()?;
         let files = self.stage(&changes, &mut staging)?;
         switch.check()?;
         match switch.run(staging, &files, &mut outcome) {
             Ok(()) => Ok(outcome),
-            // A single database was refused before its transaction began, so nothing has changed.
+            // The restore of a single database could not back it up, or found its new name taken. Both are noticed
+            // before anything is written, so the restore is not incomplete.
             Err(error @ (RestoreError::NoUndo { .. } | RestoreError::Taken(_)))
                 if !contents.is_directory() =>
             {
                 Err(error)
             }
             Err(error) => {
+                // The error tells the user which argument of `--at` undoes the changes so far.
                 let undo_at = outcome.undo.map(|point| format!("entry:{}", point.entry));
                 Err(RestoreError::Incomplete { source: Box::new(error), undo_at })
             }
@@ -108,45 +121,53 @@ impl<'a> InPlace<'a> {
     }
 
     /// The paths at which the mount differs from the backup. After [`Self::run`], there are none unless something else
-    /// has written there. Files that were created later count if the restore `removes` them.
-    pub fn differences(&mut self, mount: &Mount, removes: bool) -> Result<BTreeSet<PathBuf>> {
+    /// has written there. Files that the restored state lacks count only with `removes_extra_files`.
+    pub fn differences(
+        &mut self,
+        mount: &Mount,
+        removes_extra_files: bool,
+    ) -> Result<BTreeSet<PathBuf>> {
         let (contents, skipped) = (self.contents, &self.downloads.damage);
         let mut differences = BTreeSet::new();
+        // The comparison also reports paths that are as they should be, so each is looked at again.
         for path in self.comparison.changed(mount)? {
-            let is_equal = match self.written.get(path) {
+            let is_as_intended = match self.written.get(path) {
+                // A database that was written is compared with its downloaded copy. Despite its name, the
+                // `PageWriter` writes nothing here.
                 Some(copy) if mount.databases.contains_key(path) => {
                     PageWriter::begin(&mount.absolute_path(path))?
                         .has_content_of(&SqliteFile::open(copy)?)?
                 }
+                // Absorbed journals and damaged paths were left out on purpose.
                 _ => self.absorbed.contains(path) || skipped.contains_key(path),
             };
-            if !is_equal {
+            if !is_as_intended {
                 differences.insert(path.to_owned());
             }
         }
         for (path, item) in &contents.items {
-            if item.is_directory() && !mount.metadata(path).is_some_and(|found| found.is_dir()) {
+            if item.is_directory() && !mount.metadata(path).is_some_and(|live| live.is_dir()) {
                 differences.insert(path.clone());
             }
         }
-        if removes && mount.absolute_path(&contents.root).is_dir() {
-            differences.extend(
-                ExtraFiles { contents, mount, skipped }
-                    .visit(&contents.root, ExtraFileAction::Keep)?,
-            );
+        if removes_extra_files && mount.absolute_path(&contents.root).is_dir() {
+            let extra_files = ExtraFiles { contents, mount, skipped };
+            differences.extend(extra_files.visit(&contents.root, ExtraFileAction::Keep)?);
         }
         Ok(differences)
     }
 
     /// Downloads the paths that differ on the mount, and returns those whose backup is not damaged.
     fn fetch_changed(&mut self, mount: &Mount) -> Result<BTreeSet<&'a Path>> {
-        let is_in_the_way =
-            |directory: &&Path| mount.metadata(directory).is_some_and(|found| !found.is_dir());
-        if let Some(path) = self.contents.root.ancestors().skip(1).find(is_in_the_way) {
+        // A directory above the restored path may have been replaced by a file, which this restore must not remove.
+        let is_no_directory =
+            |ancestor: &&Path| mount.metadata(ancestor).is_some_and(|live| !live.is_dir());
+        if let Some(path) = self.contents.root.ancestors().skip(1).find(is_no_directory) {
             return Err(RestoreError::NoDirectory(mount.absolute_path(path)));
         }
         let mut changed = self.comparison.changed(mount)?;
-        self.downloads.fetch(|path| changed.contains(path), 0)?;
+        let extra_bytes = 0;
+        self.downloads.fetch(|path| changed.contains(path), extra_bytes)?;
         changed.retain(|path| !self.downloads.damage.contains_key(*path));
         Ok(changed)
     }
@@ -154,12 +175,13 @@ impl<'a> InPlace<'a> {
     /// Sorts the changed paths into databases and ordinary files.
     fn plan_changes(&self, mount: &Mount, changed: &BTreeSet<&Path>) -> Result<ChangeSet<'a>> {
         let mut changes = ChangeSet::default();
+        // First the paths that are written as databases, each from a local copy.
         for (path, item) in
             self.contents.items.iter().filter(|(path, _)| changed.contains(path.as_path()))
         {
-            let copy = match (item, self.downloads.copy(path)) {
+            let copy = match (item, self.downloads.local_copy(path)) {
                 (Item::Database(..), Some(copy)) => copy.to_owned(),
-                // The backup has an ordinary file, which has since become a database that programs may have open.
+                // The special case: an ordinary SQLite file in the backup, and a database on the mount.
                 (Item::Entry(entry), _)
                     if mount.databases.contains_key(path)
                         && self.downloads.is_sqlite_file(path, entry)? =>
@@ -174,6 +196,7 @@ impl<'a> InPlace<'a> {
             changes.database_bytes += item.bytes();
             changes.databases.insert(path, copy);
         }
+        // All other changed paths are written as files.
         for (entry, mut names) in self.contents.files() {
             names.retain(|path| {
                 changed.contains(path)
@@ -189,21 +212,26 @@ impl<'a> InPlace<'a> {
         Ok(changes)
     }
 
-    /// Fails if a path would be created that this user cannot give back to its owner, who could then no longer use it.
-    /// On a mount that this user owns, such as that of `litefs-py dev`, all files are this user's, whoever has made the
-    /// backup.
+    /// Fails if the restore would create a path whose original owner or group this user cannot set. The original owner
+    /// might then be unable to use it.
     fn check_owners(&self, mount: &Mount, changes: &ChangeSet<'a>) -> Result<()> {
         let top = mount.path.metadata().map_err(cannot("read", &mount.path))?;
-        if !mount.config.has_files() || top.uid() == rustix::process::geteuid().as_raw() {
+        // A mount with only databases stores no owners. And on a mount that this user owns, such as that of
+        // `litefs-py dev`, all files are meant to be this user's, whoever has made the backup.
+        let is_own_mount = || top.uid() == rustix::process::geteuid().as_raw();
+        if !mount.config.has_files() || is_own_mount() {
             return Ok(());
         }
         let replaced: BTreeSet<_> = changes.file_paths().collect();
-        let foreign = self.contents.items.iter().find(|(path, item)| {
-            item.entry().is_some_and(|entry| !can_set_owner(entry.permissions))
-                && !self.downloads.damage.contains_key(*path)
-                && (replaced.contains(path.as_path()) || mount.metadata(path).is_none())
-        });
-        foreign.map_or(Ok(()), |(path, _)| Err(RestoreError::NotOwner(mount.absolute_path(path))))
+        let is_created = |path: &Path| replaced.contains(path) || mount.metadata(path).is_none();
+        for (path, item) in &self.contents.items {
+            let has_foreign_owner =
+                item.entry().is_some_and(|entry| !can_set_owner(entry.permissions));
+            if has_foreign_owner && !self.downloads.damage.contains_key(path) && is_created(path) {
+                return Err(RestoreError::NotOwner(mount.absolute_path(path)));
+            }
+        }
+        Ok(())
     }
 
     /// Writes an ordinary SQLite file and its journals from the backup to the workspace, and returns the path of the
@@ -214,11 +242,12 @@ impl<'a> InPlace<'a> {
             .and_then(|()| fs::create_dir(&directory))
             .map_err(cannot("make", &directory))?;
         let copy = directory.join("database");
+        // The empty suffix is the file itself.
         for suffix in JOURNALS.into_iter().chain([""]) {
             let path = beside(path, suffix);
             if let Some(entry) = self.contents.file(&path) {
                 let progress = self.source.progress("copying", entry.size);
-                self.downloads.write(&path, entry, &beside(&copy, suffix), &progress)?;
+                self.downloads.write_file(&path, entry, &beside(&copy, suffix), &progress)?;
             }
         }
         Ok(copy)
@@ -229,9 +258,10 @@ impl<'a> InPlace<'a> {
         let progress = self.source.progress("writing files", changes.file_bytes);
         let mut files = Vec::new();
         for (entry, names) in &changes.files {
+            // The content is written for the first name, and each further name becomes a hard link to it.
             let path = names[0];
             let first = staging.new_name()?;
-            self.downloads.write(path, entry, &first, &progress)?;
+            self.downloads.write_file(path, entry, &first, &progress)?;
             set_xattrs(self.contents.tree_copy()?, entry, &first).map_err(cannot("write", path))?;
             set_attributes(entry, &first).map_err(cannot("write", path))?;
             let is_sqlite_file = self.downloads.is_sqlite_file(path, entry)?;

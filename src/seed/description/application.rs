@@ -1,4 +1,5 @@
 //! Deserializes one entry of `applications` in the YAML file from which `litefs-py seed` makes a cluster's seed.
+//! A seed is the file from which blank machines form a cluster and start its applications.
 //!
 //! The keys are the options of `litefs-py app add`, with underscores or hyphens, and `command`. They are not declared a
 //! second time here. The visitor asks the command line's definition how many values each option takes (its *arity*),
@@ -18,6 +19,9 @@ use crate::application::Application;
 use litefs_py_guard::{Arity, OptionTexts, Options};
 
 /// The valid keys, for the error about an unknown one: the options of `litefs-py app add`, and `command`.
+///
+/// `Options` also has those that only `litefs-py run` takes (`OF_RUN`), which are left out. The names are leaked once,
+/// because serde wants them as `&'static str`.
 static KEYS: LazyLock<Vec<&'static str>> = LazyLock::new(|| {
     let names =
         Options::arities().into_keys().filter(|name| !Options::OF_RUN.contains(&name.as_str()));
@@ -60,11 +64,13 @@ impl<'de> Visitor<'de> for DescribedApplication {
         let mut texts = OptionTexts::new();
         while let Some(key) = map.next_key::<String>()? {
             let name = key.replace('_', "-");
-            // `app add` refuses the options that only `litefs-py run` takes.
+            // An option that only `litefs-py run` takes counts as an unknown key.
             let arity =
                 if Options::OF_RUN.contains(&name.as_str()) { None } else { arities.get(&name) };
-            // Each value is read with the type of its option, so that a text such as 1.10 stays as it was typed.
-            // `values` is `None` if the option counts as not given, and is empty for a switch that is on.
+
+            // Read the value with the type that its option calls for. A text such as 1.10 then stays as it was typed,
+            // and does not become a number. `values` is what would follow the option on a command line: an empty list
+            // for a switch that is on, and `None` if the option would not be there at all.
             let (location, values) = match arity {
                 None if name == "command" => {
                     let words: Spanned<Vec<String>> = map.next_value()?;
@@ -73,7 +79,9 @@ impl<'de> Visitor<'de> for DescribedApplication {
                 }
                 Some(Arity::Many) => {
                     let list: Spanned<OneOrMany> = map.next_value()?;
-                    (location_of(&list), Some(list.value.0).filter(|values| !values.is_empty()))
+                    let location = location_of(&list);
+                    let OneOrMany(values) = list.value;
+                    (location, if values.is_empty() { None } else { Some(values) })
                 }
                 Some(Arity::Switch) => {
                     let switch: Spanned<bool> = map.next_value()?;
@@ -95,7 +103,10 @@ impl<'de> Visitor<'de> for DescribedApplication {
             };
             self.locations.insert(name.clone(), location);
             let Some(values) = values else { continue };
-            match Options::from_texts(&[(name.clone(), values.clone())].into()) {
+
+            // Parse this option by itself, so that an error gets the location of its value. Only valid options are kept.
+            let single_option = OptionTexts::from([(name.clone(), values.clone())]);
+            match Options::from_texts(&single_option) {
                 Ok(_) => _ = texts.insert(name, values),
                 Err(error) => {
                     self.value_errors

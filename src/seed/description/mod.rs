@@ -47,11 +47,18 @@ pub(crate) use values::host;
 /// How long a seed is valid if the description has no `expires`.
 const VALIDITY_DEFAULT: Duration = Duration::from_hours(7 * 24);
 
-/// The caller's check of an application's options, which gets its name and the nodes' configuration.
+/// A further check of an application's options, which the caller of [`read`] provides. It gets the application's name,
+/// the application, and the nodes' configuration.
 pub type CheckApplication<'a> = &'a dyn Fn(&str, &Application, &Config) -> Result<(), OptionsError>;
 
 /// Where a value stands in the text of the description, counted from 1.
 type LineAndColumn = (u64, u64);
+
+/// The location of a problem that concerns no single value.
+const NO_LOCATION: Option<LineAndColumn> = None;
+
+/// `check_member` checks a name together with an address. With this valid address, it checks only the name.
+const DUMMY_ADDRESS: &str = "host:1";
 
 fn location_of<T>(value: &Spanned<T>) -> LineAndColumn {
     (value.referenced.line(), value.referenced.column())
@@ -64,8 +71,11 @@ type List<T> = Option<Vec<Spanned<T>>>;
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Description {
+    /// The name of the cluster.
     cluster: Spanned<String>,
+    /// How databases are replicated: by this program's embedded engine, or by LiteFS.
     engine: Option<EngineKind>,
+    /// For how long the seed lets machines in.
     expires: Option<Spanned<String>>,
     machines: Spanned<Vec<DescribedMachine>>,
     witness: Option<DescribedWitness>,
@@ -73,9 +83,12 @@ struct Description {
     dns: List<IpAddr>,
     ssh_keys: List<String>,
     backup: Option<Spanned<BackupTarget>>,
+    /// Who is told of events in the cluster.
     notify: Option<Spanned<Vec<Receiver>>>,
+    /// The URL of a monitor that the cluster calls regularly.
     heartbeat: Option<Spanned<SecretUrl>>,
     applications: Option<BTreeMap<String, Spanned<DescribedApplication>>>,
+    /// Further settings for all nodes, written as in their configuration file.
     settings: Option<Spanned<Settings>>,
 }
 
@@ -84,6 +97,8 @@ struct Description {
 struct DescribedMachine {
     name: Spanned<String>,
     address: Spanned<String>,
+    /// If this is given, the machine with this network card gives itself `address`, which then needs a prefix length.
+    /// Otherwise the machine must already have that address.
     mac: Option<Spanned<String>>,
 }
 
@@ -104,15 +119,20 @@ struct TakenAddress {
 
 /// Makes a seed from the `text` of a description, or returns all its problems in the order of their lines. `path` is the
 /// description's own file. Relative paths start from its directory, and it is left out of the Compose projects.
-pub fn read(text: &str, path: &Path, check: CheckApplication<'_>) -> Result<Seed, ConfigError> {
+pub fn read(
+    text: &str,
+    path: &Path,
+    check_application: CheckApplication<'_>,
+) -> Result<Seed, ConfigError> {
     let description: Description =
         config::parse_yaml(text).map_err(|error| with_example(text, error))?;
     let mut reader = Reader {
+        // The description's directory. The `.` keeps it from being empty if `path` is a bare file name.
         base: Path::new(".").join(path).with_file_name(""),
         excluded: path.canonicalize().into_iter().collect(),
         problems: Vec::new(),
     };
-    let seed = reader.seed(description, check);
+    let seed = reader.read_seed(description, check_application);
     reader.problems.sort_by_key(|problem| problem.at);
     match seed {
         Some(seed) if reader.problems.is_empty() => Ok(seed),
@@ -123,10 +143,10 @@ pub fn read(text: &str, path: &Path, check: CheckApplication<'_>) -> Result<Seed
 /// Adds an example to the error if `machines` has the wrong shape. The parser says only that it expects a list or a
 /// section, which does not show how to write them.
 fn with_example(text: &str, mut error: ConfigError) -> ConfigError {
-    let whole = config::parse_value(text).unwrap_or_default();
-    let is_listed =
-        |all: &Value| all.as_array().is_some_and(|all| all.iter().all(Value::is_object));
-    if whole.get("machines").is_some_and(|all| !is_listed(all)) {
+    let document = config::parse_value(text).unwrap_or_default();
+    let is_list_of_maps =
+        |value: &Value| value.as_array().is_some_and(|list| list.iter().all(Value::is_object));
+    if document.get("machines").is_some_and(|machines| !is_list_of_maps(machines)) {
         let message = "write each machine on a line like this: - {name: n1, address: 192.168.1.11}"
             .to_owned();
         error.0.push(Problem { at: None, message });
@@ -164,14 +184,19 @@ fn check_target(target: &BackupTarget, config: &Config) -> Result<(), String> {
 /// Replaces each URL of `notify` and `heartbeat` with the path of a private file, and returns those files by name. The
 /// URLs are secrets, and every user of a machine may read its configuration.
 fn move_urls_to_files(config: &mut Config) -> BTreeMap<String, Content> {
+    // Each URL gets the name of its file: `notify-1`, `notify-2` and so on, and `heartbeat`.
     let receivers = (1..).zip(config.notify.iter_mut().flat_map(Receiver::urls_mut));
-    let urls = receivers.map(|(number, url)| (format!("notify-{number}"), url));
-    let urls = urls.chain(config.heartbeat.iter_mut().map(|url| ("heartbeat".to_owned(), url)));
-    let to_file = |(name, url): (String, &mut SecretUrl)| {
-        let url = std::mem::replace(&mut url.0, format!("{SECRETS_DIRECTORY}/{name}"));
-        (name, Content(url.into_bytes()))
-    };
-    urls.filter(|(_, url)| url.file().is_none()).map(to_file).collect()
+    let notify_urls = receivers.map(|(number, url)| (format!("notify-{number}"), url));
+    let heartbeat_url = config.heartbeat.iter_mut().map(|url| ("heartbeat".to_owned(), url));
+    let mut files = BTreeMap::new();
+    for (name, url) in notify_urls.chain(heartbeat_url) {
+        // The user may have given the path of a file already.
+        if url.file().is_none() {
+            let secret = std::mem::replace(&mut url.0, format!("{SECRETS_DIRECTORY}/{name}"));
+            files.insert(name, Content(secret.into_bytes()));
+        }
+    }
+    files
 }
 
 /// Builds a seed from a description. It goes on after a problem, so that the user learns of all of them at once.
@@ -188,37 +213,42 @@ impl Reader {
         self.problems.push(Problem { at, message: why.to_string() });
     }
 
-    /// Like [`Self::accept`], for a value with a location.
-    fn check<T>(&mut self, at: LineAndColumn, result: Result<T, impl Display>) -> Option<T> {
-        self.accept(Some(at), result)
-    }
-
-    /// Returns the value of a result, or reports its error and returns `None`.
-    fn accept<T>(
+    /// Returns the value of a result, or reports its error and returns `None`. Many callers use it only for the report.
+    fn ok_or_report<T>(
         &mut self,
-        at: Option<LineAndColumn>,
+        at: impl Into<Option<LineAndColumn>>,
         result: Result<T, impl Display>,
     ) -> Option<T> {
         match result {
             Ok(value) => Some(value),
             Err(why) => {
-                self.report(at, why);
+                self.report(at.into(), why);
                 None
             }
         }
     }
 
     /// Checks all sections, and assembles the seed. The result is usable only if no problem was reported.
-    fn seed(&mut self, described: Description, check: CheckApplication<'_>) -> Option<Seed> {
+    fn read_seed(
+        &mut self,
+        described: Description,
+        check_application: CheckApplication<'_>,
+    ) -> Option<Seed> {
         let cluster = described.cluster.value.clone();
-        // A cluster's name follows the rules for a member's. The address is a valid dummy.
-        self.check(location_of(&described.cluster), check_member(&cluster, "host:1"));
-        let validity =
-            described.expires.and_then(|it| self.check(location_of(&it), validity(&it.value)));
-        let validity = validity.unwrap_or(VALIDITY_DEFAULT);
-        let mut config = self.settings(described.settings, described.engine);
-        let backup = described.backup.map(|backup| self.backup(backup, &mut config));
-        let mut secrets = backup.unwrap_or_default();
+        // A cluster's name follows the rules for a member's.
+        self.ok_or_report(location_of(&described.cluster), check_member(&cluster, DUMMY_ADDRESS));
+        let valid_for = match described.expires {
+            Some(expires) => self.ok_or_report(location_of(&expires), validity(&expires.value)),
+            None => None,
+        };
+        let valid_for = valid_for.unwrap_or(VALIDITY_DEFAULT);
+
+        // Build the configuration of the nodes, and move its secrets into files.
+        let mut config = self.read_settings(described.settings, described.engine);
+        let mut secrets = match described.backup {
+            Some(backup) => self.read_backup(backup, &mut config),
+            None => BTreeMap::new(),
+        };
         if let Some(given) = described.notify {
             self.apply_change(&mut config, location_of(&given), |config| {
                 config.notify.extend(given.value);
@@ -230,45 +260,54 @@ impl Reader {
             });
         }
         secrets.extend(move_urls_to_files(&mut config));
-        let machines = self.machines(&described.machines, config.mesh.listen.port());
-        let address_of =
-            |one: &Machine| TakenAddress { host: one.host.clone(), owner: one.name.clone() };
+
+        // Check the machines and their network.
+        let machines = self.read_machines(&described.machines, config.mesh.listen.port());
+        let address_of = |machine: &Machine| TakenAddress {
+            host: machine.host.clone(),
+            owner: machine.name.clone(),
+        };
         let mut taken: Vec<_> = machines.iter().map(address_of).collect();
         if let Some(gateway) = &described.gateway {
-            self.check(location_of(gateway), check_gateway(gateway.value, &machines));
+            self.ok_or_report(location_of(gateway), check_gateway(gateway.value, &machines));
             let host = gateway.value.to_string();
             taken.push(TakenAddress { host, owner: "the gateway".to_owned() });
         }
-        let network = described.gateway.iter().chain(described.dns.iter().flatten()).next();
-        if let Some(first) = network
-            && described.machines.value.iter().all(|it| it.mac.is_none())
+        let gateway_or_dns = described.gateway.iter().chain(described.dns.iter().flatten()).next();
+        if let Some(unused_value) = gateway_or_dns
+            && described.machines.value.iter().all(|machine| machine.mac.is_none())
         {
             self.report(
-                Some(location_of(first)),
+                Some(location_of(unused_value)),
                 "gateway and dns are only for machines with mac; the others keep their network",
             );
         }
-        let ssh_keys = described.ssh_keys.iter().flatten();
-        let ssh_keys =
-            ssh_keys.filter_map(|key| self.check(location_of(key), ssh_key(&key.value))).collect();
-        let applications = self.applications(
+        let mut ssh_keys = Vec::new();
+        for key in described.ssh_keys.iter().flatten() {
+            ssh_keys.extend(self.ok_or_report(location_of(key), ssh_key(&key.value)));
+        }
+
+        let applications = self.read_applications(
             described.applications.unwrap_or_default(),
             &machines,
             taken,
             &config,
-            check,
+            check_application,
         );
-        let witness = described.witness.map(|witness| self.witness(witness, &config));
-        let settings = self.accept(None, config::show_changed(&config));
-        let expires_seconds = unix_seconds() + validity.as_secs();
-        let identity = self.accept(None, SharedIdentity::create(validity));
+        let witness = described.witness.map(|witness| self.read_witness(witness, &config));
+
+        // The seed stores the configuration as text, with only the keys that differ from the defaults. The identity is
+        // the TLS key and certificate that all its machines share.
+        let settings = self.ok_or_report(NO_LOCATION, config::show_changed(&config));
+        let expires_seconds = unix_seconds() + valid_for.as_secs();
+        let identity = self.ok_or_report(NO_LOCATION, SharedIdentity::create(valid_for));
         Some(Seed {
             cluster,
             expires_seconds,
             identity: identity?,
             machines,
-            gateway: described.gateway.map(|it| it.value),
-            dns: described.dns.into_iter().flatten().map(|it| it.value).collect(),
+            gateway: described.gateway.map(|gateway| gateway.value),
+            dns: described.dns.into_iter().flatten().map(|server| server.value).collect(),
             ssh_keys,
             settings: settings?,
             secrets,
@@ -278,7 +317,7 @@ impl Reader {
     }
 
     /// Checks the witness's address, whose port may be left out, and its token.
-    fn witness(
+    fn read_witness(
         &mut self,
         DescribedWitness { address, token }: DescribedWitness,
         config: &Config,
@@ -286,27 +325,34 @@ impl Reader {
         if config.engine != EngineKind::Embedded {
             self.report(Some(location_of(&address)), "a witness needs the embedded engine");
         }
-        if check_address(&format!("{}:{PORT_DEFAULT}", address.value)).is_err() {
-            self.check(location_of(&address), check_address(&address.value));
+        let is_host_without_port =
+            check_address(&format!("{}:{PORT_DEFAULT}", address.value)).is_ok();
+        if !is_host_without_port {
+            self.ok_or_report(location_of(&address), check_address(&address.value));
         }
-        self.check(location_of(&token), token.value.parse::<Token>());
+        self.ok_or_report(location_of(&token), token.value.parse::<Token>());
         Witness { address: address.value, token: token.value }
     }
 
     /// Returns the configuration that all nodes begin with. After a problem it returns the defaults, so that the checks
     /// go on.
-    fn settings(&mut self, given: Option<Spanned<Settings>>, engine: Option<EngineKind>) -> Config {
+    fn read_settings(
+        &mut self,
+        given: Option<Spanned<Settings>>,
+        engine: Option<EngineKind>,
+    ) -> Config {
         let at = given.as_ref().map(location_of);
-        match given.map_or_default(|it| it.value).with_engine(engine) {
+        match given.map_or_default(|given| given.value).with_engine(engine) {
             Ok(settings) => settings.config,
-            Err(ConfigError(all)) => {
-                self.problems.extend(all.into_iter().map(|one| Problem { at, ..one }));
+            Err(ConfigError(problems)) => {
+                self.problems.extend(problems.into_iter().map(|problem| Problem { at, ..problem }));
                 placeholder()
             }
         }
     }
 
-    /// Applies `change` to the configuration. If the result is invalid, it reports that at `at`, and keeps the old one.
+    /// Applies `change` to the configuration. If the result is invalid, this reports the problem at the location `at`,
+    /// and leaves the configuration as it was.
     fn apply_change(
         &mut self,
         config: &mut Config,
@@ -315,11 +361,12 @@ impl Reader {
     ) {
         let mut changed = config.clone();
         change(&mut changed);
-        if self.check(at, changed.check()).is_none() {
+        if self.ok_or_report(at, changed.check()).is_none() {
             return;
         }
-        let misread = changed.url_errors().next();
-        match misread {
+        // `Config::check` finds only some of the mistakes in the URLs of `notify` and `heartbeat`.
+        let url_error = changed.url_errors().next();
+        match url_error {
             Some((key, why)) => self.report(Some(at), format!("{key}: {why}")),
             None => *config = changed,
         }
@@ -327,7 +374,7 @@ impl Reader {
 
     /// Adds the backup target to the configuration. Returns the content of its credentials and its key by their file
     /// names, and makes the target name the paths that those files will have on the machines.
-    fn backup(
+    fn read_backup(
         &mut self,
         given: Spanned<BackupTarget>,
         config: &mut Config,
@@ -335,6 +382,8 @@ impl Reader {
         let at = location_of(&given);
         let mut target = given.value;
         let mut secrets = BTreeMap::new();
+
+        // Find the two secret files on this machine, and keep them out of the Compose projects.
         for path in [&mut target.credentials, &mut target.key_file].into_iter().flatten() {
             *path = locate(&self.base, path);
             self.excluded.extend(path.canonicalize());
@@ -343,14 +392,17 @@ impl Reader {
             self.report(Some(at), why);
             return secrets;
         }
+
+        // Take their content into the seed.
         for (name, path) in
             [("backup-credentials", &mut target.credentials), ("backup-key", &mut target.key_file)]
         {
             let Some(path) = path else { continue };
             let read = std::fs::read(&path).map_err(failed("read", path));
-            if let Some(bytes) = self.check(at, read) {
-                let kept = if name == "backup-key" { bytes } else { default_profile(&bytes) };
-                secrets.insert(name.to_owned(), Content(kept));
+            if let Some(bytes) = self.ok_or_report(at, read) {
+                // A file of credentials may have further profiles, which the machines must not get.
+                let content = if name == "backup-key" { bytes } else { default_profile(&bytes) };
+                secrets.insert(name.to_owned(), Content(content));
             }
             *path = Path::new(SECRETS_DIRECTORY).join(name);
         }
@@ -359,21 +411,30 @@ impl Reader {
     }
 
     /// Checks the machines, whose names, addresses and MAC addresses have to be unique. `port` is where the nodes listen.
-    fn machines(&mut self, all: &Spanned<Vec<DescribedMachine>>, port: u16) -> Vec<Machine> {
-        if all.value.len() < 2 {
-            // A machine that has no other one to ask would found a second cluster when it is reinstalled.
+    fn read_machines(
+        &mut self,
+        described: &Spanned<Vec<DescribedMachine>>,
+        port: u16,
+    ) -> Vec<Machine> {
+        if described.value.len() < 2 {
+            // Before the first machine founds the cluster, it asks the others whether one exists. With no other one to
+            // ask, it would found a second cluster when it is reinstalled.
             self.report(
-                Some(location_of(all)),
+                Some(location_of(described)),
                 "list at least two machines, and three or a witness to survive the loss of one",
             );
         }
         let mut machines: Vec<Machine> = Vec::new();
-        for DescribedMachine { name, address, mac } in &all.value {
-            self.check(location_of(name), check_member(&name.value, "host:1"));
+        for DescribedMachine { name, address, mac } in &described.value {
+            self.ok_or_report(location_of(name), check_member(&name.value, DUMMY_ADDRESS));
+            // After an invalid address, `host` is empty, and the further checks of the address are skipped.
             let (host, prefix) =
-                self.check(location_of(address), host(&address.value)).unwrap_or_default();
-            let parsed_mac =
-                mac.as_ref().and_then(|mac| self.check(location_of(mac), mac_address(&mac.value)));
+                self.ok_or_report(location_of(address), host(&address.value)).unwrap_or_default();
+            let parsed_mac = mac
+                .as_ref()
+                .and_then(|mac| self.ok_or_report(location_of(mac), mac_address(&mac.value)));
+
+            // A MAC address and a prefix length go together, because both serve to set up the machine's network.
             if parsed_mac.is_some() && prefix.is_none() && !host.is_empty() {
                 let why = "with mac, give an IP address and the length of its prefix, such as 192.168.1.11/24";
                 self.report(Some(location_of(address)), why);
@@ -381,6 +442,7 @@ impl Reader {
                 let why = "add mac if the seed has to set this address; otherwise write it without a prefix";
                 self.report(Some(location_of(address)), why);
             }
+
             for other in &machines {
                 let mut report_repeat = |value: &Spanned<String>| {
                     let why = format!("{:?} belongs to an earlier machine", value.value);
@@ -414,85 +476,100 @@ impl Reader {
     ///
     /// An application's `address` is a floating IP address that moves with it. `with` names the applications that must
     /// run on the same machine, and start before it.
-    fn applications(
+    fn read_applications(
         &mut self,
-        all: BTreeMap<String, Spanned<DescribedApplication>>,
+        described: BTreeMap<String, Spanned<DescribedApplication>>,
         machines: &[Machine],
         mut taken: Vec<TakenAddress>,
         config: &Config,
-        check: CheckApplication<'_>,
+        check_application: CheckApplication<'_>,
     ) -> BTreeMap<String, Application> {
         let mut applications: BTreeMap<String, Application> = BTreeMap::new();
-        if let Some(first_too_many) = all.values().nth(APPLICATIONS_MAX) {
+        if let Some(first_too_many) = described.values().nth(APPLICATIONS_MAX) {
             let why = format!(
                 "a cluster has at most {APPLICATIONS_MAX} applications, and these are {}",
-                all.len()
+                described.len()
             );
             self.report(Some(location_of(first_too_many)), why);
             return applications;
         }
         let mut room_bytes = PROJECTS_BYTES_MAX;
+        // Where each application begins. This also serves as the set of their names.
         let entry_locations: BTreeMap<_, _> =
-            all.iter().map(|(name, described)| (name.clone(), location_of(described))).collect();
-        for (name, described) in all {
-            let entry_location = location_of(&described);
-            let DescribedApplication { mut application, locations, value_errors } = described.value;
+            described.iter().map(|(name, entry)| (name.clone(), location_of(entry))).collect();
+        for (name, entry) in described {
+            let entry_location = location_of(&entry);
+            let DescribedApplication { mut application, locations, value_errors } = entry.value;
+            let location_of_key = |key: &str| locations.get(key).copied().unwrap_or(entry_location);
+
+            // Check the application by itself.
             for (location, why) in value_errors {
                 self.report(Some(location), why);
             }
-            let at = |key: &str| locations.get(key).copied().unwrap_or(entry_location);
             if config.engine != EngineKind::Embedded {
                 self.report(Some(entry_location), "applications need the embedded engine");
             }
-            if let Err(error) = check(&name, &application, config) {
+            if let Err(error) = check_application(&name, &application, config) {
                 let location = error.options.iter().find_map(|option| locations.get(*option));
                 self.report(Some(location.copied().unwrap_or(entry_location)), &error);
             }
+
+            // Check the other applications, the machine and the address that it names.
+            let options = &application.options;
             if let Some(other) =
-                application.options.with.iter().find(|it| !entry_locations.contains_key(*it))
+                options.with.iter().find(|other| !entry_locations.contains_key(*other))
             {
-                self.report(Some(at("with")), format!("there is no application {other:?}"));
+                self.report(
+                    Some(location_of_key("with")),
+                    format!("there is no application {other:?}"),
+                );
             }
-            if let Some(node) = application
-                .options
-                .prefer
-                .as_ref()
-                .filter(|it| !machines.iter().any(|one| one.name == **it))
+            if let Some(node) = &options.prefer
+                && !machines.iter().any(|machine| machine.name == *node)
             {
-                self.report(Some(at("prefer")), format!("there is no machine {node:?}"));
+                self.report(
+                    Some(location_of_key("prefer")),
+                    format!("there is no machine {node:?}"),
+                );
             }
-            if let Some(floating) = application.options.address.map(|it| it.ip.to_string()) {
+            if let Some(floating) = options.address.map(|address| address.ip.to_string()) {
                 if let Some(TakenAddress { owner, .. }) =
-                    taken.iter().find(|it| it.host == floating)
+                    taken.iter().find(|address| address.host == floating)
                 {
                     self.report(
-                        Some(at("address")),
+                        Some(location_of_key("address")),
                         format!("{owner} has this address; choose a free one"),
                     );
                 }
                 taken.push(TakenAddress { host: floating, owner: name.clone() });
             }
+
+            // Read its Compose project. This also finds the resources of a machine that it needs, such as ports, which
+            // no other application may need too.
             let project = application.read_project(
                 |path| locate(&self.base, path),
                 &self.excluded,
                 &config.mount.path,
                 &mut room_bytes,
             );
-            self.check(at("compose"), project);
-            // Two applications must not need the same resource of a machine, such as a port.
+            self.ok_or_report(location_of_key("compose"), project);
+            let none_exempt = HostResources::default();
             for (other, earlier) in &applications {
-                if let Some(claim) =
-                    application.claims.collision(&earlier.claims, &HostResources::default())
+                if let Some(resource) =
+                    application.host_resources.collision(&earlier.host_resources, &none_exempt)
                 {
-                    self.report(Some(entry_location), format!("{other} has {claim}"));
+                    self.report(Some(entry_location), format!("{other} has {resource}"));
                 }
             }
             applications.insert(name, application);
         }
-        // An application that is missing from the order waits for itself through a circle of `with`.
+
+        // An application that is missing from the order of starting waits for a cycle of `with`.
         let ordered = in_order_of_starting(&applications);
+        let can_start =
+            |name: &String| ordered.iter().any(|(ordered_name, _)| *ordered_name == name);
         if let Some((name, entry_location)) =
-            entry_locations.iter().find(|(name, _)| ordered.iter().all(|(it, _)| it != name))
+            entry_locations.iter().find(|(name, _)| !can_start(name))
         {
             self.report(
                 Some(*entry_location),

@@ -11,8 +11,8 @@
 //!
 //! # Rules
 //!
-//! - **Append at the live end.** The daemon reads the position at which it appends from the live wal-index. Without
-//!   that, it would miss that the WAL was restarted since it last looked.
+//! - **Append at the live end.** The daemon reads the end of the WAL from the shared wal-index each time, and remembers
+//!   none. A local writer may have restarted the WAL since the daemon last appended.
 
 use std::fs::File;
 use std::io::Read;
@@ -37,14 +37,22 @@ use litefs_py_logic::sqlite::{IndexHeader, WalHeader, wal_index};
 
 /// Appends to the WAL of one database. The caller holds the WAL write lock, so that no local writer appends meanwhile.
 pub struct Appender<'a> {
+    /// The database's name and directory, for errors.
     location: &'a Location,
     wal: LiveWal<'a>,
+    /// The database's open files.
     handles: &'a FileHandles,
+    /// The database's connections to the rest of the daemon, such as its locks. A restart of the WAL needs them.
     ports: &'a Ports,
+    /// The database's position, and the checksum of each of its pages.
     history: &'a History,
+    /// Says in which journal mode the programs of this node use the database.
     choice: &'a JournalChoice,
     checkpoints: &'a Checkpoints,
 }
+
+/// The commit field of a WAL frame that is not the last one of its transaction.
+const NO_COMMIT: u32 = 0;
 
 /// A page that is written only when the next one is known, because the last frame has to be marked as the commit frame.
 struct HeldPage {
@@ -81,7 +89,8 @@ impl<'a> Appender<'a> {
         may_restart: bool,
     ) -> Result<Position, StoreError> {
         let decoder = Decoder::new(ltx).map_err(|e| self.location.ltx_error(e))?;
-        self.append_as(decoder, entry, None, may_restart)
+        let snapshot_of = None;
+        self.append_as(decoder, entry, snapshot_of, may_restart)
     }
 
     /// Appends the pages of `source` as one transaction. If they are a snapshot, `snapshot_of` is the incarnation of
@@ -93,6 +102,8 @@ impl<'a> Appender<'a> {
         snapshot_of: Option<Incarnation>,
         may_restart: bool,
     ) -> Result<Position, StoreError> {
+        // Check that the pages follow the present position, and that they can go into the WAL. Where they cannot, the
+        // caller has to write them into the database file, which the errors call "in place".
         let header = source.header();
         let kind = if snapshot_of.is_some() { LtxKind::Snapshot } else { LtxKind::Transaction };
         self.history.check_header(&header, kind)?;
@@ -108,12 +119,20 @@ impl<'a> Appender<'a> {
             return Err(self.location.invalid("in WAL mode a page size cannot change"));
         }
 
+        // Find the end of the WAL. The wal-index has two copies of its header, which differ if a writer died between
+        // them.
         let view = self.wal.header_view()?;
         wal_index::repair_header(&view).map_err(|e| self.location.index_error(e))?;
-        let live = self.wal.live_header(&view)?;
+        let index_header = self.wal.live_header(&view)?;
         let files = self.handles.files()?;
         let mut writer =
-            self.wal_writer(&files.wal, &view, &live, header.page_size, may_restart)?;
+            self.wal_writer(&files.wal, &view, &index_header, header.page_size, may_restart)?;
+
+        // Step 1: write the frames. `changes` collects the checksums of the written pages. `header.commit` is the size
+        // of the database in pages after the transaction.
+        //
+        // A transaction can grow the database without containing each new page. Those `gaps` are written as zeros, or a
+        // reader could see old bytes there.
         let mut gaps = ZeroPages::new(&header, self.history.pages());
         let mut changes = PageChanges::new(header.page_size, header.commit);
         let mut held: Option<HeldPage> = None;
@@ -121,71 +140,86 @@ impl<'a> Appender<'a> {
         while let Some(pgno) =
             source.next_page(&mut page).map_err(|e| self.location.ltx_error(e))?
         {
+            // Of a snapshot, only the pages that differ from the present ones are written.
             if snapshot_of.is_some() && self.history.has_page(header.page_size, pgno, &page) {
                 continue;
             }
-            // New pages that the transaction skips are written as zeros.
             while let Some(gap) = gaps.before(pgno) {
                 let previous = held.replace(HeldPage::zeros(gap, header.page_size));
-                self.write_frame(&mut writer, &mut changes, previous, 0)?;
+                self.write_frame(&mut writer, &mut changes, previous, NO_COMMIT)?;
             }
-            let spare_buffer = self.write_frame(&mut writer, &mut changes, held.take(), 0)?;
+            // Write the previous page, and hold this one. The next page is read into the previous one's buffer.
+            let spare_buffer =
+                self.write_frame(&mut writer, &mut changes, held.take(), NO_COMMIT)?;
             held = Some(HeldPage { pgno, bytes: mem::replace(&mut page, spare_buffer) });
         }
         while let Some(gap) = gaps.rest() {
             let previous = held.replace(HeldPage::zeros(gap, header.page_size));
-            self.write_frame(&mut writer, &mut changes, previous, 0)?;
+            self.write_frame(&mut writer, &mut changes, previous, NO_COMMIT)?;
         }
         if held.is_none() {
             return Err(self.location.invalid("a transaction has no pages"));
         }
+        // The page that is still held is the last one, and becomes the commit frame.
         self.write_frame(&mut writer, &mut changes, held, header.commit)?;
         let checksum = source.finish().map_err(|e| self.location.ltx_error(e))?;
 
-        let preview =
+        // Step 2: check that the pages lead to the checksum that they had on the other node. The result has the new
+        // position.
+        let verified =
             self.history.verify(&changes, &header, checksum, "the position after a transaction")?;
         let WrittenFrames { tip, first_frame, page_numbers } =
             writer.finish().map_err(|e| self.location.io_error("appending frames", "wal", e))?;
+
+        // Step 3: make the frames visible. `tip` is the new end of the WAL.
         let view = self.wal.grow_index(tip.frame)?;
-        // The metadata file must name the snapshot before a checkpoint can copy any of its frames. The Raft log cannot
-        // complete a snapshot of which a crash leaves a part in the database file.
+        // Once the frames are visible, a checkpoint may copy some of them into the database file. After a crash at that
+        // point, the Raft log would complete a transaction, but it does not have the pages of a snapshot. So a snapshot
+        // is first pinned: the database's metadata file names the snapshot's own file, from which the next start
+        // installs it.
         let _metadata_lock = match snapshot_of {
             Some(incarnation) => {
-                Some(self.checkpoints.pin_snapshot(&preview, entry, incarnation)?)
+                Some(self.checkpoints.pin_snapshot(&verified, entry, incarnation)?)
             }
             None => None,
         };
+        // The first call enters the frames into the hash tables of the wal-index. The second advances the position, and
+        // writes the new wal-index header, from which on readers see the frames.
         wal_index::append(&view, first_frame, &page_numbers)
             .map_err(|e| self.location.index_error(e))?;
-        self.history.adopt_appended(&preview, entry, snapshot_of, &view, &live, tip)?;
-        Ok(preview.position)
+        self.history.adopt_appended(&verified, entry, snapshot_of, &view, &index_header, tip)?;
+        Ok(verified.position)
     }
 
-    /// Returns a writer at the end of the WAL as the wal-index header `live` has it, where it overwrites no committed
-    /// frame. Restarts the WAL first if that is allowed and possible.
+    /// Returns a writer that continues after the last committed frame of the WAL, according to `index_header`. With
+    /// `may_restart`, this first tries to restart the WAL, and the writer then begins at its start.
     fn wal_writer<'f>(
         &self,
         file: &'f File,
         view: &ShmView,
-        live: &IndexHeader,
+        index_header: &IndexHeader,
         page_size: u32,
         may_restart: bool,
     ) -> Result<WalWriter<'f>, StoreError> {
-        if let Some(tip) = live.tip()
-            && !(may_restart && self.wal.try_restart(view, live, self.ports)?)
-        {
-            if tip.page_size != page_size {
-                return Err(self.location.invalid("its WAL has another page size"));
+        // There is no tip if the WAL has no committed frame.
+        if let Some(tip) = index_header.tip() {
+            let was_restarted =
+                may_restart && self.wal.try_restart(view, index_header, self.ports)?;
+            if !was_restarted {
+                if tip.page_size != page_size {
+                    return Err(self.location.invalid("its WAL has another page size"));
+                }
+                return Ok(WalWriter::after(file, tip));
             }
-            return Ok(WalWriter::after(file, tip));
         }
+        // The WAL begins anew, with a new header. The salts are read again, because a restart has changed them.
         let salts = self.wal.live_header(view)?.salts;
         let header = WalHeader { big_endian: false, page_size, sequence: 0, salts };
         Ok(WalWriter::begin(file, &header))
     }
 
     /// Writes the held page, if any, as a frame and adds it to `changes`. Returns its buffer for reuse. `commit` is the
-    /// size of the database in pages for the commit frame, and 0 for all others.
+    /// size of the database in pages for the commit frame, and [`NO_COMMIT`] for all others.
     fn write_frame(
         &self,
         writer: &mut WalWriter<'_>,

@@ -4,8 +4,12 @@
 //! be sent, [`PartialFile::write`] stores them, and [`PartialFile::finish`] turns the file into [`ReceivedPages`],
 //! which can be installed. SQLite's lock-byte page never has data, and is skipped throughout.
 //!
-//! The file survives a broken connection and the end of the process, and the next attempt continues with it. It is
-//! named by the database's *incarnation*, a number that tells the database from earlier ones of the same name.
+//! The file survives a broken connection and the end of the process, so that the next attempt need not receive its pages
+//! again. It is named by the database's *incarnation*, a number that tells the database from earlier ones of the same
+//! name:
+//! - `<incarnation>.partial` while pages are missing.
+//! - `<incarnation>.<number>.received` once it is complete. If such a file is not installed after all, it gets the first
+//!   name back ([`keep_for_next_attempt`]).
 
 use std::fs::{self, File};
 use std::io;
@@ -37,14 +41,15 @@ const READ_BYTES: usize = 1 << 20;
 pub struct PartialFile {
     path: PathBuf,
     file: File,
-    /// The page size in bytes, or 0 before the first comparison has read the file.
+    /// The page size in bytes, or 0 before the first call of [`Self::compare`].
     page_size: u32,
-    /// The checksums of the pages in the file.
-    sums: Vec<u64>,
-    /// The checksums of the offered pages.
-    wanted: Vec<u64>,
+    /// The checksum of each page that is in the file, beginning with page 1. It is 0 for a page that was never written.
+    stored_sums: Vec<u64>,
+    /// The checksum of each page according to the latest offer. The file is complete when `stored_sums` matches this.
+    offered_sums: Vec<u64>,
     /// Bytes written since the last sync.
     unsynced: usize,
+    /// The counters that status reports show for this transfer.
     progress: Arc<TransferProgress>,
     /// The permit keeps other transfers from writing to the file.
     _permit: ReceivePermit,
@@ -62,65 +67,82 @@ impl PartialFile {
         let path = partial_path(directory, incarnation);
         let file =
             File::options().read(true).write(true).create(true).truncate(false).open(&path)?;
-        let sums = Vec::new();
-        let wanted = Vec::new();
-        Ok(Self { path, file, page_size: 0, sums, wanted, unsynced: 0, progress, _permit: permit })
+        Ok(Self {
+            path,
+            file,
+            page_size: 0,
+            stored_sums: Vec::new(),
+            offered_sums: Vec::new(),
+            unsynced: 0,
+            progress,
+            _permit: permit,
+        })
     }
 
-    /// Compares the file with an offer, whose page checksums are `wanted`, and returns the pages that must be sent.
-    /// Pages that `here`, this node's own database of that name, has with the right checksum are copied from there.
-    /// This blocks.
+    /// Prepares the file for an offer, and returns the pages that the sender has to send. This blocks.
+    ///
+    /// `local_database` is this node's own database of that name, if it has one. Pages that it has with the offered
+    /// checksum are copied from there into the file.
     pub fn compare(
         &mut self,
         offer: &Offer,
-        wanted: Vec<u64>,
-        here: Option<&mut Box<dyn Pages>>,
+        offered_sums: Vec<u64>,
+        local_database: Option<&mut Box<dyn Pages>>,
     ) -> io::Result<PageSet> {
-        let size = u64::from(offer.page_size);
-        let end = offer.bytes();
-        self.check_space(end, here.is_some())?;
-        if self.page_size != 0 && self.page_size != offer.page_size {
+        let page_size = u64::from(offer.page_size);
+        let database_bytes = offer.bytes();
+        self.check_space(database_bytes, local_database.is_some())?;
+
+        // If the page size has changed since the previous offer, the pages so far are useless.
+        let is_first_offer = self.page_size == 0;
+        if !is_first_offer && self.page_size != offer.page_size {
             self.file.set_len(0)?;
-            self.sums.clear();
+            self.stored_sums.clear();
         }
-        let is_scanned = self.page_size != 0;
         self.page_size = offer.page_size;
-        let there = self.file.metadata()?.len().min(end);
-        self.file.set_len(end)?;
-        if !is_scanned {
-            self.sums = self.scan(there / size)?;
+
+        // Give the file the offered size. At the first offer, find out which pages an earlier attempt has left in it.
+        let existing_bytes = self.file.metadata()?.len().min(database_bytes);
+        self.file.set_len(database_bytes)?;
+        if is_first_offer {
+            self.stored_sums = self.read_checksums(existing_bytes / page_size)?;
         }
-        self.sums.resize(offer.pages as usize, 0);
-        self.wanted = wanted;
-        let mut here = here.filter(|here| here.page_size() == offer.page_size);
+        self.stored_sums.resize(offer.pages as usize, 0);
+        self.offered_sums = offered_sums;
+
+        // Each page that the file lacks is copied from the local database if possible, and is missing otherwise.
+        let mut local_database =
+            local_database.filter(|local| local.page_size() == offer.page_size);
         let mut missing = PageSet::empty(offer.pages);
-        let lock = lock_page(offer.page_size);
+        let lock_byte_page = lock_page(offer.page_size);
         let mut page = Vec::new();
-        for pgno in (1..=offer.pages).filter(|pgno| *pgno != lock) {
-            if self.has(pgno) {
+        for pgno in (1..=offer.pages).filter(|pgno| *pgno != lock_byte_page) {
+            if self.has_offered_page(pgno) {
                 continue;
             }
-            let found = match &mut here {
-                Some(here) => here.read(pgno, &mut page)?,
+            let exists_locally = match &mut local_database {
+                Some(local) => local.read(pgno, &mut page)?,
                 None => false,
             };
-            if !(found && self.keep_if_offered(pgno, &page)?) {
+            let is_copied = exists_locally && self.write_page_if_offered(pgno, &page)?;
+            if !is_copied {
                 missing.insert(pgno);
             }
         }
-        let lacks = missing.len() * size;
-        self.progress.compared(end, end.saturating_sub(lacks), Stage::Receiving);
+        let present_bytes = database_bytes.saturating_sub(missing.len() * page_size);
+        self.progress.note_comparison(database_bytes, present_bytes, Stage::Receiving);
         Ok(missing)
     }
 
-    /// Fails early if the disk has no room for a database of `end` bytes, before gigabytes are sent. A database that this
-    /// node does not have yet (`is_here` is false) is on the disk twice until it is in its place.
-    fn check_space(&self, end: u64, is_here: bool) -> io::Result<()> {
+    /// Fails if the disk has no room for the database, before gigabytes are sent in vain. The installation copies the
+    /// pages from this file into the database file. So without a local database to overwrite, the room is needed twice.
+    fn check_space(&self, database_bytes: u64, has_local_database: bool) -> io::Result<()> {
         let disk = rustix::fs::fstatvfs(&self.file)?;
         let free = disk.f_bavail.saturating_mul(disk.f_frsize);
-        // In blocks of 512 bytes on every file system (stat(2)).
-        let there = self.file.metadata()?.blocks().saturating_mul(512);
-        let needed = end.saturating_sub(there) + if is_here { 0 } else { end };
+        // `blocks` counts in units of 512 bytes on every file system (stat(2)).
+        let allocated = self.file.metadata()?.blocks().saturating_mul(512);
+        let for_installation = if has_local_database { 0 } else { database_bytes };
+        let needed = database_bytes.saturating_sub(allocated) + for_installation;
         if needed <= free {
             return Ok(());
         }
@@ -133,47 +155,49 @@ impl PartialFile {
     }
 
     /// Computes the checksums of the first `pages` pages of the file, reading many pages at a time.
-    fn scan(&self, pages: u64) -> io::Result<Vec<u64>> {
+    fn read_checksums(&self, pages: u64) -> io::Result<Vec<u64>> {
         let size = self.page_size as usize;
         let pages = u32::try_from(pages).unwrap_or(u32::MAX);
         let mut sums = Vec::with_capacity(pages as usize);
-        let mut run = vec![0; (READ_BYTES / size).max(1) * size];
+        // The buffer holds a whole number of pages, and is refilled when all of them have been used.
+        let mut buffer = vec![0; (READ_BYTES / size).max(1) * size];
         for pgno in 1..=pages {
-            let within = sums.len() * size % run.len();
-            if within == 0 {
-                let rest = (pages - pgno + 1) as usize * size;
-                let len = run.len().min(rest);
-                let part = run.get_mut(..len).unwrap_or_default();
+            let offset_in_buffer = sums.len() * size % buffer.len();
+            if offset_in_buffer == 0 {
+                let remaining_bytes = (pages - pgno + 1) as usize * size;
+                let len = buffer.len().min(remaining_bytes);
+                let part = buffer.get_mut(..len).unwrap_or_default();
                 self.file.read_exact_at(part, u64::from(pgno - 1) * size as u64)?;
             }
-            let page = run.get(within..within + size).unwrap_or_default();
+            let page = buffer.get(offset_in_buffer..offset_in_buffer + size).unwrap_or_default();
             sums.push(page_checksum(pgno, page).0);
         }
         Ok(sums)
     }
 
     /// Whether the file has this page with the offered checksum.
-    fn has(&self, pgno: u32) -> bool {
-        let at = pgno as usize - 1;
-        self.sums.get(at) == self.wanted.get(at)
+    fn has_offered_page(&self, pgno: u32) -> bool {
+        let index = pgno as usize - 1;
+        self.stored_sums.get(index) == self.offered_sums.get(index)
     }
 
-    /// Writes a page if it is the offered one. Returns whether it is.
-    fn keep_if_offered(&mut self, pgno: u32, page: &[u8]) -> io::Result<bool> {
+    /// Writes a page if it has the offered checksum. Returns whether it was written.
+    fn write_page_if_offered(&mut self, pgno: u32, page: &[u8]) -> io::Result<bool> {
         let sum = page_checksum(pgno, page).0;
-        if self.wanted.get(pgno as usize - 1) != Some(&sum) {
+        if self.offered_sums.get(pgno as usize - 1) != Some(&sum) {
             return Ok(false);
         }
-        self.keep(pgno, page, sum).map(|()| true)
+        self.write_page(pgno, page, sum)?;
+        Ok(true)
     }
 
     /// Writes a page whose checksum is `sum`, and syncs the file from time to time.
-    fn keep(&mut self, pgno: u32, page: &[u8], sum: u64) -> io::Result<()> {
-        let at = pgno as usize - 1;
+    fn write_page(&mut self, pgno: u32, page: &[u8], sum: u64) -> io::Result<()> {
+        let index = pgno as usize - 1;
         let size = self.page_size as usize;
-        self.file.write_all_at(page, at as u64 * size as u64)?;
-        if let Some(slot) = self.sums.get_mut(at) {
-            *slot = sum;
+        self.file.write_all_at(page, index as u64 * size as u64)?;
+        if let Some(stored_sum) = self.stored_sums.get_mut(index) {
+            *stored_sum = sum;
         }
         self.unsynced += size;
         if self.unsynced >= PeriodicSync::INTERVAL_BYTES {
@@ -183,22 +207,24 @@ impl PartialFile {
         Ok(())
     }
 
-    /// Decompresses and writes the received pages with these numbers. With `exact`, each must have its offered checksum.
-    /// Without it, the sender may have read a page after a later transaction. This blocks.
-    pub fn write(&mut self, numbers: &[u32], lz4: &[u8], exact: bool) -> io::Result<()> {
+    /// Decompresses and writes the received pages with these numbers. This blocks.
+    ///
+    /// With `must_match_offer`, a page without its offered checksum is an error. Without it, such a page is stored too:
+    /// the sender has read it after a later transaction, and the next offer may well have that checksum.
+    pub fn write(&mut self, numbers: &[u32], lz4: &[u8], must_match_offer: bool) -> io::Result<()> {
         let invalid = |why: String| io::Error::new(io::ErrorKind::InvalidData, why);
         let size = self.page_size as usize;
         let len = numbers.len() * size;
         let bytes = unpack(lz4, len).map_err(|error| invalid(error.to_string()))?;
         for (pgno, page) in numbers.iter().zip(bytes.chunks_exact(size)) {
-            if *pgno == 0 || *pgno as usize > self.wanted.len() {
+            if *pgno == 0 || *pgno as usize > self.offered_sums.len() {
                 return Err(invalid(format!(
                     "page {pgno} is beyond the end of the offered database"
                 )));
             }
-            if !exact {
-                self.keep(*pgno, page, page_checksum(*pgno, page).0)?;
-            } else if !self.keep_if_offered(*pgno, page)? {
+            if !must_match_offer {
+                self.write_page(*pgno, page, page_checksum(*pgno, page).0)?;
+            } else if !self.write_page_if_offered(*pgno, page)? {
                 return Err(invalid(format!("page {pgno} does not have the offered checksum")));
             }
         }
@@ -208,8 +234,9 @@ impl PartialFile {
 
     /// Checks that the database is complete, syncs the file and renames it. This blocks.
     pub fn finish(self, offer: &Offer) -> io::Result<ReceivedPages> {
-        let lock = lock_page(offer.page_size);
-        if let Some(pgno) = (1..=offer.pages).find(|pgno| *pgno != lock && !self.has(*pgno)) {
+        let lock_byte_page = lock_page(offer.page_size);
+        let is_missing = |pgno: &u32| *pgno != lock_byte_page && !self.has_offered_page(*pgno);
+        if let Some(pgno) = (1..=offer.pages).find(is_missing) {
             let why = format!("page {pgno} is still missing");
             return Err(io::Error::new(io::ErrorKind::InvalidData, why));
         }
@@ -261,8 +288,8 @@ pub const PARTIAL: &str = ".partial";
 /// The name of a complete file ends with this.
 pub const RECEIVED: &str = ".received";
 
-/// A complete database from another node, in a file that can be moved into the database's place. If the file is still
-/// there when this is dropped, the next attempt continues with it.
+/// A complete database from another node, in a file that the installation moves away. If the file is still there when
+/// this is dropped, it was not installed, and is kept for the next attempt.
 pub struct ReceivedPages {
     file: PageFile,
     /// The transfer counts as running until the database is in its place.
@@ -287,7 +314,8 @@ impl Drop for ReceivedPages {
     }
 }
 
-/// Renames a complete file to an incomplete one, unless the next attempt has already begun its own.
+/// Renames a `.received` file back to `.partial`, so that the next attempt finds its pages. If a later attempt has
+/// already begun its own `.partial` file, the `.received` one is removed instead.
 pub fn keep_for_next_attempt(received: &Path) {
     let stem = received.file_name().and_then(|name| name.to_str()).unwrap_or_default();
     let incarnation = stem.split('.').next().unwrap_or_default();

@@ -50,7 +50,7 @@ pub type ReceivePermit = Arc<OwnedMutexGuard<()>>;
 /// Lets one transfer at a time have the [`ReceivePermit`].
 pub struct ReceivePermits {
     busy: Arc<Mutex<()>>,
-    /// Counts the snapshots that have begun to arrive.
+    /// The number of the newest snapshot that has begun to arrive.
     latest: watch::Sender<u64>,
 }
 
@@ -66,8 +66,9 @@ impl ReceivePermits {
         Arc::new(Arc::clone(&self.busy).lock_owned().await)
     }
 
-    /// Receives a snapshot with `work`. A later snapshot replaces an earlier one: the earlier work
-    /// is dropped and answered with an error.
+    /// Takes the permit, and runs `work`, which receives a snapshot. If this is called for another snapshot meanwhile,
+    /// the earlier `work` is cancelled, and the earlier call fails.
+    // RENAME supersede -> run_until_superseded
     pub async fn supersede<T, F>(
         &self,
         work: impl FnOnce(ReceivePermit) -> F,
@@ -75,19 +76,19 @@ impl ReceivePermits {
     where
         F: Future<Output = Result<T, LinkError>>,
     {
-        let mut mine = 0;
+        let mut own_number = 0;
         self.latest.send_modify(|latest| {
             *latest += 1;
-            mine = *latest;
+            own_number = *latest;
         });
-        let mut later = self.latest.subscribe();
-        let all = async {
+        let mut latest = self.latest.subscribe();
+        let receiving = async {
             let permit = self.wait().await;
             work(permit).await
         };
         tokio::select! {
-            done = all => done,
-            _ = later.wait_for(|latest| *latest != mine) => {
+            outcome = receiving => outcome,
+            _ = latest.wait_for(|number| *number != own_number) => {
                 Err(LinkError::new("another snapshot has begun to arrive"))
             }
         }
@@ -109,21 +110,26 @@ pub async fn receive_pages(
 ) -> Result<IncomingDatabase, LinkError> {
     let failed =
         |error: io::Error| LinkError::new(format!("cannot store a received database: {error}"));
-    let first = offer.header.clone();
-    let progress = inbox.transfers.begin(&first.name, from);
-    let mut partial: Option<PartialFile> = None;
+    // The header identifies the database: by its name, and by an incarnation that tells it from earlier ones of that
+    // name.
+    let first_header = offer.header.clone();
+    let progress = inbox.transfers.begin(&first_header.name, from);
+    // The file with the pages so far. The first round opens it, and it is moved into each blocking call and back.
+    let mut file_from_last_round: Option<PartialFile> = None;
     loop {
         let sums = receive_checksums(receiver, offer.pages).await?;
         offer.check(&sums).map_err(|error| LinkError::new(error.to_string()))?;
-        if inbox.replica.is_at(&first.name, first.incarnation, offer.position) {
+
+        // If this node has the database at exactly this position, it asks for no page, and drops what it has collected.
+        if inbox.replica.is_at(&first_header.name, first_header.incarnation, offer.position) {
             send_missing(sender, &PageSet::empty(offer.pages)).await?;
             receive_empty_round(receiver).await?;
             sender.send(encode(&Reply::RoundReceived)).await?;
             let directory = inbox.directory.clone();
-            let incarnation = first.incarnation;
-            // This runs on a blocking thread, because freeing a large file takes a while, also if closing it does that.
+            let incarnation = first_header.incarnation;
+            // Freeing the blocks of a large file takes a while, so it is closed and removed on a blocking thread.
             blocking(move || {
-                drop(partial);
+                drop(file_from_last_round);
                 partial::forget(&directory, incarnation);
                 Ok(())
             })
@@ -131,23 +137,32 @@ pub async fn receive_pages(
             .map_err(failed)?;
             return Ok(offer.header.with(Content::Here(offer.position)));
         }
+
+        // Find the missing pages, and ask for them.
         let replica = Arc::clone(&inbox.replica);
         let offered = offer.clone();
         let directory = inbox.directory.clone();
         let permit = Arc::clone(permit);
-        let counted = Arc::clone(&progress);
+        let file_progress = Arc::clone(&progress);
         let compare = blocking(move || {
-            let mut partial = match partial {
-                Some(partial) => partial,
-                None => PartialFile::open(&directory, offered.header.incarnation, counted, permit)?,
+            let mut file = match file_from_last_round {
+                Some(file) => file,
+                None => PartialFile::open(
+                    &directory,
+                    offered.header.incarnation,
+                    file_progress,
+                    permit,
+                )?,
             };
-            let mut here = replica.pages_here(&offered.header.name);
-            let compared = partial.compare(&offered, sums, here.as_mut());
-            discard_if_full(partial, compared)
+            let mut local_database = replica.pages_here(&offered.header.name);
+            let compared = file.compare(&offered, sums, local_database.as_mut());
+            discard_if_full(file, compared)
         });
-        let (mut receiving, missing) = keep_alive(sender, compare).await?.map_err(failed)?;
+        let (mut file, missing) = keep_alive(sender, compare).await?.map_err(failed)?;
         send_missing(sender, &missing).await?;
-        let last = match receive(receiver, "a round of pages").await? {
+
+        // Receive the pages. Those of the last round must have the offered checksums.
+        let is_last_round = match receive(receiver, "a round of pages").await? {
             Part::Round { last } => last,
             other => return Err(out_of_order(other)),
         };
@@ -155,18 +170,19 @@ pub async fn receive_pages(
             match receive(receiver, "pages").await? {
                 Part::Pages { numbers, lz4 } => {
                     let write = blocking(move || {
-                        let written = receiving.write(&numbers, &lz4, last);
-                        discard_if_full(receiving, written)
+                        let written = file.write(&numbers, &lz4, is_last_round);
+                        discard_if_full(file, written)
                     });
-                    (receiving, ()) = write.await.map_err(failed)?;
+                    (file, ()) = write.await.map_err(failed)?;
                 }
                 Part::End => break,
                 other => return Err(out_of_order(other)),
             }
         }
-        if last {
-            let complete = offer.clone();
-            let finish = blocking(move || receiving.finish(&complete));
+
+        if is_last_round {
+            let last_offer = offer.clone();
+            let finish = blocking(move || file.finish(&last_offer));
             let received = keep_alive(sender, finish).await?.map_err(failed)?;
             sender.send(encode(&Reply::RoundReceived)).await?;
             let done = progress.now();
@@ -177,10 +193,12 @@ pub async fn receive_pages(
             );
             return Ok(offer.header.with(Content::Pages(Arc::new(received))));
         }
-        partial = Some(receiving);
+
+        // The next round must offer the same database, as of the same log entry or a later one.
+        file_from_last_round = Some(file);
         sender.send(encode(&Reply::RoundReceived)).await?;
         offer = match receive(receiver, "another offer").await? {
-            Part::Offer(offer) if offer.header.satisfies(&first) => offer,
+            Part::Offer(offer) if offer.header.satisfies(&first_header) => offer,
             other => return Err(out_of_order(other)),
         };
     }

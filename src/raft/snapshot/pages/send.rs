@@ -26,8 +26,8 @@ use litefs_py_logic::ltx::{lock_page, pack, page_checksum};
 
 /// If at most this many bytes are missing, they are read at one position, in the last round.
 const LAST_ROUND_BYTES: u64 = if cfg!(test) { 16 << 10 } else { 64 << 20 };
-/// After this many rounds the position is held in any case: writers change pages faster than they
-/// can be sent.
+/// The round with this number is the last, however much is missing. It is reached if applications change pages faster
+/// than those can be sent.
 const ROUNDS_MAX: u32 = 6;
 /// Bytes of pages in one frame, before compression.
 const FRAME_BYTES: usize = 256 << 10;
@@ -42,6 +42,7 @@ pub async fn send_pages(
     progress: &Arc<TransferProgress>,
 ) -> Result<(), LinkError> {
     for round in 1.. {
+        // Open the database at its present position, which stays held until it is released or `offered` is dropped.
         let replica = Arc::clone(replica);
         let header = wanted.clone();
         let offered =
@@ -59,22 +60,29 @@ pub async fn send_pages(
             pages: u32::try_from(offered.sums.len()).unwrap_or(u32::MAX),
             position: offered.position,
         };
-        // Whether this round may be the last. The first round of a large database is not, because the receiver's
-        // comparison can take long, and the position would be held meanwhile.
+
+        // Offer it, and learn which pages are missing. The receiver's first comparison of a large database can take
+        // long. So the position is released meanwhile, and that round cannot be a short last one.
         let may_be_last = round > 1 || offer.bytes() <= LAST_ROUND_BYTES;
         if !may_be_last {
             offered.pages.let_go();
         }
         send_offer(stream, &offer, &offered.sums).await?;
         let missing = receive_missing(stream, offer.pages).await?;
-        let bytes = missing.len() * u64::from(offer.page_size);
-        progress.compared(offer.bytes(), offer.bytes().saturating_sub(bytes), Stage::Sending);
-        let last = bytes == 0 || may_be_last && bytes <= LAST_ROUND_BYTES || round >= ROUNDS_MAX;
+        let missing_bytes = missing.len() * u64::from(offer.page_size);
+        let present_bytes = offer.bytes().saturating_sub(missing_bytes);
+        progress.note_comparison(offer.bytes(), present_bytes, Stage::Sending);
+
+        // Decide whether this round is the last.
+        let is_short = may_be_last && missing_bytes <= LAST_ROUND_BYTES;
+        let last = missing_bytes == 0 || is_short || round >= ROUNDS_MAX;
         stream.sender.send(encode(&Part::Round { last })).await?;
-        let (sender, mut parts) = mpsc::channel(PARTS_AHEAD);
-        let counted = Arc::clone(progress);
-        read_parts(sender, Some(Part::End), move |emit| {
-            read_missing(offered, &offer, &missing, last, &counted, emit)
+
+        // `read_parts` reads the missing pages on another thread, while `send_parts` sends them.
+        let (queue, mut parts) = mpsc::channel(PARTS_AHEAD);
+        let reader_progress = Arc::clone(progress);
+        read_parts(queue, Some(Part::End), move |emit| {
+            read_missing(offered, &offer, &missing, last, &reader_progress, emit)
         });
         send_parts(&mut *stream.sender, &mut parts).await?;
         wait_round_received(stream).await?;
@@ -88,6 +96,7 @@ pub async fn send_pages(
 /// Sends the offer, followed by the checksums of the pages in chunks.
 async fn send_offer(stream: &mut Stream, offer: &Offer, sums: &[u64]) -> Result<(), LinkError> {
     stream.sender.send(encode(&Part::Offer(offer.clone()))).await?;
+    // Each checksum has 8 bytes.
     for sums in sums.chunks(FRAME_BYTES / 8) {
         let bytes: Vec<u8> = sums.iter().flat_map(|sum| sum.to_be_bytes()).collect();
         stream.sender.send(encode(&Part::Chunk(bytes.into()))).await?;
@@ -128,32 +137,38 @@ fn unexpected(reply: Reply) -> LinkError {
     }
 }
 
-/// Reads the missing pages of one round, and passes them to `emit` in compressed frames. In the `last` round, the offered
-/// position is still held, and each page is checked against its offered checksum. SQLite's lock-byte page is skipped.
+/// Reads the missing pages of one round, and passes them to `emit` in compressed frames. SQLite's lock-byte page is
+/// skipped.
+///
+/// In the last round, the offered position is still held, and each page is checked against its offered checksum. In any
+/// other round, this holds the database's newest position, and moves on to a newer one every [`HELD_BYTES_MAX`].
 fn read_missing(
     mut offered: Offered,
     offer: &Offer,
     missing: &PageSet,
-    last: bool,
+    is_last_round: bool,
     progress: &TransferProgress,
     emit: PartSink<'_>,
 ) -> io::Result<()> {
     let size = offer.page_size as usize;
-    let lock = lock_page(offer.page_size);
+    let lock_byte_page = lock_page(offer.page_size);
+    // The page numbers and the bytes of the next frame.
     let mut numbers = Vec::new();
     let mut bytes = Vec::with_capacity(FRAME_BYTES);
     let mut page = Vec::new();
-    let mut read = 0_u64;
-    if !last {
+    let mut bytes_read_at_position = 0_u64;
+    if !is_last_round {
         offered.pages.hold()?;
     }
-    for pgno in (1..=offer.pages).filter(|pgno| *pgno != lock && missing.contains(*pgno)) {
-        // The database has become shorter; the next offer says so.
-        if !offered.pages.read(pgno, &mut page)? {
+    for pgno in (1..=offer.pages).filter(|pgno| *pgno != lock_byte_page && missing.contains(*pgno))
+    {
+        let page_exists = offered.pages.read(pgno, &mut page)?;
+        if !page_exists {
+            // The database has become shorter since the offer, and the next offer will say so.
             continue;
         }
-        let sum = offered.sums.get(pgno as usize - 1).copied();
-        if last && Some(page_checksum(pgno, &page).0) != sum {
+        let offered_sum = offered.sums.get(pgno as usize - 1).copied();
+        if is_last_round && Some(page_checksum(pgno, &page).0) != offered_sum {
             let name = &offer.header.name;
             return Err(io::Error::other(format!(
                 "page {pgno} of {name} does not match its checksum on the sending node; a program was writing it, or it \
@@ -162,13 +177,14 @@ fn read_missing(
         }
         numbers.push(pgno);
         bytes.extend_from_slice(&page);
-        read += size as u64;
-        if bytes.len() + size > FRAME_BYTES {
+        bytes_read_at_position += size as u64;
+        let is_frame_full = bytes.len() + size > FRAME_BYTES;
+        if is_frame_full {
             emit_pages(&mut numbers, &mut bytes, progress, emit)?;
-            if !last && read >= HELD_BYTES_MAX {
+            if !is_last_round && bytes_read_at_position >= HELD_BYTES_MAX {
                 offered.pages.let_go();
                 offered.pages.hold()?;
-                read = 0;
+                bytes_read_at_position = 0;
             }
         }
     }
