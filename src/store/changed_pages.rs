@@ -43,8 +43,8 @@ impl PageSet {
     /// The page numbers in ascending order.
     pub fn iter(&self) -> impl Iterator<Item = u32> {
         let words = (0_u32..).zip(&self.0).filter(|(_, word)| **word != 0);
-        words.flat_map(|(at, word)| {
-            (0..64).filter(move |bit| word >> bit & 1 == 1).map(move |bit| at * 64 + bit)
+        words.flat_map(|(index, word)| {
+            (0..64).filter(move |bit| word >> bit & 1 == 1).map(move |bit| index * 64 + bit)
         })
     }
 }
@@ -67,6 +67,7 @@ impl PageWatch {
 /// The page watches and the lock-free readers of one database. Their owners unregister them by dropping them.
 #[derive(Default)]
 pub struct PageWatches {
+    /// The set of each [`PageWatch`].
     sets: Vec<Weak<Mutex<PageSet>>>,
     /// The readers that are reading the file without a lock.
     readers: Vec<Weak<OldPages>>,
@@ -103,7 +104,8 @@ impl PageWatches {
     }
 }
 
-/// The most bytes to save for one reader. If more are overwritten, it finds a wrong checksum and starts again.
+/// The most bytes to save for one reader. If transactions overwrite more, the reader gets a new page in place of an old
+/// one, notices that by the page's checksum, and starts again.
 const BYTES_MAX: u64 = 64 << 20;
 
 /// The pages that transactions have overwritten in the database file since one lock-free reader began.

@@ -1,9 +1,10 @@
 //! Stores the page checksums of a large database in the file `sums`, so that a start need not read all pages.
 //!
-//! Each transaction updates the file together with the [`ChecksumTable`] in memory. Like the database itself, the file
-//! is synced before the metadata file declares a transaction durable. So after a crash or a power loss it has the right
-//! checksum of every page as of that transaction, and replaying the Raft log supplies the later ones. Otherwise the
-//! total is wrong at the end of recovery, and all pages are read ([`finish_recovery`]).
+//! The checksum of a database is the XOR of those of its pages, which are in memory in a [`ChecksumTable`]. Each
+//! transaction updates the table and this file, without a sync. The file is synced together with the database, before
+//! the Raft log may drop a transaction. So after a power loss it is right as of that transaction, and replaying the Raft
+//! log supplies the later ones. If the XOR is wrong after the replay all the same, the start falls back to reading all
+//! pages ([`finish_recovery`]).
 //!
 //! A page that the disk has damaged meanwhile is found when an application reads it, or by the next scrub (the periodic
 //! check of all pages).
@@ -57,6 +58,7 @@ pub fn load(directory: &Path, page_size: u32, pages: u32) -> Option<ChecksumTabl
     Some(ChecksumTable::from_sums(page_size, sums))
 }
 
+/// Creates the file anew, with all checksums of `table`.
 fn write_all(path: &Path, table: &ChecksumTable) -> io::Result<File> {
     let file = File::create(path)?;
     let sums = table.sums().iter().flat_map(|sum| sum.to_le_bytes());
@@ -67,11 +69,11 @@ fn write_all(path: &Path, table: &ChecksumTable) -> io::Result<File> {
 
 /// Writes the checksums that a transaction changed, with one write for each run of adjacent pages.
 fn write_changed(file: &File, preview: &Preview) -> io::Result<()> {
-    let at = |pgno: u32| HEADER as u64 + u64::from(pgno - 1) * 8;
+    let offset_of = |pgno: u32| HEADER as u64 + u64::from(pgno - 1) * 8;
     for run in preview.sums().chunk_by(|(a, _), (b, _)| a + 1 == *b) {
         let bytes: Vec<u8> = run.iter().flat_map(|(_, sum)| sum.0.to_le_bytes()).collect();
         if let Some((first, _)) = run.first() {
-            file.write_all_at(&bytes, at(*first))?;
+            file.write_all_at(&bytes, offset_of(*first))?;
         }
     }
     let len = HEADER as u64 + u64::from(preview.pages) * 8;
@@ -79,8 +81,8 @@ fn write_changed(file: &File, preview: &Preview) -> io::Result<()> {
 }
 
 impl ChecksumFile {
-    /// Writes the checksums that a transaction changed, or all of them after a new page size. `table` already includes
-    /// the transaction.
+    /// Brings the file up to date after a transaction. `table` already includes the transaction, and `preview` has the
+    /// checksums that it changed. `directory` returns the database's directory, and is called only if a path is needed.
     ///
     /// # Errors
     /// The file system reports an error. The file is then removed.
@@ -93,13 +95,16 @@ impl ChecksumFile {
     ) -> io::Result<()> {
         let is_small = table.pages() < PAGES_MIN;
         let path = || directory().join(NAME);
+        // `take` leaves the state `Missing`, which stays unless the write below succeeds. The order of the arms matters.
         let file = match std::mem::take(self) {
             Self::Missing if is_small => return Ok(()),
+            // The database has shrunk below the limit.
             _ if is_small => return remove_if_there(&path()),
             Self::Open(file) if !has_new_page_size => Ok(file),
             Self::Closed if !has_new_page_size => {
                 File::options().read(true).write(true).open(path())
             }
+            // There is no file yet, or its checksums are for another page size.
             _ => write_all(&path(), table),
         };
         match file.and_then(|file| write_changed(&file, preview).map(|()| file)) {

@@ -164,6 +164,7 @@ impl ChecksumTable {
                 pgno += 1;
             }
         }
+        // Treat the whole file as one transaction on an empty table. The positions of that preview are not used.
         let mut table = Self::default();
         let preview = table.preview(&changes, Position::EMPTY, Txid(0));
         table.adopt(&preview);
@@ -176,11 +177,13 @@ impl ChecksumTable {
         let PageChanges { page_size, pages, .. } = *changes;
         let old_pages = if page_size == self.page_size { self.pages() } else { 0 };
         let lock = lock_page(page_size);
+        // List the new checksums in page order: those of the written pages, and those of the zero pages in the gaps
+        // between them beyond the old end. `next_new` is the first page beyond the old end that is not listed yet.
         let mut sums = Vec::with_capacity(changes.sums.len());
         let mut zeros = Vec::new();
         let mut next_new = old_pages.saturating_add(1);
-        let mut add_zero_pages = |sums: &mut Vec<(u32, Checksum)>, from: u32, to: u32| {
-            for pgno in (from..to).filter(|pgno| *pgno != lock) {
+        let mut add_zero_pages = |sums: &mut Vec<(u32, Checksum)>, first: u32, end: u32| {
+            for pgno in (first..end).filter(|pgno| *pgno != lock) {
                 zeros.resize(page_size as usize, 0);
                 sums.push((pgno, page_checksum(pgno, &zeros)));
             }
@@ -194,7 +197,7 @@ impl ChecksumTable {
         }
         add_zero_pages(&mut sums, next_new, pages.saturating_add(1));
 
-        // XOR takes the truncated and the overwritten pages out of the total, and puts the new ones in.
+        // `toggle` is an XOR. It takes the truncated and the overwritten pages out of the total, and puts the new ones in.
         let mut total = if old_pages == 0 { Checksum(0) } else { self.total };
         for truncated in self.sums.iter().take(old_pages as usize).skip(pages as usize) {
             total = total.toggle(Checksum(*truncated));
@@ -227,12 +230,14 @@ impl ChecksumTable {
 
     /// Returns the checksum of a page, or 0 if there is no such page.
     pub(super) fn get(&self, pgno: u32) -> Checksum {
-        let at = (pgno as usize).checked_sub(1);
-        Checksum(at.and_then(|at| self.sums.get(at)).copied().unwrap_or(0))
+        let index = (pgno as usize).checked_sub(1);
+        Checksum(index.and_then(|index| self.sums.get(index)).copied().unwrap_or(0))
     }
 
     fn set(&mut self, pgno: u32, sum: Checksum) {
-        if let Some(slot) = (pgno as usize).checked_sub(1).and_then(|at| self.sums.get_mut(at)) {
+        if let Some(index) = (pgno as usize).checked_sub(1)
+            && let Some(slot) = self.sums.get_mut(index)
+        {
             *slot = sum.0;
         }
     }

@@ -10,6 +10,9 @@
 //! - The *metadata file* in it names the last transaction that is durable without the Raft log. A *pinned file* beside
 //!   it holds durable pages that the database file still lacks.
 //! - The WAL's *tail* consists of the *pending commits*, which are in the WAL before the cluster has accepted them.
+//!
+//! A transaction is *committed* once the Raft log has it, and *visible* once a new reader sees it. The two differ only
+//! between a local writer's COMMIT and that writer's update of the wal-index. The last committed one is the *head*.
 
 use std::io::Read;
 use std::path::{Path, PathBuf};
@@ -90,6 +93,7 @@ pub struct Sizes {
 /// - The caller holds the WAL write lock when it appends to the WAL, and the database exclusively when it applies a
 ///   transaction to the database file.
 pub struct Database {
+    /// The number of the slot.
     id: u64,
     location: Arc<Location>,
     handles: Arc<FileHandles>,
@@ -104,7 +108,7 @@ pub struct Database {
 
 impl Database {
     /// Opens the database in the slot `id` at the state that `metadata` names, and loads or computes its checksums. The
-    /// files stay closed until they are needed. `generation` is the number in the name of its first wal-index.
+    /// files stay closed until they are needed. Its first wal-index will be the file `shm-<generation>`.
     pub(super) fn open(
         id: u64,
         directory: &Path,
@@ -122,32 +126,35 @@ impl Database {
         metadata: DatabaseMetadata,
         applied: Option<AppliedState>,
     ) -> Result<Self, StoreError> {
-        let recorded = HistoryPoint {
+        // Find the last transaction that the database file has.
+        let durable_head = HistoryPoint {
             entry: metadata.applied,
             position: metadata.position,
             pages: metadata.pages,
             tip: None,
         };
         let (incarnation, page_size, head) = match applied {
-            Some(progress) => (progress.incarnation, progress.page_size, progress.head),
-            None => (metadata.incarnation, metadata.page_size, recorded),
+            Some(applied) => (applied.incarnation, applied.page_size, applied.head),
+            None => (metadata.incarnation, metadata.page_size, durable_head),
         };
-        let at = directory.join("database");
-        let main = open_files::open(&at)?;
-        // Pages beyond that size belong to transactions that the Raft log will replay.
+        let path = directory.join("database");
+        let main = open_files::open(&path)?;
+        // Pages beyond the size at that transaction belong to later ones, which the Raft log will replay.
         let len = u64::from(page_size) * u64::from(head.pages);
-        if file_len(&main, &at)? > len {
-            main.set_len(len).map_err(io_at("truncating", &at))?;
+        if file_len(&main, &path)? > len {
+            main.set_len(len).map_err(io_at("truncating", &path))?;
         }
+
+        // A large database has its page checksums in a file. Otherwise all pages are read.
         let loaded = checksum_file::load(directory, page_size, head.pages);
         let checksums_from_file = loaded.is_some();
         let table = match loaded {
             Some(table) => table,
             None => ChecksumTable::scan(&main, page_size, head.pages)
-                .map_err(io_at("computing the checksums of", &at))?,
+                .map_err(io_at("computing the checksums of", &path))?,
         };
-        let mode = open_files::journal_mode(&main).map_err(io_at("reading", &at))?;
-        let closed = ClosedFiles { mode, len: file_len(&main, &at)? };
+        let mode = open_files::journal_mode(&main).map_err(io_at("reading", &path))?;
+        let closed = ClosedFiles { mode, len: file_len(&main, &path)? };
         let sums = if checksums_from_file { ChecksumFile::Closed } else { ChecksumFile::Missing };
         let location = Location::new(metadata.name.clone(), directory);
         let state = HistoryState {
@@ -159,6 +166,7 @@ impl Database {
             visible: head,
             tail: None,
             withdrawn_group: None,
+            // A database that has never had a commit has nothing to replay or to verify.
             recovering: incarnation.is_some(),
             watches: PageWatches::default(),
             metadata,
@@ -166,6 +174,7 @@ impl Database {
         Ok(Self::new(id, FileHandles::closed(location, closed, generation), state))
     }
 
+    /// Builds the parts, each from those before it.
     pub(super) fn new(id: u64, handles: FileHandles, state: HistoryState) -> Self {
         let location = Arc::clone(handles.location());
         let handles = Arc::new(handles);
@@ -246,7 +255,7 @@ impl Database {
         FileWriter::new(&self.handles, &self.ports, &self.history)
     }
 
-    /// Supports an application that has exclusive use of the WAL.
+    /// Keeps the wal-index up to date for an application with `locking_mode=EXCLUSIVE`, which does not do so itself.
     pub fn exclusive_use(&self) -> ExclusiveUse<'_> {
         ExclusiveUse::new(self)
     }
@@ -434,13 +443,13 @@ impl Database {
         time.save(&self.directory())
     }
 
-    /// Replaces the wal-index by a copy. `stop_writes` returns a guard that keeps the daemon from writing, or `None` if
-    /// the daemon is writing now.
+    /// Moves the daemon to a copy of the wal-index, and invalidates the old one, when a FUSE mount has ended.
+    /// `stop_writes` returns a guard that keeps the daemon from writing, or `None` if the daemon is writing now.
     ///
-    /// Applications of a mount that has ended still map the wal-index, and the kernel still caches their pages. One
-    /// that could not release its read lock begins its next transaction without a request to the daemon
-    /// (`unixShmLock`). After a checkpoint it would mistake old pages for new ones, because the cache of an ended mount
-    /// cannot be dropped. So the daemon invalidates their wal-index, and continues with a copy.
+    /// Applications of the ended mount still map the old wal-index, and the kernel still caches their pages of the
+    /// database, which the daemon cannot invalidate any more. An application that could not release its read lock begins
+    /// its next transaction without asking the daemon (`unixShmLock`). After a checkpoint it would take stale pages from
+    /// that cache for new ones. With an invalid wal-index, it gets an error instead.
     ///
     /// # Errors
     /// `Busy` means that the daemon is writing, so try again. After an I/O error the old wal-index stays in use.
@@ -452,13 +461,14 @@ impl Database {
         let _no_writer =
             stop_writes().ok_or_else(|| self.location.busy("a transaction is being applied"))?;
         let Some(old) = self.handles.replace_index()? else { return Ok(()) };
+        // The new wal-index comes with an empty file for the state that survives a restart of the daemon.
         self.history.save_progress();
         old.remove_index()
     }
 
     /// Closes the files if nobody uses them and the WAL is empty, and otherwise returns `None`. The caller makes sure
-    /// that no application has one of them open. It then removes the wal-index of the returned files
-    /// ([`OpenFiles::remove_index`]), which can take the disk a while.
+    /// that no application has one of them open. The caller then also calls [`OpenFiles::remove_index`] on the result,
+    /// which is not done here because it can take the disk a while.
     ///
     /// # Errors
     /// The file system reports an error. The files then stay open.
@@ -476,13 +486,14 @@ impl Database {
         self.journal.close();
     }
 
-    /// Returns the error for a database whose snapshot was skipped as unnecessary, and which is behind that position
-    /// now.
+    /// Returns the error for this case: the transfer of a Raft snapshot left this database out because the node had it at
+    /// the right position already, but the database has fallen behind that position since.
     pub fn skipped_snapshot_error(&self) -> StoreError {
         self.location
             .invalid("it is behind the position that it had when a snapshot of it was skipped")
     }
 
+    /// Records that the database's directory was renamed.
     pub(super) fn moved_to(&self, directory: PathBuf) {
         self.location.moved_to(directory);
     }

@@ -53,6 +53,7 @@ impl FileHandles {
     ) -> Self {
         let files = FileState {
             open: Some(Arc::new(open)),
+            // This is not read while the files are open, and closing them replaces it.
             closed: ClosedFiles { mode, len: 0 },
             generation: generation + 1,
             is_released: false,
@@ -76,8 +77,9 @@ impl FileHandles {
         if files.is_released {
             return Err(self.location.invalid("it was deleted"));
         }
+        let generation = files.generation;
         files.generation += 1;
-        let open = Arc::new(OpenFiles::open(&self.location.directory(), files.generation - 1)?);
+        let open = Arc::new(OpenFiles::open(&self.location.directory(), generation)?);
         files.open = Some(Arc::clone(&open));
         Ok(open)
     }
@@ -92,9 +94,12 @@ impl FileHandles {
         self.files.lock().open.is_some()
     }
 
-    /// Whether there is nothing left to close: the files are closed, or the WAL is empty and the daemon maps the
-    /// wal-index through its own mount ([`Self::use_shm`]). Such a wal-index is never unmapped, because the kernel
-    /// would write it back first, and the daemon would wait for itself.
+    /// Whether there is nothing left to close. That is so if the files are closed.
+    ///
+    /// It is also so if the WAL is empty and the daemon maps the wal-index through its own mount ([`Self::use_shm`]).
+    /// Such files stay open for good: unmapping would make the kernel write the wal-index back through the mount, and
+    /// the daemon would wait for itself.
+    // RENAME has_closed_files -> has_nothing_to_close
     pub fn has_closed_files(&self) -> bool {
         let Ok(files) = self.files_if_open() else { return true };
         if !files.shm.is_through_mount() {
@@ -112,8 +117,8 @@ impl FileHandles {
         }
     }
 
-    /// The size of the database file as the mount shows it when it overlays frames that no checkpoint has copied yet.
-    /// Returns 0 if it overlays none.
+    /// The size that the database file appears to have while the mount answers reads of it with pages from the WAL, as
+    /// it does so that `cp` gets all transactions without a checkpoint. Returns 0 while the mount does not do that.
     pub fn shown_len(&self) -> u64 {
         self.files_if_open().map_or(0, |files| files.shown_frames().file_bytes())
     }
@@ -213,10 +218,12 @@ impl FileHandles {
         let path = self.location.directory().join("database");
         let view = open.shm.view().map_err(io_at("mapping the wal-index", open.shm.path()))?;
         let live = wal_index::read_header(&view).map_err(|e| self.location.index_error(e))?;
+        // The WAL still has frames.
         if live.max_frame != 0 {
             return Ok(None);
         }
         drop(view);
+        // The WAL file may still have old bytes from before its last restart.
         if file_len(&open.wal, &path)? != 0 {
             open.truncate_wal(0).map_err(io_at("emptying the WAL", &path))?;
         }
@@ -231,8 +238,9 @@ impl FileHandles {
     pub(crate) fn replace_index(&self) -> Result<Option<Arc<OpenFiles>>, StoreError> {
         let mut files = self.files.lock();
         let Some(old) = files.open.clone() else { return Ok(None) };
+        let generation = files.generation;
         files.generation += 1;
-        let new = OpenFiles::open(&self.location.directory(), files.generation - 1)?;
+        let new = OpenFiles::open(&self.location.directory(), generation)?;
         old.shm.move_to(&new.shm).map_err(io_at("copying the wal-index to", new.shm.path()))?;
         files.open = Some(Arc::new(new));
         Ok(Some(old))
@@ -245,6 +253,7 @@ impl FileHandles {
             files.is_released = true;
             files.open.take()
         };
+        // Closing can wait for the disk, so it happens after the lock is released.
         drop(open);
     }
 }

@@ -1,19 +1,24 @@
 //! Tracks which transaction of a database is the last committed one, and which is the last one that readers see.
 //!
 //! Each transaction is an entry of the Raft log, and leads to a *position*: a transaction number with the checksum of
-//! the database after it. The code that commits or applies a transaction first computes its position from the page
-//! checksums ([`History::preview`]). When the cluster has committed it, that code calls one of the `adopt` methods,
-//! which advance the state. Nearly every change is also saved in a mapped file, as the *progress* from which the next
-//! daemon resumes if this one restarts.
+//! the database after it. A local transaction in WAL mode normally takes these steps:
 //!
-//! - The *head* is the last committed transaction, and *visible* the last one that a new reader sees. They differ while
-//!   a local writer has yet to *publish* its commit, which means to add its frames to the wal-index.
-//! - A *tip* ([`WalTip`]) is the last frame of a transaction in the WAL, with the WAL's salts.
-//! - The *tail* consists of the *pending commits*, which are in the WAL before the Raft log has accepted them. They
-//!   come from an application with write-behind, whose COMMIT returns early, or from a *group* of queuing writers that
-//!   wait for one log entry together. A group that is refused or times out is *withdrawn*, which means undone by
-//!   further frames.
-//! - An *incarnation* tells a database from earlier ones with the same name.
+//! 1. SQLite writes its frames to the WAL. The last of them, with the WAL's salts, is its *tip* ([`WalTip`]).
+//! 2. [`History::preview`] computes its position, and the caller proposes it to the Raft log.
+//! 3. When the cluster has committed it, [`History::adopt`] makes it the *head*, the last committed transaction.
+//! 4. SQLite *publishes* it, which means that it adds the frames to the shared wal-index. The transaction is then
+//!    *visible* to new readers. If the writer dies first, [`History::publish_if_needed`] does this step.
+//!
+//! To *adopt* always means to record here what has already happened. The other `adopt_` methods do so for the other
+//! ways of a transaction: appended by the daemon, written into the database file, or replayed at a start.
+//!
+//! Two kinds of writers do step 4 before step 3: an application with write-behind, whose COMMIT returns early, and a
+//! *group* of queuing writers that wait for one log entry together. Their commits are *pending*, and form the *tail* of
+//! the WAL ([`History::add_pending`]) until the Raft log accepts them ([`History::adopt_pending`]). A group that is
+//! refused or times out is *withdrawn*: further frames restore the committed pages.
+//!
+//! Nearly every change is also saved in a mapped file, as the *progress* from which the next daemon resumes if this one
+//! restarts.
 //!
 //! # Rules
 //!
@@ -68,7 +73,7 @@ enum MainFile {
 pub struct History {
     location: Arc<Location>,
     handles: Arc<FileHandles>,
-    /// The holder of this lock may use the disk.
+    /// This is a `DiskMutex` because its holder may wait for the disk.
     state: DiskMutex<HistoryState>,
 }
 
@@ -105,7 +110,8 @@ impl History {
         self.notice_published(&mut self.state.lock());
     }
 
-    /// The incarnation, or `None` until the first commit.
+    /// The incarnation, which distinguishes this database from earlier ones with the same name. It is the index of the
+    /// entry with its first commit, and `None` before that.
     pub fn incarnation(&self) -> Option<Incarnation> {
         self.state.lock().incarnation
     }
@@ -161,8 +167,8 @@ impl History {
         (pgno <= state.table.pages()).then(|| state.table.get(pgno))
     }
 
-    /// Whether the database has this page of a snapshot already. Always false for page 1, because a
-    /// transaction needs at least one page.
+    /// Whether the database has this page of a snapshot already, so that it need not be written. Always false for page
+    /// 1, because the snapshot is installed as a transaction, which needs at least one page.
     pub(crate) fn has_page(&self, page_size: u32, pgno: u32, page: &[u8]) -> bool {
         let sum = page_checksum(pgno, page);
         let state = self.state.lock();
@@ -232,9 +238,9 @@ impl History {
         state.table.preview(changes, state.head.position, txid)
     }
 
-    /// Like [`Self::preview`], for pages that another node has sent with this header. They must lead to the `checksum`
-    /// that they had there, so that all nodes have the same bytes (one-history). `what` names the position in the
-    /// error.
+    /// Like [`Self::preview`], for pages that another node has sent with this header. Fails with `Diverged` unless they
+    /// lead to the `checksum` that they had there, so that all nodes have the same bytes. `what` names the position in
+    /// the error.
     pub(crate) fn verify(
         &self,
         changes: &PageChanges,
@@ -291,10 +297,12 @@ impl History {
         }
     }
 
-    /// Marks the tail of a group as refused, and remembers its frames.
+    /// Begins to withdraw the group that is the tail: marks the tail as refused, and remembers the group's frames. The
+    /// caller then appends the frames that undo it.
     pub fn withdraw_group(&self) {
         let mut state = self.state.lock();
         let Some(tail) = state.tail else { return };
+        // If some of its commits were proposed already, the Raft log may still accept those.
         let proposal = match tail.stage {
             TailStage::Sent { id, tip } => {
                 WithdrawnProposal::Undecided { id, last_frame: tip.frame }
@@ -316,8 +324,8 @@ impl History {
         self.write_progress(&state, MainFile::Unchanged);
     }
 
-    /// Drops the frames after `last_frame` from the withdrawn group, because no reader has seen them and they are about
-    /// to be overwritten.
+    /// Drops the frames after `last_frame` from the withdrawn group. They never reached the wal-index, so no reader has
+    /// seen them, and the next writer overwrites them.
     pub(crate) fn shorten_withdrawn_group(&self, last_frame: u32) {
         let mut state = self.state.lock();
         if let Some(group) = &mut state.withdrawn_group {
@@ -326,14 +334,15 @@ impl History {
         self.write_progress(&state, MainFile::Unchanged);
     }
 
-    /// Adds the commit in the frames from `first_frame` to `tip` to the tail. `epoch` identifies the run of the
-    /// application that has made it, or is [`WalTail::GROUP_EPOCH`].
+    /// Adds the commit in the frames from `first_frame` to `tip` to the tail. With write-behind, `epoch` identifies the
+    /// run of the application that has made the commit. For a group it is [`WalTail::GROUP_EPOCH`].
     ///
     /// The caller does this before the COMMIT returns, so that the next daemon finds the commit after a crash. The WAL
     /// must have been restarted since a group was last withdrawn.
     pub fn add_pending(&self, epoch: u64, first_frame: u32, tip: WalTip) {
         let mut state = self.state.lock();
         state.withdrawn_group = None;
+        // `base_frame` is the last frame before the tail. A tail that exists keeps its beginning and its stage.
         let (base_frame, stage) = match state.tail {
             Some(tail) => (tail.base_frame, tail.stage),
             None => (first_frame - 1, TailStage::Unsent),
@@ -375,7 +384,8 @@ impl History {
         state.head = HistoryPoint { entry, position, pages, tip: Some(tip) };
         let rest = WalTail { base_frame: tip.frame, stage: TailStage::Unsent, ..tail };
         state.tail = if tip.frame < tail.tip.frame { Some(rest) } else { None };
-        // A commit that another one follows was published by its writer. Only the newest may not be yet.
+        // If a pending commit follows the new head, the head's writer has published it, or the next writer could not
+        // have begun. Otherwise the head is the newest commit, for which the tail has the flag.
         if state.tail.is_some() || tail.is_published {
             state.visible = state.head;
         }
@@ -393,8 +403,9 @@ impl History {
         self.write_progress(&state, MainFile::Unchanged);
     }
 
-    /// Advances the position, after the pages were written to the database file. In this order, a metadata file that is
-    /// written in between still names the old position. `snapshot_of` is the incarnation if the pages are a snapshot.
+    /// Advances the position for a transaction that was written into the database file. The caller writes the pages
+    /// first, so that the metadata file can never declare a position durable whose pages are missing. `snapshot_of` is
+    /// the snapshot's incarnation if the pages are a snapshot.
     pub(crate) fn adopt_in_place(
         &self,
         preview: &Preview,
@@ -420,6 +431,7 @@ impl History {
         tip: WalTip,
     ) -> Result<(), StoreError> {
         let mut state = self.state.lock();
+        // `change` is SQLite's `iChange`, by which readers notice a new header.
         let next = IndexHeader::from_tip(&tip, live.change.wrapping_add(1));
         wal_index::write_header(view, &next).map_err(|e| self.location.index_error(e))?;
         self.advance(&mut state, preview, entry, snapshot_of, Some(tip));
@@ -473,16 +485,19 @@ impl History {
     /// It also repairs a wal-index header that the writer left half-written, with which no reader could start. A full
     /// disk cannot stop this, because `Database::reserve` has reserved the space.
     pub fn publish_if_needed(&self) -> Result<(), StoreError> {
+        // First repair what a writer that died can have left in the wal-index.
         self.wal().repair_header()?;
         let view = self.wal().header_view()?;
         let live = self.wal().live_header(&view)?;
         let info = wal_index::checkpoint_info(&view).map_err(|e| self.location.index_error(e))?;
         if info.backfill > live.max_frame {
-            // The writer died while it restarted the WAL: after it wrote the header, before it
-            // reset the rest.
+            // More frames count as checkpointed than the WAL has. So the writer died while it restarted the WAL: after
+            // it wrote the header, and before it reset the rest.
             self.wal().restart(&view, &live, live.salts)?;
         }
-        let Some(tip) = self.unpublished()? else { return Ok(()) };
+
+        // Then add the frames of the last commit to the wal-index, unless its writer has.
+        let Some(tip) = self.unpublished_tip()? else { return Ok(()) };
         let same_salts = live.salts == tip.salts;
         let is_in_index = same_salts && live.max_frame >= tip.frame;
         if !is_in_index {
@@ -502,6 +517,8 @@ impl History {
             let next = IndexHeader::from_tip(&tip, live.change.wrapping_add(1));
             wal_index::write_header(&view, &next).map_err(|e| self.location.index_error(e))?;
         }
+
+        // Record that the commit is visible.
         let mut state = self.state.lock();
         state.visible = state.head;
         if let Some(tail) = &mut state.tail {
@@ -526,10 +543,11 @@ impl History {
     }
 
     /// The last frame of a committed or pending transaction that is not visible yet.
-    fn unpublished(&self) -> Result<Option<WalTip>, StoreError> {
+    fn unpublished_tip(&self) -> Result<Option<WalTip>, StoreError> {
         let state = self.state.lock();
         if let Some(tail) = state.tail {
-            return Ok((!tail.is_published && tail.stage != TailStage::Refused).then_some(tail.tip));
+            let needs_publishing = !tail.is_published && tail.stage != TailStage::Refused;
+            return Ok(needs_publishing.then_some(tail.tip));
         }
         if state.is_published() {
             return Ok(None);
@@ -540,8 +558,8 @@ impl History {
         }
     }
 
-    /// Ends recovery after the Raft log was replayed: compares the checksum of the bytes with the
-    /// position, so that a damaged file is never served.
+    /// Ends the recovery, which is the replay of the Raft log at a start. Compares the checksum of the pages with that of
+    /// the last replayed position, so that a damaged file is never served.
     ///
     /// # Errors
     /// `Diverged`: the caller must move the database out of service, and fetch a snapshot from another node.
@@ -549,7 +567,8 @@ impl History {
         let mut state = self.state.lock();
         let expected = state.head.position;
         if state.checksums_from_file && state.table.total() != expected.checksum {
-            // The power failed while the checksum file was being written.
+            // The page checksums were loaded from their file, which a power failure may have left incomplete. Compute
+            // them from the pages before the database is declared damaged.
             tracing::info!(database = %self.location.name(), "the checksum file is incomplete; reading all pages");
             let page_size = state.table.page_size();
             let pages = state.table.pages();
@@ -589,7 +608,7 @@ impl History {
             return Ok(None);
         }
         self.handles.close_if_unused(|| {
-            // The database file holds every transaction.
+            // The WAL is empty, so the database file holds every transaction, and none has a frame any more.
             state.head.tip = None;
             state.visible.tip = None;
             save_applied(&self.location.directory(), &state)?;
@@ -623,6 +642,7 @@ impl History {
         self.write_progress(&self.state.lock(), MainFile::Changing);
     }
 
+    /// Encodes the progress into the mapped file. `directory/resume.rs` decodes these four values in this order.
     fn write_progress(&self, state: &HistoryState, file: MainFile) {
         let progress = (
             AppliedState::from_state(state),

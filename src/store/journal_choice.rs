@@ -5,6 +5,14 @@
 //! node. That node remembers the choice, and patches the header when programs read it through the FUSE mount. The code
 //! that serves their requests sets the flags of [`JournalChoice`], and the rest of this crate asks it for the mode.
 //!
+//! Three flags override the header. The first one that is set decides ([`JournalChoice::journal_mode`]):
+//!
+//! | The WAL is | Mode | When |
+//! |---|---|---|
+//! | *left* | rollback journal | A program has switched WAL mode off. This lasts across restarts. |
+//! | *suspended* | rollback journal | One program reads the file without the WAL, until it releases its lock. |
+//! | *shown* | WAL | The mount lists a `-wal` file, which SQLite uses whatever the header says. |
+//!
 //! # Rules
 //!
 //! - **A local change counter.** Programs that have left WAL mode see a change counter that their own node maintains.
@@ -32,7 +40,7 @@ pub const CHANGE_COUNTER: u64 = 24;
 /// The offset of the version-valid-for number. The page count in the header is valid if this equals the change counter.
 pub const VALID_FOR: u64 = 92;
 
-/// 2^32 divided by the golden ratio. Its multiples lie far apart.
+/// 2^32 divided by the golden ratio. Multiplying by it maps nearby numbers to ones that lie far apart.
 const SCATTER: u32 = 0x9e37_79b9;
 
 /// What the programs of this node have chosen, where it differs from the header of the database file.
@@ -72,8 +80,8 @@ impl JournalChoice {
         self.wal_left.store(left, Ordering::Release);
     }
 
-    /// Sets whether an application reads the file without the WAL, which is empty. That happens when it has ended the
-    /// WAL or switched the database to WAL mode, and has not released the database since.
+    /// Sets whether the WAL is suspended. An application reads the file without the WAL after it has removed the WAL, or
+    /// has just written WAL mode into the header, until it releases its lock on the database. The WAL is empty then.
     pub fn suspend_wal(&self, is_suspended: bool) {
         self.wal_suspended.store(is_suspended, Ordering::Release);
     }
@@ -103,9 +111,9 @@ impl JournalChoice {
 
     /// The journal mode in which this node uses the database.
     ///
-    /// SQLite uses a WAL that exists, whatever the header says (`pagerOpenWalIfPresent`, pager.c). A program that
-    /// leaves WAL mode without removing the WAL even commits the new header through it, and that header reaches all
-    /// nodes.
+    /// A shown WAL overrides the header, because SQLite uses a WAL that exists (`pagerOpenWalIfPresent`, pager.c). The
+    /// header can say rollback journal beside a WAL: a program that leaves WAL mode without removing the WAL commits the
+    /// new header through the WAL, and that header reaches all nodes.
     pub fn journal_mode(&self) -> Result<JournalMode, StoreError> {
         if self.is_wal_unused() {
             return Ok(JournalMode::Rollback);
@@ -115,10 +123,10 @@ impl JournalChoice {
 
     /// Patches the header in `bytes`, which were read from `offset` of the file, if programs have left WAL mode.
     ///
-    /// These programs keep their page cache as long as the change counter stays the same (`sqlite3PagerSharedLock`).
-    /// The counter in the file moves only when a transaction writes the first page, which transactions of other nodes
-    /// need not do. So the programs see a count of transactions instead. That count starts far from the file's counter,
-    /// because the program that left WAL mode still remembers the latter.
+    /// The patched header says rollback journal, and has another change counter. These programs keep their page cache as
+    /// long as that counter stays the same (`sqlite3PagerSharedLock`), but the counter in the file need not move with
+    /// the transactions of other nodes. So the programs see the transaction number instead, plus a large constant. The
+    /// constant keeps the result from equalling the file's own counter, which the program that left WAL mode remembers.
     ///
     /// # Errors
     /// The file cannot be read.
@@ -130,12 +138,13 @@ impl JournalChoice {
         if self.handles.read_database(0, &mut head)? < head.len() {
             return Ok(());
         }
-        // The incarnation differs for each database that has had this name.
+        // The incarnation differs for each database that has had this name, so each gets another constant.
         let start = (self.history.incarnation().unwrap_or_default().0 as u32).wrapping_mul(SCATTER);
         let counter = start.wrapping_add(self.history.position().txid.0 as u32).to_be_bytes();
-        let mut patch = |at: u64, value: &[u8]| {
-            for (at, byte) in (at..).zip(value) {
-                if let Some(index) = at.checked_sub(offset)
+        // Overwrites the bytes of the header field at `field_offset`, as far as they lie within `bytes`.
+        let mut patch = |field_offset: u64, value: &[u8]| {
+            for (file_offset, byte) in (field_offset..).zip(value) {
+                if let Some(index) = file_offset.checked_sub(offset)
                     && let Some(target) = bytes.get_mut(index as usize)
                 {
                     *target = *byte;
@@ -144,7 +153,7 @@ impl JournalChoice {
         };
         patch(VERSIONS, &[1, 1]);
         patch(CHANGE_COUNTER, &counter);
-        // If the page count is valid in the file, it must stay valid with the new counter.
+        // If the change counter equals the version-valid-for number in the file, the two must stay equal.
         if head[24..28] == head[92..96] {
             patch(VALID_FOR, &counter);
         }
@@ -155,6 +164,7 @@ impl JournalChoice {
     /// moves with every transaction, whether it wrote the first page or not.
     pub(crate) fn invalidate_header(&self, ports: &Ports) {
         if self.is_wal_left() {
+            // The kernel drops the whole page of its cache that has this byte.
             ports.cache().invalidate(0, 1);
         }
     }

@@ -30,23 +30,25 @@
 //!
 //! A transaction passes through these methods, where "propose" is the caller's step of sending it to the Raft log:
 //!
-//! ```text
-//! a local commit, WAL mode:       changes -> preview -> (reserve, propose) -> adopt -> publish_if_needed
-//! a local commit, rollback mode:  overlay write.. -> preview -> (reserve, propose) -> overlay commit
-//! a commit of another node:       append (WAL mode) or apply_in_place (rollback mode, and replay)
-//! ```
+//! - A local commit in WAL mode: [`Database::changes`] collects its pages, [`History::preview`] computes its position,
+//!   [`Database::reserve`] reserves disk space, propose, [`History::adopt`] records it as committed, and
+//!   [`History::publish_if_needed`] makes it visible to readers if its writer has not.
+//! - A local commit in rollback-journal mode: [`RollbackOverlay::write`] holds its pages back, then preview, reserve
+//!   and propose as above, and [`RollbackOverlay::commit`] writes the pages into the file.
+//! - A commit of another node: [`Database::append`] in WAL mode, and [`Database::apply_in_place`] in rollback-journal
+//!   mode and while the Raft log is replayed.
 //!
-//! The crate keeps these promises of the project:
+//! The crate guarantees the following:
 //!
-//! - one-history: a transaction is applied only to the position it builds on, and only if it leads to the same checksum
-//!   as on the node that made it ([`StoreError::Diverged`]).
-//! - invisible-until-committed: [`History::adopt`] makes nothing visible. The writer does that, or
+//! - All nodes have the same bytes. A transaction is applied only to the position it builds on, and only if it leads to
+//!   the same checksum as on the node that made it ([`StoreError::Diverged`]).
+//! - A commit is invisible until the cluster has it. [`History::adopt`] makes nothing visible. The writer does that, or
 //!   [`History::publish_if_needed`]. The writes of a rollback-journal transaction stay beside the file until
 //!   [`RollbackOverlay::commit`].
-//! - readers-go-on: readers keep their snapshot while transactions are appended.
-//! - nothing-discarded: [`Store::set_aside`] moves a database away and overwrites nothing. A database that was set
+//! - Readers keep their snapshot while transactions are appended.
+//! - No data is discarded. [`Store::set_aside`] moves a database away and overwrites nothing. A database that was set
 //!   aside for a snapshot that never arrived is taken back ([`Store::take_back`]).
-//! - no-lost-ack: [`Checkpoints::make_durable`] syncs before the Raft log is purged, so no acknowledged commit is lost.
+//! - No acknowledged commit is lost. [`Checkpoints::make_durable`] syncs before the Raft log is purged.
 //!
 //! The caller decides who may write. It holds the WAL write lock (byte 120 of the wal-index), or the database
 //! exclusively, whenever it changes a database.

@@ -4,11 +4,13 @@
 //! SQLite's protocol for the wal-index (wal.c) like one more connection, and [`LiveWal`] has the steps of that
 //! protocol. The *live* header is the one that is in shared memory at this moment. A *tip* ([`WalTip`]) is the last
 //! frame of a transaction, with the WAL's salts. The *WAL write lock* is byte 120 of the wal-index, in the daemon's
-//! lock table.
+//! lock table. As in SQLite, a frame is *backfilled* once a checkpoint has copied it into the database file. Before
+//! that it can be *shown*: the FUSE mount answers reads of the database file with its page, so that `cp` gets it too.
 //!
 //! The daemon also exchanges two flag words with the project's *native library*, which its Python packages load into
 //! SQLite. With that library, writers queue for the lock, and their commits form a *group* that is replicated as one
-//! Raft log entry. Each writer waits for the Raft log's *verdict* on its commit only after it has released the lock.
+//! Raft log entry. Each writer waits for the *verdict*, the Raft log's acceptance or refusal of its commit, only after
+//! it has released the lock, so that the next writer can join the group.
 
 use std::os::unix::fs::FileExt;
 use std::sync::atomic::Ordering::SeqCst;
@@ -70,7 +72,8 @@ impl<'a> LiveWal<'a> {
         shm.view().map_err(io_at("mapping the wal-index", shm.path()))
     }
 
-    /// A view that has the header and the read marks, but perhaps no later region. It needs no system call.
+    /// A view that has the header and the read marks, but perhaps no later region. It needs no system call, because the
+    /// first region exists and `grow` only returns it.
     pub(crate) fn header_view(&self) -> Result<ShmView, StoreError> {
         let files = self.handles.files()?;
         let shm = &files.shm;
@@ -92,7 +95,7 @@ impl<'a> LiveWal<'a> {
     /// Reads the live header without holding the WAL write lock. A writer may have written only one of the header's two
     /// copies, so this retries for a moment. If the writer died there, the daemon repairs the header when the lock is
     /// released.
-    pub(crate) fn settled_header(&self, view: &ShmView) -> Result<IndexHeader, StoreError> {
+    pub(crate) fn header_without_lock(&self, view: &ShmView) -> Result<IndexHeader, StoreError> {
         let deadline = Instant::now() + HEADER_TIMEOUT;
         loop {
             match wal_index::read_header(view) {
@@ -116,8 +119,8 @@ impl<'a> LiveWal<'a> {
         })
     }
 
-    /// Prepares the group word for a new holder of the write lock. It clears the promise of the last one, which may
-    /// have died, and says whether the WAL ends with a group.
+    /// Prepares [`GROUP_WORD`] for a new holder of the write lock. This clears [`WRITER_AWAITS_VERDICT`], which a holder
+    /// that died may have left set, and sets [`HAS_GROUP`] to `has_group`.
     ///
     /// # Errors
     /// The wal-index cannot be mapped.
@@ -132,7 +135,7 @@ impl<'a> LiveWal<'a> {
     }
 
     /// Tells the holder of the write lock whether the WAL ends with a group. Errors are ignored, because the wal-index
-    /// is always mapped while there is one.
+    /// is always mapped while a connection holds that lock.
     pub fn announce_group(&self, has_group: bool) {
         let Ok(view) = self.header_view() else { return };
         let Some(word) = view.word(0, GROUP_WORD) else { return };
@@ -160,36 +163,36 @@ impl<'a> LiveWal<'a> {
         Ok((frames, info.backfill.min(frames)))
     }
 
-    /// Whether a program that reads only the database file gets all frames, because a checkpoint has copied them or the
-    /// mount overlays them on the file ([`Self::show_frames`]).
+    /// Whether a program that reads only the database file gets all frames, because each is backfilled or shown.
     pub fn is_all_shown(&self) -> Result<bool, StoreError> {
         let (frames, backfilled) = self.backfill()?;
         Ok(frames <= backfilled || frames <= self.handles.files()?.shown_frames().last_frame)
     }
 
-    /// Makes the mount overlay on the database file the frames that it lacks, so that a copy of the file alone is
-    /// complete. Returns the last frame and the ranges of the file that have changed, or `None` if the file lacks
-    /// nothing.
+    /// Shows the frames that are not backfilled, so that a copy of the database file alone is complete. Returns the last
+    /// frame and the byte ranges of the file whose content has changed, or `None` if all frames are backfilled.
     ///
     /// The caller keeps checkpoints away, so only a WAL that is completely backfilled can be restarted meanwhile.
     pub(crate) fn show_frames(&self) -> Result<Option<(u32, PageRanges)>, StoreError> {
         let view = self.header_view()?;
-        let before = self.settled_header(&view)?;
+        let earlier = self.header_without_lock(&view)?;
         let info = wal_index::checkpoint_info(&view).map_err(|e| self.location.index_error(e))?;
-        let live = self.settled_header(&view)?;
+        let live = self.header_without_lock(&view)?;
         // If the WAL was restarted between the two reads of the header, `backfill` may belong to the old one.
-        let copied = if live.salts == before.salts { info.backfill } else { 0 };
+        let copied = if live.salts == earlier.salts { info.backfill } else { 0 };
         if live.max_frame <= copied {
             return Ok(None);
         }
         let view = self.view()?;
         let files = self.handles.files()?;
+        // Look up the page of each frame that is neither backfilled nor shown yet.
         let first = copied.max(files.shown_frames().last_frame) + 1;
         let frames = (first..=live.max_frame)
             .map(|frame| Ok((frame, wal_index::frame_page(&view, frame)?)))
             .collect::<Result<Vec<_>, _>>()
             .map_err(|e| self.location.index_error(e))?;
-        Ok(Some((live.max_frame, files.shown.write().add(&frames, live.page_size, live.pages))))
+        let changed_ranges = files.shown.write().add(&frames, live.page_size, live.pages);
+        Ok(Some((live.max_frame, changed_ranges)))
     }
 
     fn is_backfilled(&self, view: &ShmView, live: &IndexHeader) -> Result<bool, StoreError> {
@@ -217,8 +220,8 @@ impl<'a> LiveWal<'a> {
             .read_exact_at(&mut bytes, wal::frame_offset(tip.page_size, frame))
             .map_err(|e| self.location.io_error("reading a committed frame", "wal", e))?;
         let header = FrameHeader::parse(&bytes);
-        // A large transaction is spilled with empty salts, and its writer may die before it fills
-        // them in.
+        // A transaction that outgrows SQLite's cache can write frames with zeros as their salts, and fills them in at
+        // its commit. Its writer may have died before that, so such a frame is accepted too.
         let unsalted = header.salts == Salts::default();
         if (header.salts != tip.salts && !unsalted) || header.page == 0 {
             return Err(self
@@ -253,12 +256,11 @@ impl<'a> LiveWal<'a> {
             .map_err(|e| self.location.index_error(e))
     }
 
-    /// Sets an unused read mark to the live end of the WAL, if no mark is there yet
-    /// (`walTryBeginRead`).
+    /// Sets an unused read mark to the end of the WAL in advance, if no mark is there yet. This saves readers time.
     ///
     /// A read mark tells which frames of the WAL a reader needs. If no mark names the end of the WAL, a reader must
-    /// first set one, under the lock of that mark. That costs two more requests to the daemon for the first read
-    /// transaction after every commit. The daemon knows these locks, so it sets the mark in advance.
+    /// first set one, under the lock of that mark (`walTryBeginRead`). That costs two more FUSE requests for the first
+    /// read transaction after every commit. The daemon keeps these locks itself, so it can set the mark without one.
     ///
     /// `next_end` is the last frame of a commit that its writer is about to make visible. Readers ignore the mark until
     /// then. `is_free` says whether nobody holds the lock of a mark. The caller makes sure that nobody is granted such
@@ -266,6 +268,7 @@ impl<'a> LiveWal<'a> {
     ///
     /// # Errors
     /// The wal-index cannot be read. Readers then set a mark themselves.
+    // RENAME offer_read_mark -> preset_read_mark
     pub fn offer_read_mark(
         &self,
         next_end: Option<u32>,
@@ -335,6 +338,7 @@ impl<'a> LiveWal<'a> {
         let file_readers = ByteRange { start: READ0, end: READ0 };
         let wal_readers = ByteRange { start: READ0 + 1, end: READ0 + READERS as u64 - 1 };
         // A shared lock on READ0 marks a reader that uses the database file alone. It keeps checkpoints from starting.
+        // The exclusive lock on the other read marks is granted only if no reader uses the WAL (`free`).
         if !lock(file_readers, LockKind::Shared) {
             return Ok(false);
         }
@@ -360,20 +364,22 @@ impl<'a> LiveWal<'a> {
         salts: Salts,
     ) -> Result<(), StoreError> {
         self.handles.files()?.forget_shown_frames();
-        let work = || {
+        let reset_index = || {
             wal_index::write_header(view, &IndexHeader { max_frame: 0, salts, ..*live })?;
             wal_index::set_backfill(view, 0)?;
             wal_index::set_backfill_attempted(view, 0)?;
             wal_index::set_read_mark(view, 1, 0)?;
-            (2..READERS).try_for_each(|r| wal_index::set_read_mark(view, r, READ_MARK_NOT_USED))
+            (2..READERS)
+                .try_for_each(|mark| wal_index::set_read_mark(view, mark, READ_MARK_NOT_USED))
         };
-        let done = work();
+        let result = reset_index();
         view.barrier();
-        done.map_err(|e| self.location.index_error(e))
+        result.map_err(|e| self.location.index_error(e))
     }
 
     /// Truncates the WAL file if all of its frames are in the database file, before a database is taken out of service
-    /// and archived. Only the wal-index knows which frames were copied, and the archived database will have none.
+    /// and archived. Only the wal-index says that the frames were copied. The archive is opened without it, so SQLite
+    /// would take the old frames for current ones.
     pub(crate) fn trim(&self) -> Result<(), StoreError> {
         let Ok(files) = self.handles.files_if_open() else { return Ok(()) };
         let view = self.view()?;
@@ -387,13 +393,13 @@ impl<'a> LiveWal<'a> {
     /// Reserves disk space for `frames` more frames, and for their entries in the wal-index.
     pub(crate) fn reserve(&self, page_size: u32, frames: u32) -> Result<(), StoreError> {
         let files = self.handles.files()?;
-        let tip = self.tip()?.map_or(0, |tip| tip.frame);
-        let last = tip.saturating_add(frames);
+        let present_end = self.tip()?.map_or(0, |tip| tip.frame);
+        let last = present_end.saturating_add(frames);
         files
             .shm
             .grow(regions_for(last))
             .map_err(io_at("reserving space for the wal-index", files.shm.path()))?;
-        let from = wal::frame_offset(page_size, tip.saturating_add(1));
+        let from = wal::frame_offset(page_size, present_end.saturating_add(1));
         let len = u64::from(frames) * wal::frame_size(page_size);
         files
             .reserve_wal(from, len)

@@ -20,15 +20,22 @@ use litefs_py_base::Txid;
 use litefs_py_logic::sqlite::IndexMemory;
 use litefs_py_logic::sqlite::locks::READERS;
 
-/// The indexes of the words that follow those of the read locks, of which there is one for each WAL read mark.
+// A lock cache is an array of 32-bit words. It begins with one word for the lock of each WAL read mark. These are the
+// indexes of the words that follow.
+/// Set by the daemon when the program must not use this cache any more.
 const HAS_ENDED: usize = READERS;
+/// The state of the WAL write lock.
 const WRITE_LOCK: usize = READERS + 1;
+/// Set by the program when it has taken the write lock from the cache.
 const WRITES_AGAIN: usize = READERS + 2;
+/// Set by the daemon when it has to see the program's syncs.
 const NEEDS_SYNCS: usize = READERS + 3;
+/// The two numbers of [`SharedTxids`].
 const COMMITTED_TXID: usize = READERS + 4;
 const VISIBLE_TXID: usize = READERS + 5;
 
-/// The transaction numbers that the daemon publishes in lock caches. A 0 makes the program ask the daemon instead.
+/// The transaction numbers that the daemon writes into lock caches, so that a program can learn how far the database is
+/// without a request. A 0 makes the program ask the daemon instead.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct SharedTxids {
     /// The last committed transaction.
@@ -58,19 +65,20 @@ impl LockCache {
         self.view.word(0, WRITE_LOCK)
     }
 
-    /// Whether the program has taken the write lock from the cache since [`Self::note_new_hold`], so that its next
-    /// write belongs to a new transaction.
+    /// Whether the program has taken the write lock from the cache since [`Self::clear_writes_again`]. The daemon gets no
+    /// request for that, so only this flag tells it that the program's next write belongs to a new transaction.
     pub fn writes_again(&self) -> bool {
         self.view.load(0, WRITES_AGAIN) != 0
     }
 
     /// Clears the flag of [`Self::writes_again`], once the daemon has noticed the new transaction.
+    // RENAME note_new_hold -> clear_writes_again
     pub fn note_new_hold(&self) {
         self.view.store(0, WRITES_AGAIN, 0);
     }
 
-    /// Makes the library pass the program's syncs on to the daemon, because its commits may return before a quorum has
-    /// them.
+    /// Makes the library pass the program's `fsync` calls on to the daemon. That is needed if the program's commits may
+    /// return before a quorum has them.
     pub fn demand_syncs(&self) {
         self.view.store(0, NEEDS_SYNCS, 1);
     }

@@ -86,8 +86,8 @@ impl DatabaseMetadata {
 
     pub(super) fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         let (head, body) = bytes.split_first_chunk::<HEAD>().ok_or(DecodeError::Truncated)?;
-        let [m @ .., v0, v1, v2, v3, c0, c1, c2, c3] = *head;
-        if m != MAGIC {
+        let [magic @ .., v0, v1, v2, v3, c0, c1, c2, c3] = *head;
+        if magic != MAGIC {
             return Err(DecodeError::Magic);
         }
         let version = u32::from_be_bytes([v0, v1, v2, v3]);
@@ -100,6 +100,7 @@ impl DatabaseMetadata {
         let metadata: Self = postcard::from_bytes(body)?;
         let page_size = metadata.page_size;
         let pages = metadata.pages;
+        // An empty database has neither pages nor a page size. Any other has both.
         if (page_size == 0) != (pages == 0)
             || (page_size != 0 && !litefs_py_logic::sqlite::is_page_size(page_size))
         {

@@ -4,9 +4,10 @@
 //! *group* of queuing writers that share one log entry, it is written first. The frames of these commits are the WAL's
 //! *tail*. They follow `base_frame`, the last committed frame, and end at a *tip* ([`WalTip`]).
 //!
-//! The code that replicates them uses [`PendingFrames`] to collect them for a log entry. If the Raft log refuses them,
-//! it saves a copy of the database for the operator in the directory `aside`, and undoes them. A group that was undone
-//! is called *withdrawn*.
+//! The code that replicates them collects them for a log entry with [`PendingFrames::between`]. If the Raft log refuses
+//! them, [`PendingFrames::set_aside`] saves a copy of the database for the operator in the directory `aside`, and
+//! [`PendingFrames::undo`] restores the committed pages. A group that was undone is called *withdrawn*. A tail is
+//! *overdue* if it has waited too long for a quorum to answer at all.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -31,6 +32,7 @@ use litefs_py_logic::sqlite::{IndexHeader, WalTip, wal_index};
 /// hold only committed pages.
 pub struct PendingFrames<'a> {
     handles: &'a FileHandles,
+    /// Records where the tail and a withdrawn group begin and end.
     history: &'a History,
     wal: LiveWal<'a>,
 }
@@ -90,8 +92,8 @@ impl<'a> PendingFrames<'a> {
     }
 
     /// Copies the database with its tail to `aside`, so that undoing the tail destroys no data, and returns the
-    /// directory of the copy. Returns `None` if no COMMIT of the tail has returned. The caller holds the WAL write
-    /// lock.
+    /// directory of the copy. Returns `None` if the wal-index has no frame of the tail, because then none of its COMMITs
+    /// has returned. The caller holds the WAL write lock.
     pub fn set_aside(&self, now: SystemTime) -> Result<Option<PathBuf>, StoreError> {
         let directory = self.handles.location().directory();
         match self.visible_tail()? {
@@ -104,6 +106,7 @@ impl<'a> PendingFrames<'a> {
     /// readers keep their snapshot, as they do beside any transaction. The caller holds the WAL write lock.
     pub fn undo(&self) -> Result<(), StoreError> {
         if let Some(VisibleTail { live, base_frame }) = self.visible_tail()? {
+            // If the tail is a group, its record keeps only the frames that readers can have seen.
             self.history.shorten_withdrawn_group(live.max_frame);
             let tip = self.append_committed(&live, base_frame)?;
             self.history.adopt_undone(Some(tip));
@@ -118,12 +121,13 @@ impl<'a> PendingFrames<'a> {
     /// Returns the group that was withdrawn since the WAL's last restart, if any.
     pub fn withdrawn_group(&self) -> Result<Option<WithdrawnGroup>, StoreError> {
         let Some(group) = self.history.withdrawn_group() else { return Ok(None) };
-        let live = self.wal.settled_header(&self.wal.header_view()?)?;
+        let live = self.wal.header_without_lock(&self.wal.header_view()?)?;
         Ok((live.salts == group.salts).then_some(group))
     }
 
-    /// Returns the content that the page in `frame` had at `base_frame`, for a reader whose snapshot includes a
-    /// withdrawn group. That reader's read mark keeps checkpoints from passing `base_frame`.
+    /// Returns the content that the page in `frame` had at `base_frame`. A reader whose snapshot includes a withdrawn
+    /// group gets this in place of the group's page. The old content still exists, because that reader's read mark keeps
+    /// checkpoints from passing `base_frame`.
     pub fn page_before(&self, base_frame: u32, frame: u32) -> Result<Vec<u8>, StoreError> {
         let view = self.wal.view()?;
         let location = self.handles.location();
@@ -143,6 +147,8 @@ impl<'a> PendingFrames<'a> {
         let files = self.handles.files()?;
         let view = self.wal.view()?;
         let pages = self.history.pages();
+        // List the pages to restore. Page 1 is added below, and pages that the tail has added to the database need no
+        // old content.
         let mut numbers = self.wal.pages_in_frames(&view, base_frame + 1, live.max_frame)?;
         numbers.retain(|pgno| (2..=pages).contains(pgno) && *pgno != lock_page(live.page_size));
         let frames = FrameRange::up_to(view, base_frame);
@@ -150,13 +156,16 @@ impl<'a> PendingFrames<'a> {
         let end = live.tip().ok_or_else(|| location.invalid("its tail has no frames"))?;
         let mut writer = WalWriter::after(&files.wal, end);
         let mut page = Vec::new();
-        // Page 1 comes last as the commit frame, so there is one even if the tail has only added pages.
-        for (pgno, commit) in numbers.into_iter().map(|pgno| (pgno, 0)).chain([(1, pages)]) {
+        // Only the last frame is a commit frame, which has the database's size in place of 0. It is always page 1, so
+        // that there is a frame even if the tail has only added pages.
+        let commit_frame = (1, pages);
+        for (pgno, commit) in numbers.into_iter().map(|pgno| (pgno, 0)).chain([commit_frame]) {
             committed.read_page(pgno, &mut page)?;
             writer.frame(pgno, &page, commit).map_err(appending)?;
         }
         let WrittenFrames { tip, first_frame, page_numbers } =
             writer.finish().map_err(appending)?;
+        // Add the new frames to the wal-index, which makes them visible.
         let view = self.wal.grow_index(tip.frame)?;
         let publish = || {
             wal_index::append(&view, first_frame, &page_numbers)?;
@@ -165,7 +174,8 @@ impl<'a> PendingFrames<'a> {
                 &IndexHeader::from_tip(&tip, live.change.wrapping_add(1)),
             )?;
             // A checkpoint stops at the lowest mark that a reader holds (`walCheckpoint`, wal.c). It must not stop
-            // inside the tail, or the database file would have uncommitted pages. A lower mark harms no reader.
+            // inside the tail, or the database file would have uncommitted pages. So move each mark that lies inside
+            // back to `base_frame`. A lower mark harms no reader.
             let marks = wal_index::checkpoint_info(&view)?.read_marks.into_iter().enumerate();
             let mut inside = marks.filter(|(_, mark)| (base_frame + 1..tip.frame).contains(mark));
             inside.try_for_each(|(reader, _)| wal_index::set_read_mark(&view, reader, base_frame))

@@ -76,19 +76,25 @@ impl RestartState {
         self.inherited.lock().take()
     }
 
-    /// Returns the header of the wal-index. If the last commit is in the WAL, also returns its last and its first
-    /// frame. That commit may be one that the Raft log has not accepted yet.
+    /// Returns where the WAL ends according to SQLite and according to the daemon, which differ while a writer is in the
+    /// middle of its commit.
+    ///
+    /// The first result is the header of the wal-index. The second is the newest commit that the daemon knows, as its
+    /// last frame and the number of its first frame, or `None` if that commit has no frames in the WAL.
     ///
     /// # Errors
     /// The wal-index cannot be read.
     pub fn wal_ends(&self) -> Result<(IndexHeader, Option<(WalTip, u32)>), StoreError> {
         let live = self.wal().live_header(&self.wal().view()?)?;
         let state = self.history.state();
+        // The tail consists of commits that are in the WAL before the Raft log has accepted them, and has the newest.
         if let Some(tail) = state.tail {
             return Ok((live, Some((tail.tip, tail.newest_first_frame))));
         }
         let Some(tip) = state.head.tip else { return Ok((live, None)) };
-        // The commit begins after the last visible one, or at the start of a WAL that was restarted since.
+        // `head` is the last committed transaction, and `visible` the last one in the wal-index. The head begins after
+        // the visible one, or at the start of a WAL that was restarted since. If both are the same transaction, its real
+        // beginning is unknown, and its last frame stands for it.
         let frame_before = match state.visible.tip {
             Some(visible) if visible.salts == tip.salts => visible.frame.min(tip.frame - 1),
             _ => 0,
@@ -124,8 +130,8 @@ impl AppliedState {
         }
     }
 
-    /// Whether this includes every transaction that the metadata file names. It may not, because that file is written
-    /// before a snapshot is copied into the database file.
+    /// Whether this state includes the last transaction that the metadata file declares durable. It does not if the
+    /// daemon ended while it installed a snapshot, because the metadata names a snapshot before its pages are copied.
     pub fn covers(&self, metadata: &DatabaseMetadata) -> bool {
         self.head.entry.index >= metadata.applied.index
     }
@@ -145,10 +151,11 @@ pub fn forget_applied(directory: &Path) -> Result<(), StoreError> {
     remove_if_there(&path).map_err(io_at("removing", &path))
 }
 
-/// Saves the progress of a database whose files are about to be closed.
+/// Saves the progress of a database whose files are about to be closed. If that fails, it removes the file instead,
+/// which only makes the next start slower.
 ///
 /// # Errors
-/// The file system reports an error.
+/// The file can neither be written nor removed.
 pub fn save_applied(directory: &Path, state: &HistoryState) -> Result<(), StoreError> {
     let written = match postcard::to_vec(&AppliedState::from_state(state)) {
         Ok(bytes) => fs::write(directory.join(APPLIED), bytes),

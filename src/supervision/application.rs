@@ -16,7 +16,8 @@ pub trait Turn {
     /// Waits until it is this node's turn, and the node shows what earlier migrations have committed.
     fn take(&mut self) -> impl Future<Output = ()>;
 
-    /// Returns whether the node has lost its turn. A migration that has failed meanwhile is then repeated.
+    /// Returns whether the node has lost its turn since [`Self::take`]. That may be why a migration has failed, so the
+    /// migration is then repeated in a new turn.
     fn is_lost(&mut self) -> impl Future<Output = bool>;
 
     /// Ends the turn, after a migration with this exit code.
@@ -43,7 +44,7 @@ pub enum Outcome {
 /// The caller may drop the future of [`Self::run`] at any moment, which leaves the process running. It then has to call
 /// [`Self::stop`] before it gives up the turn.
 pub struct Application<P> {
-    /// Builds the process for a name and a command.
+    /// A function `(name, command) -> Program` that builds the process for a command.
     program: P,
     /// The latest process, which may have ended.
     child: Option<Child>,

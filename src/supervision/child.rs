@@ -53,7 +53,8 @@ pub fn child_command(words: impl IntoIterator<Item = impl AsRef<OsStr>>) -> io::
     child_command_inheriting(0, words)
 }
 
-/// Like [`child_command`]. The child first receives this many descriptors from its standard input (`sd_listen_fds(3)`).
+/// Like [`child_command`]. `dev-child` first receives this many file descriptors over its standard input, and passes them
+/// to the program as systemd's socket activation does (`sd_listen_fds(3)`).
 pub fn child_command_inheriting(
     descriptors: usize,
     words: impl IntoIterator<Item = impl AsRef<OsStr>>,
@@ -107,12 +108,12 @@ impl Program {
         };
         let pid = process.id().unwrap_or_default();
         children.insert(pid);
-        let (signals, wanted) = mpsc::unbounded_channel();
-        let (report, exit) = watch::channel(None);
+        let (signals, signal_receiver) = mpsc::unbounded_channel();
+        let (exit_sender, exit) = watch::channel(None);
         tokio::spawn(async move {
-            let exit = forward_signals(process, recipients, wanted).await;
+            let exit = forward_signals(process, recipients, signal_receiver).await;
             CHILDREN.lock().remove(&pid);
-            report.send_replace(Some(exit));
+            exit_sender.send_replace(Some(exit));
         });
         Ok(Child { name, pid, signals, exit })
     }
@@ -186,18 +187,19 @@ impl Child {
     }
 }
 
-/// Waits for the process, and meanwhile sends it the `wanted` signals. Only this function signals it, so that no signal
+/// Waits for the process, and meanwhile sends it the `signals`. Only this function signals it, so that no signal
 /// goes to a process id that has been reused.
 async fn forward_signals(
     mut process: tokio::process::Child,
     recipients: Recipients,
-    mut wanted: mpsc::UnboundedReceiver<Signal>,
+    mut signals: mpsc::UnboundedReceiver<Signal>,
 ) -> ChildExit {
     loop {
         tokio::select! {
-            // Waiting fails only if something else has reaped the process, which counts as the exit code 1.
+            // Waiting fails only if something else has reaped the process. That counts as the exit code 1, which a raw
+            // wait status has in its second byte.
             status = process.wait() => return ChildExit(status.unwrap_or(ExitStatus::from_raw(1 << 8))),
-            Some(signal) = wanted.recv() => {
+            Some(signal) = signals.recv() => {
                 if let Some(pid) = process.id().and_then(|pid| Pid::from_raw(pid.cast_signed())) {
                     // Signalling fails only if the process is ending already.
                     let _ = match recipients {
@@ -213,10 +215,11 @@ async fn forward_signals(
 /// Reaps the orphans that this process inherits as the first one of a container (`pid_namespaces(7)`), or as a subreaper
 /// (`PR_SET_CHILD_SUBREAPER(2const)`). A process that calls this has to start all its own children as a [`Child`].
 pub async fn reap_orphans() -> Infallible {
-    if (std::process::id() == 1 || child_subreaper().is_ok_and(|it| it.is_some()))
-        && let Ok(mut exits) = signal(SignalKind::child())
-    {
+    let inherits_orphans =
+        std::process::id() == 1 || child_subreaper().is_ok_and(|subreaper| subreaper.is_some());
+    if inherits_orphans && let Ok(mut exits) = signal(SignalKind::child()) {
         while exits.recv().await.is_some() {
+            // At each SIGCHLD, try to reap every process that no `Child` waits for. `waitpid(-1)` would take those too.
             let children = CHILDREN.lock();
             let others = pids().filter(|pid| !children.contains(pid));
             for pid in others.filter_map(|pid| Pid::from_raw(pid.cast_signed())) {
@@ -231,15 +234,17 @@ pub async fn reap_orphans() -> Infallible {
 /// Kills the orphans that this process has inherited, and their descendants. It spares those that run this same
 /// executable, such as the helper that stops LiteFS after the death of a node.
 pub async fn kill_orphans() {
-    let program = |process: &str| {
+    // The device and the inode of a process's executable.
+    let executable_of = |process: &str| {
         let file = std::fs::metadata(format!("/proc/{process}/exe")).ok()?;
         Some((file.dev(), file.ino()))
     };
     let is_orphan = |pid: &u32| {
-        Stat::read(pid).is_some_and(|it| it.parent() == std::process::id() && !it.is_zombie())
+        Stat::read(pid).is_some_and(|stat| stat.parent() == std::process::id() && !stat.is_zombie())
             && !CHILDREN.lock().contains(pid)
-            && program(&pid.to_string()) != program("self")
+            && executable_of(&pid.to_string()) != executable_of("self")
     };
+    // The children of a killed orphan become orphans of this process, and are killed in the next round.
     loop {
         let orphans: Vec<_> = pids().filter(is_orphan).collect();
         if orphans.is_empty() {

@@ -86,6 +86,7 @@ impl Job {
         let Status { name, failures } = &*self.status;
         let mut failures = failures.lock();
         let Err(error) = outcome else {
+            // A success resets the failures.
             if std::mem::take(&mut *failures).count >= FAILURES_MIN {
                 tracing::info!("{name} works again");
             }
@@ -127,7 +128,7 @@ impl Job {
         }
     }
 
-    /// Repeats blocking work on a thread of its own, until that returns `None`. A panic counts as a failure.
+    /// Repeats blocking work on a thread of its own, until `work` returns `None`. A panic counts as a failure.
     pub fn spawn_thread<E: Display>(
         mut self,
         thread_name: &str,
@@ -141,6 +142,7 @@ impl Job {
                     Ok(None) => return,
                     Err(_) => Err("it has panicked".to_owned()),
                 };
+                // Sleep for the longer of the job's usual pause and the rest that the work has earned.
                 let rest_max =
                     if outcome.is_ok() { self.period_max } else { REST_AFTER_FAILURE_MAX };
                 let rest = rest_max.min(began.elapsed() * REST_FACTOR);

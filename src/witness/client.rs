@@ -64,10 +64,11 @@ impl Client {
         Self { address: address.to_owned(), token: token.parse(), connection: Mutex::default() }
     }
 
-    /// Empties the record if it belongs to the cluster that has registered the witness under `id`. The witness then lends
-    /// nothing, and any cluster may add it.
+    /// Frees the witness from the cluster that has registered it under `id`, by emptying its record. The witness then
+    /// lends nothing, and any cluster may add it. This does nothing if the record belongs to another cluster.
     pub async fn release(&self, id: u64) -> Result<(), WitnessError> {
         let mut answer = self.ask(Question::default()).await?;
+        // The swap fails if the record has changed since it was read, so repeat it until the owner is gone.
         while answer.record.owner.as_ref().is_some_and(|owner| owner.id == id) {
             let swap = Some(answer.record.emptied());
             answer = self.ask(Question { swap, ..Question::default() }).await?;
@@ -88,9 +89,10 @@ impl Client {
     async fn request(&self, question: Question) -> Result<Answer, WitnessError> {
         let token = self.token.clone()?;
         let request = Request { secret: token.secret, question };
-        let kept = self.connection.lock().take();
-        // The witness may have been restarted since. A swap that is sent twice succeeds only once.
-        if let Some(connection) = kept
+        let idle = self.connection.lock().take();
+        // The idle connection is dead if the witness was restarted, so any failure leads to a new connection. Sending a
+        // swap twice is harmless, because it succeeds only once.
+        if let Some(connection) = idle
             && let Ok(Reply::Answer(answer)) = self.exchange(connection, &request).await
         {
             return Ok(answer);
@@ -100,6 +102,7 @@ impl Client {
         let connection = connect_pinned(stream, token.certificate_sha256)
             .await
             .map_err(|error| self.unreachable(&format!("no witness answers there ({error})")))?;
+        // `None` means that the server's certificate is not the one that the token pins.
         let connection = connection.ok_or_else(|| WitnessError::OtherKey(self.address.clone()))?;
         match self.exchange(connection, &request).await.map_err(failed)? {
             Reply::Answer(answer) => Ok(answer),

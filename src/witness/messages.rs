@@ -40,18 +40,20 @@ pub struct Caller {
     pub node: NodeId,
     /// A random id of the node's process. Two copies of one machine have everything else in common.
     pub process: u64,
+    /// How much evidence the process has that it is the real node.
     pub credit: Credibility,
     /// The silence after which the witness may take the process for dead. It asks again well within this time.
     pub silence_max_ms: u64,
-    /// The witness's id as a Raft voter, if the witness votes beside this node.
+    /// The id under which the witness is a Raft voter in this node's cluster, or `None` if the node knows of no such vote.
     pub voter: Option<NodeId>,
     /// The last entry of the node's Raft log.
     pub last: Option<EntryId>,
     /// The last entry that the node knows to be committed.
     pub committed: Option<EntryId>,
-    /// The record in the last answer that the node got from this witness. It corrects a witness that was restored.
+    /// The record in the last answer that the node got from this witness. A witness whose disk was restored from an old
+    /// image learns from it what it has forgotten.
     pub seen: Option<WitnessRecord>,
-    /// The receipt in that answer, or 0 before the first one. Nodes of 0.5.0 send none.
+    /// The [`Answer::receipt`] of that answer, or 0 before the first one. Nodes of release 0.5.0 send none.
     pub receipt: Option<u64>,
 }
 
@@ -85,9 +87,10 @@ pub enum Recognition {
     Original,
     /// The witness has not run for long enough to have heard all processes.
     Starting,
-    /// Its log lacks the floor, which the log of a running process has.
+    /// Its log lacks the floor, or it does not know the witness's present vote, while another running process does.
     Behind,
-    /// Another process of its node ranks higher, and may still be running.
+    /// Another process of its node ranks higher, and may still be running. The rank goes by [`Credibility`], and then by
+    /// which process asked first.
     Contested,
     /// Another process of its node ranks higher, and both have run at the same time.
     Clone,
@@ -144,7 +147,10 @@ impl Answer {
         if let Some(other) = self.record.owner.as_ref().filter(|owner| owner.id != id) {
             return Err(WitnessError::OtherCluster(other.cluster.clone()));
         }
-        self.fault.clone().map_or(Ok(()), |why| Err(WitnessError::Disk(why)))
+        match &self.fault {
+            Some(why) => Err(WitnessError::Disk(why.clone())),
+            None => Ok(()),
+        }
     }
 }
 

@@ -6,10 +6,11 @@
 //!
 //! # Rules
 //! - **Each swap raises the floor.** A swap raises the floor to the last committed entry, and the log of a borrower has
-//!   to reach the floor. Without it, node B is restored from an image that is older than node A's loan, and borrows.
-//! - **A record lends only its own vote.** Only a leader that gives the witness a vote creates the record, under a new
-//!   voter id, and the record lends no other vote. Without it, the witness is emptied during A's loan and B borrows too,
-//!   or a node that was replaced is switched on and borrows.
+//!   to reach the floor. Without this rule, node B could be restored from an image that lacks what node A has committed
+//!   during an earlier loan, borrow the vote, and lose those commits.
+//! - **A record lends only its own vote.** Each time that a leader makes the witness a Raft voter, it picks a new voter
+//!   id and creates the record with it. A borrower has to name that id. Without this rule, node B could borrow from a
+//!   witness that was emptied during A's loan, and a node that was replaced long ago could be switched on and borrow.
 
 use serde::{Deserialize, Serialize};
 
@@ -80,28 +81,30 @@ impl WitnessRecord {
     /// Merges a record that this witness has sent to a node earlier, so that a witness restored from a backup does not
     /// lend its vote twice. Returns whether `seen` is of a later generation, and has replaced this record.
     pub(crate) fn catch_up(&mut self, seen: &Self) -> bool {
-        let mut older = seen.clone();
+        // Keep the later of the two records. The other one may still have the higher floor.
+        let mut other = seen.clone();
         let is_later = seen.generation > self.generation;
         if is_later {
-            std::mem::swap(self, &mut older);
+            std::mem::swap(self, &mut other);
         }
-        self.raise_floor(older.voter, older.floor);
+        self.raise_floor(other.voter, other.floor);
         is_later
     }
 
-    /// Raises the floor to an entry that was committed while the witness was `voter`, if it still is. The generation
-    /// stays, so no swap fails because of this.
+    /// Raises the floor to `committed`, which is the floor of another record with the voter id `voter`. A floor counts
+    /// only for its own vote, so this does nothing if the ids differ. The generation stays, so no swap fails because of
+    /// this.
     fn raise_floor(&mut self, voter: Option<NodeId>, committed: Option<EntryId>) {
         if voter.is_some() && voter == self.voter {
             self.floor = self.floor.max(committed);
         }
     }
 
-    /// Checks whether node `to`, whose log ends with `last`, may borrow the witness's vote with the id `voter`.
+    /// Checks whether the node `borrower`, whose log ends with `last`, may borrow the witness's vote with the id `voter`.
     pub fn may_lend(
         &self,
         voter: NodeId,
-        to: NodeId,
+        borrower: NodeId,
         last: Option<EntryId>,
     ) -> Result<(), LoanRefusal> {
         // An empty witness lends nothing, because it may have forgotten a loan.
@@ -110,7 +113,7 @@ impl WitnessRecord {
             return Err(LoanRefusal::NoRecord);
         }
         // A loan never expires, because the other node may lack what the holder has committed.
-        if let Some(other) = self.holder.filter(|holder| *holder != to) {
+        if let Some(other) = self.holder.filter(|holder| *holder != borrower) {
             cov_mark::hit!(lent_vote_is_not_lent_again);
             return Err(LoanRefusal::Held(other));
         }

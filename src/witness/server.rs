@@ -59,6 +59,7 @@ pub async fn serve(listener: TcpListener, store: Store) {
                 arrivals.push_back(strangers.spawn(timeout(FIRST_REQUEST_TIMEOUT, admit)));
             }
             Some(admitted) = strangers.join_next() => {
+                // The task was not aborted, has not timed out, and has received the secret.
                 if let Ok(Ok(Some((connection, request)))) = admitted {
                     nodes.spawn(server.clone().answer(connection, request));
                 }
@@ -101,11 +102,15 @@ impl Server {
             let mut store = self.lock_store().await?;
             let answer = tokio::task::spawn_blocking(move || store.answer(request.question));
             let reply = Reply::Answer(answer.await.ok()?);
+            // Send the reply and wait for the next request. After an idle timeout, the function just returns: the
+            // witness has no sign that the node's process has ended, and forgets it by its own timer.
             let next = async {
                 connection.sender.send(encode(&reply).into()).await.ok()?;
                 self.receive(&mut connection).await
             };
             let Some(next) = timeout(IDLE_TIMEOUT, next).await.ok()? else {
+                // The connection has ended, usually with the node's process. Make the store forget that process, so
+                // that the node's next one, after a restart, is not suspected of being a copy that runs beside it.
                 self.lock_store().await?.hang_up(process?);
                 return None;
             };

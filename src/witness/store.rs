@@ -89,6 +89,7 @@ impl Store {
             path: path.clone(),
             why: why.to_string(),
         };
+        // Create the directory for this user alone. The second call finds it there, and syncs it.
         DirBuilder::new().recursive(true).mode(0o700).create(directory).map_err(failed)?;
         durable::make_directory(directory).map_err(failed)?;
         let lock = File::open(directory).map_err(failed)?;
@@ -96,6 +97,7 @@ impl Store {
             TryLockError::WouldBlock => StoreError::InUse(directory.to_owned()),
             TryLockError::Error(error) => failed(error),
         })?;
+        // Read the state, or create it. The version is checked first, because a later one may have other fields.
         let state: State = match fs::read(&path) {
             Ok(bytes) => {
                 let value: serde_json::Value =
@@ -112,13 +114,14 @@ impl Store {
             }
             Err(source) => return Err(StoreError::Io { path, source }),
         };
+        // Derive the token, and write it for the operator unless the file has it already.
         let identity =
             Identity { chain_pem: state.certificate_pem.clone(), key_pem: state.key_pem.clone() };
         let tls = PinnedServer::new(&identity).map_err(|why| damaged(&why))?;
         let certificate_sha256 = ca_sha256(&identity.chain_pem).map_err(|why| damaged(&why))?;
         let token = Token { certificate_sha256, secret: state.secret };
         let line = format!("{token}\n").into_bytes();
-        if !fs::read(directory.join(TOKEN_FILE)).is_ok_and(|there| there == line) {
+        if !fs::read(directory.join(TOKEN_FILE)).is_ok_and(|stored| stored == line) {
             durable::write_with_mode(directory, TOKEN_FILE, 0o600, &line).map_err(failed)?;
         }
         let directory = directory.to_owned();
@@ -144,7 +147,8 @@ impl Store {
         answer
     }
 
-    /// Tells the lender that the connection of the node process with this id has ended.
+    /// Tells the lender that the connection of the node process with this id has ended. The lender then need not suspect
+    /// the node's next process of being a copy that runs beside this one.
     pub(crate) fn hang_up(&mut self, process: u64) {
         self.lender.hang_up(process);
     }
@@ -154,6 +158,7 @@ impl Store {
         access(self.directory.join(STATE_FILE), Access::READ_OK)?;
         access(&self.directory, Access::WRITE_OK)?;
         let disk = statvfs(&self.directory)?;
+        // A file system that does not count blocks or inodes reports a total of 0.
         if (disk.f_blocks > 0 && disk.f_bavail == 0) || (disk.f_files > 0 && disk.f_favail == 0) {
             return Err(io::ErrorKind::StorageFull.into());
         }

@@ -26,9 +26,12 @@ use litefs_py_logic::sqlite::{FrameHeader, IndexHeader, WalHeader, WalTip, wal_i
 /// Makes the changes to the WAL and the shared wal-index that an application with exclusive use does not make itself.
 pub struct ExclusiveUse<'a> {
     location: &'a Location,
+    /// The wal-index in shared memory. Its *live* header is the one that is there at this moment.
     wal: LiveWal<'a>,
     handles: &'a FileHandles,
+    /// The connection to the Raft log.
     ports: &'a Ports,
+    /// Knows the last committed transaction, and can add it to the wal-index (`publish_if_needed`).
     history: &'a History,
 }
 
@@ -60,35 +63,40 @@ impl<'a> ExclusiveUse<'a> {
             .map_err(|e| self.location.io_error("truncating", "wal", e))
     }
 
-    /// Repairs frame checksums, because SQLite stops at the first wrong one. A writer that outgrew its cache leaves
-    /// committed frames without a checksum if it is killed or uses an older SQLite.
+    /// Recomputes the checksums of the frames up to `last`, because SQLite stops reading the WAL at the first wrong one.
+    /// A writer that outgrew its cache leaves committed frames without a checksum if it is killed or uses an older
+    /// SQLite.
     fn repair_checksums(&self, last: WalTip) -> Result<(), StoreError> {
         let wal = &self.handles.files()?.wal;
         let failed = |e| self.location.io_error("repairing frame checksums", "wal", e);
-        let mut start = [0; HEADER_SIZE];
-        wal.read_exact_at(&mut start, 0).map_err(failed)?;
+        let mut wal_header = [0; HEADER_SIZE];
+        wal.read_exact_at(&mut wal_header, 0).map_err(failed)?;
         let mut tip =
-            WalHeader::parse(&start).map_err(|e| self.location.invalid(e.to_string()))?.tip();
-        let mut head = [0; FRAME_HEADER_SIZE];
+            WalHeader::parse(&wal_header).map_err(|e| self.location.invalid(e.to_string()))?.tip();
+        let mut frame_header = [0; FRAME_HEADER_SIZE];
         let mut page = vec![0; last.page_size as usize];
         for frame in 1..=last.frame {
-            let at = frame_offset(last.page_size, frame);
-            wal.read_exact_at(&mut head, at).map_err(failed)?;
-            wal.read_exact_at(&mut page, at + FRAME_HEADER_SIZE as u64).map_err(failed)?;
-            let found = FrameHeader::parse(&head);
-            let Some((correct, next)) = tip.append(found.page, found.commit, &page) else { break };
-            if correct != found {
-                wal.write_all_at(&correct.encode(), at).map_err(failed)?;
+            let offset = frame_offset(last.page_size, frame);
+            wal.read_exact_at(&mut frame_header, offset).map_err(failed)?;
+            wal.read_exact_at(&mut page, offset + FRAME_HEADER_SIZE as u64).map_err(failed)?;
+            let stored = FrameHeader::parse(&frame_header);
+            // `append` writes nothing. It computes the header that this frame must have after `tip`.
+            let Some((correct, next)) = tip.append(stored.page, stored.commit, &page) else {
+                break;
+            };
+            if correct != stored {
+                wal.write_all_at(&correct.encode(), offset).map_err(failed)?;
             }
             tip = next;
         }
+        // The next frame continues from the checksum in the wal-index, so that has to be the repaired one too.
         let view = self.wal.view()?;
         let live = IndexHeader { frame_checksum: tip.checksum, ..self.wal.live_header(&view)? };
         wal_index::write_header(&view, &live).map_err(|e| self.location.index_error(e))
     }
 
-    /// Updates the wal-index after the application has committed up to `tip` or restarted the WAL there. The
-    /// application does not do that itself.
+    /// Updates the wal-index after the application has committed, or has restarted the WAL. `tip` is the new end of the
+    /// WAL, and serves only to detect a restart by its salts.
     ///
     /// # Errors
     /// The wal-index cannot be written.
@@ -102,6 +110,7 @@ impl<'a> ExclusiveUse<'a> {
             // (`walRestartLog`).
             self.wal.restart(&view, &live, tip.salts)?;
         }
+        // Add the frames of the last commit to the wal-index.
         self.history.publish_if_needed()
     }
 
@@ -138,7 +147,8 @@ impl<'a> ExclusiveUse<'a> {
         let info = wal_index::checkpoint_info(&view).map_err(|e| self.location.index_error(e))?;
         let has_uncopied_frames = info.backfill < live.max_frame;
         if has_uncopied_frames {
-            // After a crash, the database file must have nothing beyond what the Raft log replays.
+            // The committed mark is the entry up to which the next start replays the Raft log. Sync it first, so that
+            // the replay covers every page that is written below.
             self.ports.sync_mark()?;
             self.copy_frames(&view, &live, info.backfill + 1)?;
         }

@@ -1,8 +1,8 @@
 //! Writes committed pages into the database file, and keeps the kernel's page cache of the FUSE mount in step.
 //!
-//! The pages come from an application's own checkpoint, from a transaction that was staged in an [`Overlay`], from the
-//! replay of the Raft log at startup, or from a snapshot. Applications read the file through the mount, so the kernel
-//! does not notice what the daemon writes to the file below it.
+//! The pages come from an application's own checkpoint, from a transaction that was staged in an [`Overlay`] (a
+//! copy-on-write layer over the file), from the replay of the Raft log at startup, or from a snapshot. Applications read
+//! the file through the mount, so the kernel does not notice what the daemon writes to the file below it.
 //!
 //! The *committed mark* is the entry up to which the next start replays the Raft log. It is synced before pages are
 //! written here, so that a replay completes whatever a crash leaves half written.
@@ -32,7 +32,9 @@ use litefs_py_logic::ltx::Header;
 pub struct FileWriter<'a> {
     location: &'a Location,
     handles: &'a FileHandles,
+    /// The connections to the kernel's cache and to the Raft log's committed mark.
     ports: &'a Ports,
+    /// The last committed transaction, with the checksum of every page.
     history: &'a History,
 }
 
@@ -53,8 +55,9 @@ impl<'a> FileWriter<'a> {
 
     /// Cuts the database file to its committed size, for an application's checkpoint.
     pub fn truncate_checkpointed(&self, len: u64) -> Result<(), StoreError> {
-        // An application with exclusive use restarts the WAL next, without a lock. After that, the wal-index does not
-        // show its last commit, so the history has to notice that commit first.
+        // The history learns of a local commit by looking at the wal-index. Make it look now: an application with
+        // `locking_mode=EXCLUSIVE` restarts the WAL next, without asking for a lock, and the wal-index then shows no
+        // trace of its last commit.
         self.history.refresh();
         self.handles
             .files()?
@@ -70,12 +73,15 @@ impl<'a> FileWriter<'a> {
         progress: Progress<'_>,
     ) -> Result<(), StoreError> {
         self.ports.sync_mark()?;
+        // If this process is killed during the write, the next daemon has to know that the file is half written.
         self.history.save_pending_file_write();
         let files = self.handles.files()?;
-        // Readers inside the daemon that hold no lock get a copy of the pages that are overwritten or truncated.
+        // A reader inside the daemon, such as the backup, may hold no lock. It gets a copy of each page that is about
+        // to be overwritten or cut off.
         let readers = self.history.state().watches.readers();
         for reader in readers {
-            for (offset, len) in overlay.ranges().into_iter().chain([(overlay.size(), u64::MAX)]) {
+            let beyond_new_end = (overlay.size(), u64::MAX);
+            for (offset, len) in overlay.ranges().into_iter().chain([beyond_new_end]) {
                 reader.save(&files.main, offset, len);
             }
         }
@@ -93,11 +99,12 @@ impl<'a> FileWriter<'a> {
     /// size.
     pub(crate) fn announce_file_size(&self) -> Result<(), StoreError> {
         let len = self.handles.database_len()?;
-        let size = u64::from(self.history.page_size().max(512)).min(len);
-        let mut last = vec![0; usize::try_from(size).unwrap_or(0)];
-        let read = self.handles.read_database(len - size, &mut last)?;
-        last.truncate(read);
-        self.ports.cache().announce_growth(len - size, &last);
+        // An empty database has the page size 0. SQLite's smallest one is 512.
+        let page_bytes = u64::from(self.history.page_size().max(512)).min(len);
+        let mut last_page = vec![0; usize::try_from(page_bytes).unwrap_or(0)];
+        let read = self.handles.read_database(len - page_bytes, &mut last_page)?;
+        last_page.truncate(read);
+        self.ports.cache().announce_growth(len - page_bytes, &last_page);
         Ok(())
     }
 
@@ -112,8 +119,8 @@ impl<'a> FileWriter<'a> {
         Ok(())
     }
 
-    /// Writes pages into the database file, sets its size, and updates the checksums. The resulting
-    /// checksum is computed from the bytes, not taken from the source.
+    /// At startup, writes the pages of `source` into the database file, sets its size, and updates the page checksums.
+    /// The result has the database's new size and checksum, which is computed from the bytes and not taken from `source`.
     pub(crate) fn write_pages(&self, source: &mut impl PageSource) -> Result<Preview, StoreError> {
         let header = source.header();
         let writing = |e| self.location.io_error("replaying the log", "database", e);
@@ -124,40 +131,37 @@ impl<'a> FileWriter<'a> {
             // zeros.
             main.set_len(0).map_err(writing)?;
         }
+        // In an LTX header, `commit` is the size of the database after the transaction, in pages.
         let mut changes = PageChanges::new(header.page_size, header.commit);
-        let mut new_pages = ZeroPages::new(&header, self.history.pages());
+        // A transaction can grow the database by pages that it never writes. Such gaps are filled with zeros.
+        let mut gaps = ZeroPages::new(&header, self.history.pages());
         let mut sync = PeriodicSync::new(main);
         let mut page = Vec::new();
         while let Some(pgno) =
             source.next_page(&mut page).map_err(|e| self.location.ltx_error(e))?
         {
-            self.write_zeros(&header, |pages| pages.before(pgno), &mut new_pages)?;
+            while let Some(gap) = gaps.before(pgno) {
+                self.write_zero_page(&header, gap)?;
+            }
             changes.page(pgno, &page).map_err(|e| self.location.change_error(e))?;
             main.write_all_at(&page, offset_of(&header, pgno)).map_err(writing)?;
             sync.wrote(page.len()).map_err(writing)?;
         }
-        self.write_zeros(&header, ZeroPages::rest, &mut new_pages)?;
+        while let Some(gap) = gaps.rest() {
+            self.write_zero_page(&header, gap)?;
+        }
         let end = u64::from(header.commit) * u64::from(header.page_size);
         main.set_len(end).map_err(writing)?;
         Ok(self.history.adopt_sums(&changes, &header))
     }
 
-    /// Fills with zeros each page that `next` yields. These are new pages that the transaction does not write.
-    fn write_zeros(
-        &self,
-        header: &Header,
-        next: impl Fn(&mut ZeroPages) -> Option<u32>,
-        pages: &mut ZeroPages,
-    ) -> Result<(), StoreError> {
-        while let Some(pgno) = next(pages) {
-            let zeros = vec![0; header.page_size as usize];
-            self.handles
-                .files()?
-                .main
-                .write_all_at(&zeros, offset_of(header, pgno))
-                .map_err(|e| self.location.io_error("replaying the log", "database", e))?;
-        }
-        Ok(())
+    fn write_zero_page(&self, header: &Header, pgno: u32) -> Result<(), StoreError> {
+        let zeros = vec![0; header.page_size as usize];
+        self.handles
+            .files()?
+            .main
+            .write_all_at(&zeros, offset_of(header, pgno))
+            .map_err(|e| self.location.io_error("replaying the log", "database", e))
     }
 
     /// Writes those pages of a snapshot that `changes` lists, and sets the size of the file.
@@ -173,8 +177,8 @@ impl<'a> FileWriter<'a> {
         let writing = |e| self.location.io_error("writing", "database", e);
         let files = self.handles.files()?;
         let main = &files.main;
-        // Cut first, so that old bytes beyond the new end do not come back when the file grows
-        // again.
+        // Cut the file first, so that old bytes beyond the new end do not come back when it grows again. With another
+        // page size, none of the old content stays.
         let keep = if header.page_size == self.history.page_size() {
             self.handles.database_len()?.min(end)
         } else {

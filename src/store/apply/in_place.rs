@@ -7,6 +7,9 @@
 //!   before any reaches the file.
 //! - The node is starting and replays the Raft log, in either journal mode. The pages go straight into the file, and
 //!   the checksum is verified once at the end of the recovery.
+//!
+//! *In place* means that no frame is appended to the WAL. Either case ends by telling the [`History`] of the new
+//! position (its `adopt` methods).
 
 use std::io::Read;
 
@@ -32,8 +35,11 @@ pub struct InPlaceApplier<'a> {
     wal: LiveWal<'a>,
     writer: FileWriter<'a>,
     handles: &'a FileHandles,
+    /// The connections to the daemon's lock table and to the Raft log.
     ports: &'a Ports,
+    /// The database's present position, with the checksum of every page.
     history: &'a History,
+    /// Knows whether the programs of this node have left WAL mode.
     choice: &'a JournalChoice,
 }
 
@@ -58,6 +64,7 @@ impl<'a> InPlaceApplier<'a> {
         entry: EntryId,
         progress: Progress<'_>,
     ) -> Result<Position, StoreError> {
+        // This opens the files if the database was idle.
         self.history.begin_use()?;
         if self.history.state().recovering {
             self.replay(ltx, entry)
@@ -76,6 +83,7 @@ impl<'a> InPlaceApplier<'a> {
         let mut decoder = Decoder::new(ltx).map_err(|e| self.location.ltx_error(e))?;
         let header = *decoder.header();
         self.history.check_header(&header, LtxKind::Transaction)?;
+        // Frames that stayed in the WAL would hide the new pages from readers.
         self.wal.empty(self.ports)?;
 
         // Stage the pages beside the file, so that nobody sees anything of a transaction that turns out to be wrong.
@@ -99,9 +107,11 @@ impl<'a> InPlaceApplier<'a> {
             overlay.write(main, &directory, offset, &page).map_err(staging)?;
         }
         let trailer = decoder.finish().map_err(|e| self.location.ltx_error(e))?;
+        // `commit` is the size of the database after the transaction, in pages.
         let end = u64::from(header.commit) * u64::from(header.page_size);
         overlay.truncate(main, &directory, end).map_err(staging)?;
 
+        // The staged pages must lead to the checksum that the transaction had on the node that made it.
         let preview = self.history.verify(
             &changes,
             &header,
@@ -113,18 +123,20 @@ impl<'a> InPlaceApplier<'a> {
         // reader would get stale pages.
         self.writer.announce_file_size()?;
         self.writer.invalidate(&overlay);
-        self.history.adopt_in_place(&preview, entry, None)?;
+        let snapshot_of = None;
+        self.history.adopt_in_place(&preview, entry, snapshot_of)?;
+        // Programs that have left WAL mode see a change counter that depends on the position, which has just moved.
         self.choice.invalidate_header(self.ports);
         Ok(preview.position)
     }
 
-    /// Writes a replayed transaction straight into the file, because nobody reads it yet. The Raft log's committed
-    /// mark, up to which the next start replays, must cover the entry first. Otherwise a crash would leave the file
-    /// ahead of the Raft log.
+    /// Writes a replayed transaction straight into the file, because nobody reads it yet.
     fn replay(&self, ltx: impl Read, entry: EntryId) -> Result<Position, StoreError> {
         let mut decoder = Decoder::new(ltx).map_err(|e| self.location.ltx_error(e))?;
         let header = *decoder.header();
         self.history.check_header(&header, LtxKind::Transaction)?;
+        // The next start replays the Raft log only up to its *committed mark*. The mark must include `entry` before
+        // the pages are written, or a crash would leave the file ahead of the Raft log.
         self.ports.sync_mark_up_to(entry)?;
         let preview = self.writer.write_pages(&mut decoder)?;
         let trailer = decoder.finish().map_err(|e| self.location.ltx_error(e))?;

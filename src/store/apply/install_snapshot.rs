@@ -40,9 +40,13 @@ pub struct SnapshotInstaller<'a> {
     writer: FileWriter<'a>,
     appender: Appender<'a>,
     handles: &'a FileHandles,
+    /// The connections to the daemon's lock table, the kernel's cache of the FUSE mount, and the Raft log.
     ports: &'a Ports,
+    /// The database's *position* (transaction number and checksum), with the checksum of every page.
     history: &'a History,
+    /// Knows whether the programs of this node have left WAL mode.
     choice: &'a JournalChoice,
+    /// Writes the metadata file.
     checkpoints: &'a Checkpoints,
 }
 
@@ -62,11 +66,11 @@ impl<'a> SnapshotInstaller<'a> {
     }
 
     /// Installs a snapshot as one transaction in the WAL, so applications may have the database open. The file `pages`
-    /// is moved away. `entry` is the Raft log entry that the snapshot includes last, and `incarnation` tells its
+    /// is moved away. `entry` is the last Raft log entry that the snapshot includes, and `incarnation` distinguishes its
     /// database from earlier ones of the same name.
     ///
-    /// The caller holds the WAL write lock. It has set the previous content aside, so that another history overwrites
-    /// no data (nothing-discarded).
+    /// The caller holds the WAL write lock. If the present content has transactions that the cluster lacks, the caller
+    /// has saved it for the operator, because this overwrites it.
     pub fn append_pages(
         &self,
         pages: &PageFile,
@@ -75,6 +79,7 @@ impl<'a> SnapshotInstaller<'a> {
     ) -> Result<Position, StoreError> {
         let snapshot = PinnedFile::store_snapshot(self.location, pages, entry)?;
         let may_restart = true;
+        // The appender does steps 2 and 3.
         let installed = snapshot.open(self.location).and_then(|pages| {
             self.appender.append_as(pages, entry, Some(incarnation), may_restart)
         });
@@ -89,14 +94,15 @@ impl<'a> SnapshotInstaller<'a> {
         incarnation: Incarnation,
     ) -> Result<Position, StoreError> {
         let snapshot = PinnedFile::store_snapshot(self.location, pages, entry)?;
-        let installed = self.write_incoming(&snapshot, entry, incarnation);
+        let installed = self.write_into_file(&snapshot, entry, incarnation);
         let position = self.remove_if_failed(&snapshot, entry, installed)?;
+        // If the node is starting, nothing remains to be replayed into this database or verified.
         self.history.skip_recovery();
         Ok(position)
     }
 
-    /// Writes a snapshot into the database file. The caller holds the database exclusively.
-    fn write_incoming(
+    /// Does steps 2 and 3 for the database file. The caller holds the database exclusively.
+    fn write_into_file(
         &self,
         snapshot: &PinnedFile,
         entry: EntryId,
@@ -105,8 +111,10 @@ impl<'a> SnapshotInstaller<'a> {
         let mut pages = snapshot.open(self.location)?;
         let header = pages.header();
         self.history.check_header(&header, LtxKind::Snapshot)?;
+        // Frames that stayed in the WAL would hide the new pages from readers.
         self.wal.empty(self.ports)?;
-        // The first pass only checks the snapshot. Nothing is in the file yet.
+
+        // Read the snapshot once without writing, to find the pages that differ and to verify its checksum.
         let mut changes = PageChanges::new(header.page_size, header.commit);
         let mut page = Vec::new();
         while let Some(pgno) = pages.next_page(&mut page).map_err(|e| self.location.ltx_error(e))? {
@@ -117,17 +125,21 @@ impl<'a> SnapshotInstaller<'a> {
         let checksum = pages.finish().map_err(|e| self.location.ltx_error(e))?;
         let preview =
             self.history.verify(&changes, &header, checksum, "the position after a snapshot")?;
+
         // Once the metadata names the snapshot, a full disk must not stop the installation halfway.
         self.handles.reserve_database(u64::from(header.commit) * u64::from(header.page_size))?;
-        // The database file must not get ahead of what the next start replays from the Raft log.
+        // Sync the mark up to which the next start replays the Raft log. The database file must not get ahead of it.
         self.ports.sync_mark()?;
         let _metadata_lock = self.checkpoints.pin_snapshot(&preview, entry, incarnation)?;
+
+        // From here on, the next start completes the installation after a crash.
         self.writer.write_changed_pages(snapshot, &changes)?;
         // Update the kernel's cache of the mount before the caller releases its locks, or a reader would get stale
-        // pages.
+        // pages. The range of length 0 from offset 0 is the whole file.
         self.writer.announce_file_size()?;
         self.ports.cache().invalidate(0, 0);
         self.history.adopt_in_place(&preview, entry, Some(incarnation))?;
+        // Programs that have left WAL mode see a change counter that depends on the position, which has just moved.
         self.choice.invalidate_header(self.ports);
         Ok(preview.position)
     }
@@ -146,7 +158,7 @@ impl<'a> SnapshotInstaller<'a> {
     }
 }
 
-/// A pinned file: pages that lie durably beside the database file until that has all of them.
+/// Pages that are stored durably beside the database file, until the database file has all of them.
 pub enum PinnedFile {
     /// An LTX file, in which a checkpoint has saved the pages that a reader kept in the WAL.
     Ltx(PathBuf),
@@ -196,7 +208,8 @@ impl PinnedFile {
         Ok(Self::Pages(PageFile { path, ..*pages }))
     }
 
-    /// Returns the pinned file that the metadata names, if it names one.
+    /// Returns the pinned file that the metadata names, if it names one. The metadata has only the log index in the
+    /// file's name, so the kind follows from which file exists.
     pub fn pinned(location: &Location, metadata: &DatabaseMetadata) -> Option<Self> {
         let index = metadata.pinned?;
         let path = location.pinned_pages_path(index);

@@ -5,6 +5,9 @@
 //! overlay. When the Raft log has accepted the transaction, [`RollbackOverlay::commit`] writes it into the file.
 //! Otherwise [`RollbackOverlay::discard`] drops it.
 //!
+//! Two methods edit the database header in the overlay just before the commit, for the sake of the other nodes:
+//! [`RollbackOverlay::increment_change_counter`] and [`RollbackOverlay::preserve_mode_in_header`].
+//!
 //! # Rules
 //!
 //! - **Only committed pages in the file.** Database files hold only committed pages, and uncommitted ones stay in an
@@ -31,7 +34,9 @@ use litefs_py_base::EntryId;
 pub struct RollbackOverlay {
     location: Arc<Location>,
     handles: Arc<FileHandles>,
+    /// The connections to the kernel's cache of the mount and to the Raft log.
     ports: Arc<Ports>,
+    /// The last committed transaction, with the checksum of every page.
     history: Arc<History>,
     /// The writes of the running transaction, or `None` between transactions.
     overlay: Mutex<Option<Overlay>>,
@@ -52,7 +57,7 @@ impl RollbackOverlay {
     /// checkpoint.
     pub fn write(&self, offset: u64, data: &[u8]) -> Result<(), StoreError> {
         let mut slot = self.overlay.lock();
-        let overlay = self.begin(&mut slot)?;
+        let overlay = self.get_or_create(&mut slot)?;
         overlay
             .write(&self.handles.files()?.main, &self.location.directory(), offset, data)
             .map_err(|e| self.location.io_error("writing to the overlay", "database", e))
@@ -65,7 +70,7 @@ impl RollbackOverlay {
         if slot.is_none() && self.handles.database_len()? == len {
             return Ok(());
         }
-        let overlay = self.begin(&mut slot)?;
+        let overlay = self.get_or_create(&mut slot)?;
         overlay
             .truncate(&self.handles.files()?.main, &self.location.directory(), len)
             .map_err(|e| self.location.io_error("truncating the overlay", "database", e))
@@ -108,12 +113,13 @@ impl RollbackOverlay {
         self.handles.read_database(CHANGE_COUNTER, &mut committed)?;
         let next = u32::from_be_bytes(committed).wrapping_add(1).to_be_bytes();
         self.write(CHANGE_COUNTER, &next)?;
+        // SQLite trusts the page count in the header only if the version-valid-for number equals the counter.
         self.write(VALID_FOR, &next)
     }
 
-    /// Undoes the writer's change of the journal mode in the header (bytes 18 and 19) before its transaction commits,
-    /// so that the file stays in WAL mode for the other nodes. Returns whether the writer had another mode there, which
-    /// means that this node leaves WAL mode or stays out of it.
+    /// Undoes the writer's change of the journal mode in the header (bytes 18 and 19) before its transaction commits.
+    /// The header is replicated, and a program that leaves WAL mode must do so on its own node only. Returns whether
+    /// there was a change to undo, which means that this node leaves WAL mode or stays out of it.
     ///
     /// # Errors
     /// The overlay cannot be read or written.
@@ -122,20 +128,21 @@ impl RollbackOverlay {
         let mut committed = [0; 2];
         self.read(VERSIONS, &mut written)?;
         self.handles.read_database(VERSIONS, &mut committed)?;
-        let leaves = written != committed;
-        if leaves {
+        let is_mode_changed = written != committed;
+        if is_mode_changed {
             self.write(VERSIONS, &committed)?;
         }
-        Ok(leaves)
+        Ok(is_mode_changed)
     }
 
     /// Writes the overlay into the database file after the Raft log entry `entry` has committed the transaction.
-    /// `preview` has the size and the checksums that it leads to. Readers see it when the writer releases its lock.
+    /// `preview` has the database's size and checksums after it. Readers see it when the writer releases its lock.
     ///
     /// # Errors
     /// The cluster has committed the transaction, so the caller must stop the process rather than serve a file without
     /// it. The next start replays it from the Raft log.
     pub fn commit(&self, preview: &Preview, entry: EntryId) -> Result<(), StoreError> {
+        // The previous transaction must be visible to readers, and be the one that this transaction builds on.
         {
             let state = self.history.state();
             self.history.check_published(&state)?;
@@ -149,11 +156,12 @@ impl RollbackOverlay {
             overlay
                 .truncate(main, &self.location.directory(), end)
                 .map_err(|e| self.location.io_error("truncating the overlay", "database", e))?;
-            self.file_writer().write_overlay(overlay, &|_, _| Ok(()))?;
+            let ignore_progress: crate::Progress<'_> = &|_, _| Ok(());
+            self.file_writer().write_overlay(overlay, ignore_progress)?;
         }
-        // The kernel's cache has these bytes already, because the application wrote them through
-        // it.
-        self.history.adopt_in_place(preview, entry, None)?;
+        // The kernel's cache needs no invalidation, because the application wrote these bytes through it.
+        let snapshot_of = None;
+        self.history.adopt_in_place(preview, entry, snapshot_of)?;
         *slot = None;
         Ok(())
     }
@@ -163,15 +171,20 @@ impl RollbackOverlay {
     pub fn discard(&self) {
         let overlay = self.overlay.lock().take();
         if let Some(overlay) = overlay {
+            // The kernel's cache still has the discarded bytes, because the application wrote them through it.
             self.file_writer().invalidate(&overlay);
         }
     }
 
     /// Returns the overlay in `slot`, and creates it for the first change of a transaction.
-    fn begin<'a>(&self, slot: &'a mut Option<Overlay>) -> Result<&'a mut Overlay, StoreError> {
+    fn get_or_create<'a>(
+        &self,
+        slot: &'a mut Option<Overlay>,
+    ) -> Result<&'a mut Overlay, StoreError> {
         if slot.is_none() {
             *slot = Some(Overlay::new(self.handles.database_len()?));
         }
+        // The error cannot happen, because the slot is filled by now.
         slot.as_mut().ok_or_else(|| self.location.busy("its overlay is in use"))
     }
 

@@ -9,6 +9,10 @@
 //! - A *pinned file* holds the pages that a long-running reader keeps a checkpoint from copying into the database file,
 //!   so that such a reader does not hold up the purge.
 //!
+//! A *checkpoint* is SQLite's: it copies (*backfills*) frames of the WAL into the database file.
+//! [`Checkpoints::show_frames`] is a cheap substitute that writes nothing. It makes the FUSE mount answer reads of the
+//! database file with the pages of the WAL's frames, which are then called *shown*.
+//!
 //! # Rules
 //!
 //! - **No pragma weakens durability.** Whatever pragmas an application sets, the database file holds only committed
@@ -43,8 +47,11 @@ use litefs_py_logic::sqlite::wal_index;
 pub struct Checkpoints {
     location: Arc<Location>,
     handles: Arc<FileHandles>,
+    /// The connections to the daemon's lock table, the kernel's cache of the mount, and the Raft log.
     ports: Arc<Ports>,
+    /// The last committed transaction (`head`), and the last one that readers see (`visible`).
     history: Arc<History>,
+    /// Knows the journal mode in which this node uses the database.
     choice: Arc<JournalChoice>,
     /// Held during a checkpoint and while the metadata is written.
     running: Mutex<()>,
@@ -94,12 +101,14 @@ impl Checkpoints {
     ) -> Result<(), StoreError> {
         let _no_checkpoint = self.pause();
         let Some(guard) = keep_programs_out() else { return Ok(()) };
+        // From here on, reads that reach the daemon get the frames. The rest updates the kernel's cache.
         let Some((last_frame, ranges)) = self.wal().show_frames()? else { return Ok(()) };
         drop(guard);
         let files = self.handles.files()?;
         let cache = self.ports.cache();
         let shown = files.shown_frames();
-        // If the file appears longer than before, the kernel learns its size from its last byte.
+        // If the frames extend the file, the kernel has to learn the new size, and does so from the file's last byte.
+        // `cover` reads that byte from the frames. Otherwise `last_byte` stays empty.
         let last_offset = shown.file_bytes().saturating_sub(1);
         let mut last_byte = Vec::new();
         if last_offset >= self.handles.database_len()? {
@@ -111,12 +120,14 @@ impl Checkpoints {
         // The size comes first, so that whoever reads a new page knows the new size already.
         cache.announce_growth(last_offset, &last_byte);
         vfs::invalidate(cache.as_ref(), &ranges);
-        // An application's checkpoint may have copied all frames since.
+        // Record up to which frame the kernel's cache is current. If an application's checkpoint has copied all frames
+        // meanwhile, it has reset `shown`, whose size is then 0, and no frame is shown any more.
         let mut shown = files.shown.write();
         shown.last_frame = if shown.file_bytes() > 0 { last_frame } else { 0 };
         Ok(())
     }
 
+    /// Does the work of [`Self::run`]. The unused argument proves that the caller holds the lock `running`.
     fn run_locked(
         &self,
         _running: &MutexGuard<'_, ()>,
@@ -127,7 +138,7 @@ impl Checkpoints {
             return Ok(nothing);
         }
         let view = self.wal().view()?;
-        let live = self.wal().settled_header(&view)?;
+        let live = self.wal().header_without_lock(&view)?;
         if self.choice.journal_mode()? != JournalMode::Wal || live.max_frame == 0 {
             return Ok(nothing);
         }
@@ -137,8 +148,8 @@ impl Checkpoints {
             .map_err(|source| self.checkpoint_failed(source))
     }
 
-    /// Fails if the disk has no room for `growth_bytes` more. A checkpoint would then take the last free space from the
-    /// log, and fail all the same.
+    /// Fails if the disk has no room for `growth_bytes` more. A checkpoint would then use up the space that the Raft log
+    /// needs, and fail all the same. A file system that reports no size counts as having room.
     fn check_room(&self, growth_bytes: u64) -> Result<(), StoreError> {
         if growth_bytes == 0 {
             return Ok(());
@@ -165,28 +176,30 @@ impl Checkpoints {
         StoreError::Sqlite { name: self.location.name().clone(), what: "a checkpoint", source }
     }
 
-    /// Makes all transactions of entries up to `up_to` durable in this database, so that the Raft log can be purged up
-    /// to there without losing them at a power failure. It runs a checkpoint, syncs the file and its directory, and
-    /// then writes the metadata file. Often that covers later entries too, which [`History::metadata`] shows.
+    /// Makes the transactions of all entries up to `up_to` durable in this database, so that the Raft log can be purged
+    /// up to there. It always aims at the last transaction that readers see, so it often covers later entries too.
     ///
-    /// A reader can keep frames from being copied into the database file. Their pages are then
-    /// written to a separate "pinned" file that the metadata names, if they are at most `pinned_cap`
-    /// bytes. The next start copies them into the database file.
+    /// It runs a checkpoint, syncs the files, and then writes the metadata file. If a reader keeps frames from being
+    /// copied, their pages go into a pinned file of at most `pinned_cap` bytes, which the next start copies into the
+    /// database file.
     ///
-    /// While the Raft log is replayed, all transactions are in the database file already. Those that are
-    /// being replayed may be there in part, as after a crash.
+    /// No checkpoint is needed while the node replays the Raft log at its start (`recovering`), because the replay
+    /// writes straight into the database file.
     ///
     /// # Errors
     /// `Unpublished`, `Busy`, [`StoreError::is_disk_full`]: try again later. After any other I/O error the
     /// caller must stop the process, because nobody knows what a failed sync has written.
     pub fn make_durable(&self, up_to: EntryId, pinned_cap: u64) -> Result<(), StoreError> {
         let running = self.running.lock();
+        // Choose the transaction to make durable, and describe it in the new metadata.
         let (target, mut metadata, recovering) = {
             let state = self.history.fresh_state();
-            // A local writer has yet to make its committed transaction visible, so no checkpoint could copy it.
+            // If a committed transaction up to `up_to` is not in the wal-index yet, no checkpoint can copy it.
+            // `check_published` then returns the error `Unpublished`.
             if !state.is_published() && state.head.entry.index <= up_to.index {
                 return self.history.check_published(&state);
             }
+            // Even without a new transaction, a checkpoint may be able to make a pinned file unnecessary.
             let is_up_to_date = state.visible.entry.index == state.metadata.applied.index;
             if is_up_to_date && (state.metadata.pinned.is_none() || state.recovering) {
                 return Ok(());
@@ -200,30 +213,40 @@ impl Checkpoints {
         metadata.position = target.position;
         metadata.pages = target.pages;
         metadata.pinned = None;
+
+        // Get the pages out of the WAL, which a start discards: into the database file, or else into a pinned file.
         if !recovering {
             self.run_locked(&running, CheckpointMode::Passive)?;
         }
         if !self.is_in_file(&target)? {
-            // The pinned file of the present metadata has all pages that are missing.
+            // The metadata on disk names this transaction already, so its pinned file has the missing pages.
             if self.history.metadata().applied == target.entry {
                 return Ok(());
             }
             let written = self.write_pinned(&target, metadata.page_size, pinned_cap);
-            // An application's checkpoint may have let the WAL restart while the frames were read. The pinned file is
-            // then wrong, or writing it has failed. That does not matter, because the database file has all pages.
+            // Check again: an application may have checkpointed and restarted the WAL while the frames were read. The
+            // pinned file is then wrong or has failed, but is not needed, because the database file has all pages.
             if !self.is_in_file(&target)? {
                 written?;
                 metadata.pinned = Some(target.entry.index);
             }
         }
 
+        self.sync_files()?;
+        self.replace_metadata(metadata)
+    }
+
+    /// Syncs the database file, the file with the page checksums if it is open, and their directory.
+    ///
+    /// Each error is wrapped by `io::Error::other`, which hides its kind. A caller would otherwise take `ENOSPC` for a
+    /// full disk and try again, but a sync that has failed must never be repeated.
+    fn sync_files(&self) -> Result<(), StoreError> {
         let directory = self.location.directory();
         let path = directory.join("database");
         let synced = match self.handles.files_if_open() {
             Ok(files) => files.main.sync_all(),
             Err(_) => File::open(&path).and_then(|main| main.sync_all()),
         };
-        // A failed sync counts neither as damage nor as a full disk, so it is never repeated.
         synced.map_err(io::Error::other).map_err(io_at("syncing", &path))?;
         let sums = self.history.state().sums.to_sync();
         let synced = match sums {
@@ -233,8 +256,7 @@ impl Checkpoints {
         };
         synced.map_err(io::Error::other).map_err(io_at("syncing the checksums in", &directory))?;
         let synced = durable::sync_directory(&directory).map_err(io::Error::other);
-        synced.map_err(io_at("syncing the directory", &directory))?;
-        self.replace_metadata(metadata)
+        synced.map_err(io_at("syncing the directory", &directory))
     }
 
     /// Makes the metadata file name a received snapshot as its pinned file, after the snapshot's checksum was verified.
@@ -264,10 +286,11 @@ impl Checkpoints {
     fn replace_metadata(&self, metadata: DatabaseMetadata) -> Result<(), StoreError> {
         metadata.write(&self.location.directory().join("record"))?;
         let pinned = metadata.pinned;
-        let before = self.history.adopt_metadata(metadata);
-        if let Some(old) = before.pinned
+        let previous = self.history.adopt_metadata(metadata);
+        if let Some(old) = previous.pinned
             && pinned != Some(old)
         {
+            // A pinned file has one of two names: for pages from the WAL, or for a snapshot.
             for path in [self.location.pinned_path(old), self.location.pinned_pages_path(old)] {
                 remove_if_there(&path).map_err(io_at("removing", &path))?;
             }
@@ -278,10 +301,11 @@ impl Checkpoints {
     /// Whether the database file has all transactions up to `point`, because the WAL was backfilled that far or was
     /// restarted since (its salts differ).
     fn is_in_file(&self, point: &HistoryPoint) -> Result<bool, StoreError> {
+        // `tip` is the transaction's last frame. A transaction without one was written straight into the file.
         let Some(tip) = point.tip else { return Ok(true) };
         let view = self.wal().view()?;
         let info = wal_index::checkpoint_info(&view).map_err(|e| self.location.index_error(e))?;
-        let live = self.wal().settled_header(&view)?;
+        let live = self.wal().header_without_lock(&view)?;
         Ok(live.salts != tip.salts || info.backfill >= tip.frame)
     }
 
@@ -302,14 +326,15 @@ impl Checkpoints {
             let reason = "a reader needs more of the WAL than may be written to a pinned file";
             return Err(self.location.busy(reason));
         }
+        // Leave out pages beyond the end of the database, and SQLite's lock-byte page, which has no content.
         let mut pages = self.wal().pages_in_frames(&view, first, tip.frame)?;
         pages.retain(|pgno| *pgno <= point.pages && *pgno != lock_page(page_size));
         self.check_room(pages.len() as u64 * u64::from(page_size))?;
         let header = Header {
             page_size,
             commit: point.pages,
-            // Only page numbers matter. But transaction 1 would make it a snapshot, which needs all
-            // pages.
+            // This file is only a container of pages, so the remaining fields merely have to be valid. The transaction
+            // number must not be 1, because that marks an LTX file as a snapshot, which needs all pages.
             min_txid: Txid(point.position.txid.0.max(2)),
             max_txid: Txid(point.position.txid.0.max(2)),
             timestamp_ms: 0,
@@ -321,19 +346,20 @@ impl Checkpoints {
         let frames = Some(FrameRange { index: view, first, last: tip.frame });
         let locations =
             PageLocations::new(self.handles.location(), self.handles.files()?, page_size, frames);
-        // `write_with` returns an `io::Error`. Keep the typed error, too.
-        let mut failed = Ok(());
+        // The closure can return only an `io::Error`, so the `StoreError` leaves it through `encoded`.
+        let mut encoded = Ok(());
         let written = durable::write_with(&path, |file| {
-            failed = self.encode_pages(BufWriter::new(file), header, &locations, &pages, point);
-            match &failed {
+            encoded = self.encode_pages(BufWriter::new(file), header, &locations, &pages, point);
+            match &encoded {
                 Ok(()) => Ok(()),
                 Err(error) => Err(io::Error::other(error.to_string())),
             }
         });
-        failed?;
+        encoded?;
         written.map_err(io_at("writing", &path))
     }
 
+    /// Reads the pages with the numbers `pages` from `locations`, and writes them as an LTX file.
     fn encode_pages(
         &self,
         writer: impl Write,

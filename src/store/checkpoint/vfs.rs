@@ -51,10 +51,11 @@ const NAME: &CStr = c"litefs-py-store";
 /// single range.
 const RANGES_MAX: usize = 4096;
 
-/// How long a checkpoint tries to start. SQLite alone would try for ten seconds. But the thread
-/// that holds the lock may be waiting for this very checkpoint: an application that runs a
-/// checkpoint holds SQLite's mutex of the shm, and without it no other thread of that process can
-/// release a lock. No request may hang forever (bounded-answer).
+/// How long a checkpoint tries to begin its read transaction while a lock on the wal-index is refused.
+///
+/// SQLite alone would try for ten seconds, but the holder of that lock may be waiting for this very checkpoint. That
+/// happens when a thread of an application has asked for the checkpoint: it holds SQLite's mutex of the wal-index
+/// while it waits, and no other thread of its process can release a lock without that mutex.
 const START_TIMEOUT: Duration = Duration::from_millis(50);
 
 /// The database that one checkpoint works on, which the VFS callbacks find through their open file.
@@ -76,12 +77,12 @@ struct CheckpointProgress {
     /// Ranges that were written and are still in the kernel's cache, as offset and length.
     written: Vec<(u64, u64)>,
     /// The written page nearest to the end of the file, with its offset.
-    highest: Option<(u64, Vec<u8>)>,
+    last_page: Option<(u64, Vec<u8>)>,
     /// Whether this checkpoint has synced the Raft log's committed mark, the entry up to which the next start replays
     /// the Raft log.
     is_mark_synced: bool,
-    /// Whether the connection has started to read. From then on it does not wait for locks.
-    begun: bool,
+    /// Whether the connection's first read has succeeded. From then on, [`START_TIMEOUT`] does not apply.
+    has_started: bool,
     /// Whether the connection failed to start reading within [`START_TIMEOUT`].
     gave_up: bool,
 }
@@ -160,7 +161,7 @@ fn run(
         }
         read => read?,
     }
-    target.progress.lock().begun = true;
+    target.progress.lock().has_started = true;
     let mode = match mode {
         CheckpointMode::Passive => ffi::SQLITE_CHECKPOINT_PASSIVE,
         CheckpointMode::Restart => ffi::SQLITE_CHECKPOINT_RESTART,
@@ -181,7 +182,7 @@ fn run(
     Ok(CheckpointOutcome { frames, backfilled, busy: rc == ffi::SQLITE_BUSY })
 }
 
-/// The result of registering the VFS, which happens once per process.
+/// SQLite's result code from registering the VFS, which happens once per process.
 struct Registered(c_int);
 
 fn register() -> Result<(), rusqlite::Error> {
@@ -293,22 +294,25 @@ impl CheckpointTarget {
 
     /// Returns the error code for a refused lock on the wal-index. SQLite tries again after `SQLITE_BUSY`, so an I/O
     /// error ends a start that takes too long.
-    fn refused(&self) -> c_int {
+    fn refusal_code(&self) -> c_int {
         let mut progress = self.progress.lock();
-        progress.gave_up |= !progress.begun && self.started.elapsed() > START_TIMEOUT;
+        if !progress.has_started && self.started.elapsed() > START_TIMEOUT {
+            progress.gave_up = true;
+        }
         if progress.gave_up { ffi::SQLITE_IOERR_SHMLOCK } else { ffi::SQLITE_BUSY }
     }
 
     /// Tells the kernel the new size of the file, and then drops the written pages from its cache, so that no reader
     /// gets a stale one. In this order, whoever reads a new page knows the new size already.
     fn invalidate_written(&self) {
-        let (written, highest) = {
+        let (written, last_page) = {
             let mut progress = self.progress.lock();
-            (std::mem::take(&mut progress.written), progress.highest.take())
+            (std::mem::take(&mut progress.written), progress.last_page.take())
         };
-        // An application may have opened the file for the first time since the checkpoint began.
+        // Look the cache up only now. It is connected when an application first opens the file, which may have happened
+        // since the checkpoint began.
         let cache = self.ports.cache();
-        if let Some((offset, page)) = highest {
+        if let Some((offset, page)) = last_page {
             cache.announce_growth(offset, &page);
         }
         invalidate(cache.as_ref(), &written);
@@ -425,6 +429,7 @@ unsafe extern "C" fn read(
     }
 }
 
+/// Writes one page of the checkpoint into the database file. A write to the WAL is refused.
 unsafe extern "C" fn write(
     file: *mut ffi::sqlite3_file,
     buffer: *const c_void,
@@ -441,8 +446,9 @@ unsafe extern "C" fn write(
         return ffi::SQLITE_IOERR_WRITE;
     }
     let offset = u64::try_from(offset).unwrap_or(0);
-    // The file must not get ahead of what the Raft log replays after a crash. The mark must be synced here and not
-    // before the checkpoint, because more transactions may be committed before SQLite reads the wal-index.
+    // The next start replays the Raft log up to its committed mark, and the file must not get ahead of that. The mark
+    // is synced at the first write and not before the checkpoint, because more transactions may be committed until
+    // SQLite reads the wal-index.
     if !target.progress.lock().is_mark_synced {
         cov_mark::hit!(mark_is_synced_before_pages);
         if target.ports.sync_mark().is_err() {
@@ -454,9 +460,10 @@ unsafe extern "C" fn write(
         let full = e.kind() == std::io::ErrorKind::StorageFull;
         return if full { ffi::SQLITE_FULL } else { ffi::SQLITE_IOERR_WRITE };
     }
+    // Remember the write for `invalidate_written`. Adjacent ranges are merged.
     let mut progress = target.progress.lock();
-    if progress.highest.as_ref().is_none_or(|(highest, _)| *highest <= offset) {
-        progress.highest = Some((offset, bytes.to_vec()));
+    if progress.last_page.as_ref().is_none_or(|(last_offset, _)| *last_offset <= offset) {
+        progress.last_page = Some((offset, bytes.to_vec()));
     }
     match progress.written.last_mut() {
         Some((start, so_far)) if *start + *so_far == offset => *so_far += bytes.len() as u64,
@@ -471,6 +478,7 @@ unsafe extern "C" fn truncate(file: *mut ffi::sqlite3_file, size: ffi::sqlite3_i
     let size = u64::try_from(size).unwrap_or(0);
     let has_size = target.file(kind).metadata().is_ok_and(|meta| meta.len() == size);
     let truncated = match kind {
+        // This is called even if the size is right, because it also records that the file has all of the WAL.
         FileKind::Database => target.files.end_checkpoint(size),
         FileKind::Wal if has_size => Ok(()),
         FileKind::Wal => target.files.truncate_wal(size),
@@ -479,7 +487,8 @@ unsafe extern "C" fn truncate(file: *mut ffi::sqlite3_file, size: ffi::sqlite3_i
         return ffi::SQLITE_IOERR_TRUNCATE;
     }
     if kind == FileKind::Database && !has_size {
-        // Drop the truncated pages from the kernel's cache before `nBackfill` tells readers to use the file.
+        // Drop the truncated pages from the kernel's cache before `nBackfill` tells readers to use the file. The
+        // length 0 means up to the end.
         target.ports.cache().invalidate(size, 0);
     }
     ffi::SQLITE_OK
@@ -609,13 +618,14 @@ unsafe extern "C" fn shm_lock(
     } else {
         LockKind::Shared
     };
+    // SQLite numbers the locks of the wal-index from 0. The first one is the byte `WRITE` of the file.
     let start = WRITE + offset;
     if kind == LockKind::Exclusive && (start..start + n).contains(&RECOVER) {
         // A checkpoint must not rebuild the wal-index from the WAL file, which may have frames that the cluster has not
         // committed. The daemon maintains the wal-index itself.
-        return target.refused();
+        return target.refusal_code();
     }
-    if target.lock(LockFile::Shm, start, n, kind) { ffi::SQLITE_OK } else { target.refused() }
+    if target.lock(LockFile::Shm, start, n, kind) { ffi::SQLITE_OK } else { target.refusal_code() }
 }
 
 unsafe extern "C" fn shm_barrier(_: *mut ffi::sqlite3_file) {

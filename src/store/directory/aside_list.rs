@@ -1,8 +1,8 @@
 //! Lists, exports and removes the data in the node's directory `aside`, on behalf of the operator.
 //!
 //! A node never deletes data that is damaged, or that the cluster's history is about to overwrite. It *sets it aside*,
-//! which means that it moves it into a new subdirectory of `aside` (the promise nothing-discarded). Each subdirectory
-//! is an [`AsideGroup`], and has one of two forms:
+//! which means that it moves it into a new subdirectory of `aside`. Each subdirectory is an [`AsideGroup`], and has one
+//! of two forms:
 //!
 //! - One database: the files `database` and `database-wal`, the metadata file `record`, and the reason in `why`.
 //! - A whole former data directory, with the file `identity` and one numbered directory per database in `dbs`.
@@ -24,7 +24,8 @@ use litefs_py_base::durable;
 /// The longest reason that is read, in bytes.
 const WHY_BYTES_MAX: u64 = 4096;
 
-/// Numbers from here on in a directory's name are times, in seconds since 1970.
+/// A subdirectory is named like `app.db-1-1764300000-2`: the database, its incarnation, the time in seconds since 1970,
+/// and a counter if that name was taken. The time is recognised as the number that is at least this large.
 const EARLIEST_TIME: u64 = 1_000_000_000;
 
 /// A subdirectory of `aside` as the store itself sees it, when it has set a database aside or looks for one to reuse.
@@ -66,8 +67,7 @@ pub struct AsideDatabase {
 
 /// Lists the complete groups in the directory `aside`, sorted by name.
 pub fn list(aside: &Path) -> Result<Vec<AsideGroup>, StoreError> {
-    let found = directories(aside)?;
-    found
+    directories(aside)?
         .iter()
         .filter(|directory| !is_incomplete(directory))
         .map(|directory| group_in(directory))
@@ -107,6 +107,7 @@ impl AsideDatabase {
         match SqliteFile::open_parts(&path, wal, &journal) {
             Ok(file) => Ok((file.bytes(), Box::new(file.into_reader()))),
             Err(error @ SqliteFileError::Io { .. }) => Err(error),
+            // The files are damaged, so export the bytes of the database file unchanged.
             Err(_) => {
                 let failed = |source| SqliteFileError::io("open", &path)(source);
                 let file = File::open(&path).map_err(failed)?;
@@ -123,6 +124,7 @@ fn group_in(directory: &Path) -> Result<AsideGroup, StoreError> {
     let dbs = directory.join("dbs");
     let mut databases = Vec::new();
     let why = if dbs.is_dir() {
+        // A former data directory. Its directories that are not plain numbers were being created or deleted.
         for slot in directories(&dbs)? {
             if number_after(slot.file_name(), "").is_some() {
                 databases.push(database_in(&slot)?);

@@ -3,10 +3,12 @@
 //! Each database has a numbered directory, its *slot*. The *metadata file* `record` in it names the last Raft log entry
 //! that is durable in the database file, and possibly a *pinned file* with durable pages that the database file lacks.
 //! To *recover* a database, this module discards its WAL and copies the pinned file in. The caller then replays the
-//! Raft log from that entry. If only the daemon has restarted, a database may be *resumed* with its WAL instead
-//! (`resume.rs`).
+//! Raft log from that entry.
 //!
-//! *Pending commits* are transactions that are in the WAL before a quorum has accepted them.
+//! If only the daemon has restarted and the machine has kept running, the files are intact. A database can then be
+//! *resumed* instead: taken over with its WAL and wal-index as they are (`resume.rs`). [`Start`] decides when. One reason
+//! to resume is a *tail* of *pending commits*: transactions at the end of the WAL that no quorum has accepted yet, and
+//! that the Raft log therefore cannot replay.
 //!
 //! # Rules
 //!
@@ -61,17 +63,19 @@ pub struct Slot {
 pub fn recover_all(slots: &[Slot], start: Start) -> Vec<Result<Option<Database>, StoreError>> {
     let recover =
         |slots: &[Slot]| -> Vec<_> { slots.iter().map(|slot| open_slot(slot, start)).collect() };
-    let share = slots.len().div_ceil(THREADS_MAX).max(DATABASES_PER_THREAD);
-    if slots.len() <= share {
+    let slots_per_thread = slots.len().div_ceil(THREADS_MAX).max(DATABASES_PER_THREAD);
+    if slots.len() <= slots_per_thread {
         return recover(slots);
     }
     std::thread::scope(|scope| {
-        let readers: Vec<_> =
-            slots.chunks(share).map(|slots| scope.spawn(move || recover(slots))).collect();
-        let read = readers.into_iter().flat_map(|reader| {
-            reader.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+        let threads: Vec<_> = slots
+            .chunks(slots_per_thread)
+            .map(|slots| scope.spawn(move || recover(slots)))
+            .collect();
+        let results = threads.into_iter().flat_map(|thread| {
+            thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
         });
-        read.collect()
+        results.collect()
     })
 }
 
@@ -89,13 +93,15 @@ fn open_slot(slot: &Slot, start: Start) -> Result<Option<Database>, StoreError> 
             Err(why) => tracing::warn!(%why, "the pending commits of a database cannot be resumed"),
         }
     }
-    // The WAL has pending commits that waited in vain for a quorum. Keep a copy, because the WAL is discarded below.
+    // The previous daemon has left this marker if pending commits waited too long for a quorum. The WAL is discarded
+    // below, so first copy the database to the directory `aside`, from which the operator can export it.
     if slot.directory.join(OVERDUE).exists() {
         match copy_aside(&slot.directory, SystemTime::now()) {
             Ok(kept) => tracing::warn!(kept = %kept.display(), "pending commits are set aside"),
             Err(error) => tracing::warn!(%error, "pending commits are dropped without a copy"),
         }
     }
+    // A database that was idle had its files closed, and nothing to resume. Its file may be ahead of its metadata.
     let applied = match start {
         Start::Resume => AppliedState::load_closed(&slot.directory),
         Start::Afresh | Start::Remount => None,
@@ -115,24 +121,26 @@ fn recover_at(
     directory: &Path,
     applied: Option<AppliedState>,
 ) -> Result<Option<Database>, StoreError> {
+    // A saved state that this start does not use must not mislead a later one.
     if applied.is_none() {
         forget_applied(directory)?;
     }
     // The next wal-index gets a new number, because applications may still map an old one.
-    let generation = discard(directory)?.saturating_add(1);
+    let generation = discard_transient_files(directory)?.saturating_add(1);
     let path = directory.join("record");
     let Some(metadata) = DatabaseMetadata::read(&path)? else {
         let empty = fs::metadata(directory.join("database")).map_or(true, |meta| meta.len() == 0);
         let reason = "it is missing, and the database is not empty".to_owned();
         return if empty { Ok(None) } else { Err(StoreError::Record { path, reason }) };
     };
-    let applied = applied.filter(|progress| progress.covers(&metadata));
-    let incarnation =
-        applied.as_ref().map_or(metadata.incarnation, |progress| progress.incarnation);
+    // The saved state is useless if the metadata names a later entry, as it does while a snapshot is installed.
+    let applied = applied.filter(|applied| applied.covers(&metadata));
+    // A database gets its incarnation, the id of this life of its name, with its first commit.
+    let incarnation = applied.as_ref().map_or(metadata.incarnation, |applied| applied.incarnation);
     if incarnation.is_none() {
         return Ok(None);
     }
-    remove_unnamed(directory, metadata.pinned)?;
+    remove_stray_pinned_files(directory, metadata.pinned)?;
     let is_ahead = applied.is_some();
     let database = Database::open_at(id, directory, generation, metadata, applied)?;
     // A file that is ahead of the metadata has later versions of the pinned pages.
@@ -142,8 +150,9 @@ fn recover_at(
     Ok(Some(database))
 }
 
-/// Removes pinned files that the metadata does not name: a crash came before the metadata was written.
-fn remove_unnamed(directory: &Path, named: Option<u64>) -> Result<(), StoreError> {
+/// Removes the pinned files other than the one with the log index `named`. A crash leaves such a file if it comes before
+/// the metadata file is written.
+fn remove_stray_pinned_files(directory: &Path, named: Option<u64>) -> Result<(), StoreError> {
     let listing = |e| io_at("listing", directory)(e);
     let named = named.map(|index| [format!("pinned-{index}.ltx"), format!("pinned-{index}.pages")]);
     let is_named = |name: &str| named.iter().flatten().any(|named| named == name);
@@ -160,26 +169,28 @@ fn remove_unnamed(directory: &Path, named: Option<u64>) -> Result<(), StoreError
 
 /// Removes the files that must not survive a fresh start, because they could hide newer pages. Returns the highest
 /// number in the names of the wal-indexes (`shm-<generation>`) that were there, or 0.
-fn discard(directory: &Path) -> Result<u64, StoreError> {
+fn discard_transient_files(directory: &Path) -> Result<u64, StoreError> {
+    // This turns off btrfs's copy-on-write for the files that will be created here, so that reserved space is usable.
     durable::overwrite_in_place(directory);
     let mut generation = 0;
     let listing = |e| io_at("listing", directory)(e);
     for entry in fs::read_dir(directory).map_err(listing)? {
         let path = entry.map_err(listing)?.path();
-        let shm = number_after(path.file_name(), "shm-");
-        generation = generation.max(shm.unwrap_or(0));
+        let shm_generation = number_after(path.file_name(), "shm-");
+        generation = generation.max(shm_generation.unwrap_or(0));
         let name = path.file_name().and_then(OsStr::to_str).unwrap_or_default();
-        if shm.is_some() {
+        let is_wal_index = shm_generation.is_some();
+        if is_wal_index {
+            // Invalidate its content, so that an application that still maps it gets an error.
             shm::close(&path).map_err(io_at("closing", &path))?;
         }
-        // `database-wal` and the markers exist if the database was being set aside, or was taken back from `aside`.
-        let local = matches!(name, "wal" | "journal" | "overlay" | "record.new" | "database-wal")
-            || [WHY, GAVE_WAY, OVERDUE].contains(&name);
-        if shm.is_some()
-            || local
-            || name.starts_with(RESTART_FILE_PREFIX)
-            || name.starts_with(shm::LOCK_CACHE)
-        {
+        let is_work_file = matches!(name, "wal" | "journal" | "overlay" | "record.new");
+        // These exist if the database was on its way to the directory `aside`, or has come back from there.
+        let is_for_aside = ["database-wal", WHY, GAVE_WAY, OVERDUE].contains(&name);
+        // These hold the open files and locks of the previous daemon's applications.
+        let is_for_resuming =
+            name.starts_with(RESTART_FILE_PREFIX) || name.starts_with(shm::LOCK_CACHE);
+        if is_wal_index || is_work_file || is_for_aside || is_for_resuming {
             remove_if_there(&path).map_err(io_at("discarding", &path))?;
         }
     }

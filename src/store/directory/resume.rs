@@ -4,9 +4,10 @@
 //! The new daemon then cannot discard the WAL and replay the Raft log, as an ordinary start does. It *resumes* instead:
 //!
 //! 1. It reopens the WAL and the wal-index of the last *generation*, which is the number in the wal-index's file name.
-//! 2. It reads the [`RestartFile`] of that generation. There the previous daemon has saved the last committed
-//!    transaction with its checksum, and the open files and locks of the applications (the *users*).
-//! 3. It rebuilds the page checksums from the database file and the WAL, and compares their total with the saved one.
+//! 2. It reads the [`RestartFile`] of that generation. There the previous daemon has saved the *progress*, which is the
+//!    last committed transaction (the *head*) with the database's checksum after it. It has also saved the *users*,
+//!    which are the open files and locks of the applications.
+//! 3. It rebuilds the page checksums from the database file and the WAL, and compares their XOR with the saved checksum.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -34,8 +35,8 @@ use litefs_py_logic::ltx::lock_page;
 use litefs_py_logic::sqlite::wal::{FRAME_HEADER_SIZE, frame_offset};
 use litefs_py_logic::sqlite::{DatabaseHeader, FrameHeader, WalTip, header, wal_index};
 
-/// Resumes a database whose files the previous daemon had open. Returns `None` if they were closed, or if nobody
-/// uses the database and it must be recovered from the Raft log.
+/// Resumes the database in `directory`, whose number is `id`. Returns `None` if the caller has to recover it from the
+/// Raft log instead: its files were closed, or resuming has failed and no application has it open.
 ///
 /// # Errors
 /// Applications have the database open, and its files cannot be read or do not match the saved progress.
@@ -75,7 +76,7 @@ struct SavedProgress {
     was_writing_file: bool,
     /// The pending commits at the end of the WAL.
     tail: Option<WalTail>,
-    /// The last batch of pending commits that was undone by further frames.
+    /// The last batch of pending commits that was refused or timed out, and was undone by appending further frames.
     withdrawn_group: Option<WithdrawnGroup>,
 }
 
@@ -99,22 +100,25 @@ fn resume_with(
 ) -> Result<Database, StoreError> {
     let path = directory.join("record");
     let unusable = |reason: String| StoreError::Record { path: path.clone(), reason };
-    let SavedProgress { applied: progress, was_writing_file, tail, withdrawn_group } =
+    let SavedProgress { applied, was_writing_file, tail, withdrawn_group } =
         decode(progress).map_err(|e| unusable(e.to_string()))?;
     let metadata =
         DatabaseMetadata::read(&path)?.ok_or_else(|| unusable("it is missing".into()))?;
-    if !progress.covers(&metadata) {
+    // The metadata file says up to which entry the database is durable. It is ahead of the progress only if the
+    // previous daemon ended while it installed a snapshot.
+    if !applied.covers(&metadata) {
         return Err(unusable(
             "it names a snapshot that is only partly in the database file".into(),
         ));
     }
-    let page_size = progress.page_size;
-    let pages = progress.head.pages;
-    // The stored page checksums save reading the whole file, but count only if their total is right.
+    let page_size = applied.page_size;
+    let pages = applied.head.pages;
+
+    // Rebuild the page checksums. Those in the checksum file save reading all pages, but count only if their XOR is right.
     let mut loaded = None;
     if let Some(table) = checksum_file::load(directory, page_size, pages) {
-        let table = with_wal(table, &files, &progress, directory)?;
-        if table.total() == progress.head.position.checksum {
+        let table = add_wal_pages(table, &files, &applied, directory)?;
+        if table.total() == applied.head.position.checksum {
             loaded = Some(table);
         }
     }
@@ -122,37 +126,42 @@ fn resume_with(
     let table = if let Some(table) = loaded {
         table
     } else {
-        let read = ChecksumTable::scan(&files.main, page_size, pages)
+        let scanned = ChecksumTable::scan(&files.main, page_size, pages)
             .map_err(io_at("computing the checksums of the inherited files in", directory))?;
-        with_wal(read, &files, &progress, directory)?
+        add_wal_pages(scanned, &files, &applied, directory)?
     };
-    let found = Position { checksum: table.total(), ..progress.head.position };
-    if found != progress.head.position && !was_writing_file {
+
+    // Verify the files: their checksum, and the header of the database file.
+    let found = Position { checksum: table.total(), ..applied.head.position };
+    if found != applied.head.position && !was_writing_file {
         return Err(StoreError::Diverged {
             name: metadata.name,
             what: "the checksum of its inherited files",
-            expected: progress.head.position,
+            expected: applied.head.position,
             found,
         });
     }
-    let mut head = [0; header::SIZE];
-    read_full(&files.main, 0, &mut head).map_err(io_at("reading", directory))?;
+    let mut header_bytes = [0; header::SIZE];
+    read_full(&files.main, 0, &mut header_bytes).map_err(io_at("reading", directory))?;
     if pages != 0
-        && let Err(source) = DatabaseHeader::parse(&head)
+        && let Err(source) = DatabaseHeader::parse(&header_bytes)
     {
         // The WAL may have all pages, but programs read the database file's header before they open the WAL.
         return Err(StoreError::Header { name: metadata.name, source });
     }
+
+    // Build the database. `recovering` is false, because it needs no replay of the Raft log before it is served.
     let mode = open_files::journal_mode(&files.main).map_err(io_at("reading", directory))?;
     let location = Location::new(metadata.name.clone(), directory);
     let handles = FileHandles::inherited(location, files, mode, generation);
     let state = HistoryState {
         table,
+        // This makes the next transaction write the checksum file anew from the table.
         sums: ChecksumFile::Missing,
         checksums_from_file,
-        incarnation: progress.incarnation,
-        head: progress.head,
-        visible: progress.visible,
+        incarnation: applied.incarnation,
+        head: applied.head,
+        visible: applied.visible,
         tail,
         withdrawn_group,
         metadata,
@@ -180,29 +189,31 @@ fn last_generation(directory: &Path) -> Result<Option<u64>, StoreError> {
 
 /// Computes the checksums as of the last committed transaction, by applying the pages in the WAL to `table`, which
 /// describes the database file.
-fn with_wal(
+fn add_wal_pages(
     mut table: ChecksumTable,
     files: &OpenFiles,
-    progress: &AppliedState,
+    applied: &AppliedState,
     directory: &Path,
 ) -> Result<ChecksumTable, StoreError> {
-    let AppliedState { page_size, head, .. } = progress;
+    let AppliedState { page_size, head, .. } = applied;
     let reading = |e| io_at("computing the checksums of the inherited files in", directory)(e);
-    let live = files.shm.view().ok().and_then(|view| wal_index::read_header(&view).ok());
+    let index_header = files.shm.view().ok().and_then(|view| wal_index::read_header(&view).ok());
+    // `tip` is the last frame of that transaction. Without one, it was written straight into the database file.
     let Some(tip) = head.tip else { return Ok(table) };
     // If the WAL was restarted since that commit, the database file has all of its pages.
-    if live.is_some_and(|live| live.salts != tip.salts) {
+    if index_header.is_some_and(|current| current.salts != tip.salts) {
         return Ok(table);
     }
     let mut changes = PageChanges::new(*page_size, head.pages);
     for (page, frame) in last_frames(&files.wal, &tip).map_err(reading)? {
         if page <= head.pages && page != lock_page(*page_size) {
             let mut bytes = vec![0; *page_size as usize];
-            let at = frame_offset(*page_size, frame) + FRAME_HEADER_SIZE as u64;
-            files.wal.read_exact_at(&mut bytes, at).map_err(reading)?;
+            let offset = frame_offset(*page_size, frame) + FRAME_HEADER_SIZE as u64;
+            files.wal.read_exact_at(&mut bytes, offset).map_err(reading)?;
             changes.page(page, &bytes).map_err(|e| reading(std::io::Error::other(e)))?;
         }
     }
+    // Only the checksums of the preview are used, so its transaction number does not matter.
     let preview = table.preview(&changes, head.position, head.position.txid);
     table.adopt(&preview);
     Ok(table)

@@ -1,8 +1,7 @@
-//! Moves or copies a database into the node's directory `aside`, before another history overwrites it.
+//! Moves or copies a database into the node's directory `aside`, before the cluster's version of it overwrites it.
 //!
-//! A node never deletes such data (the promise nothing-discarded), so that the operator can still export it. Each
-//! database gets a subdirectory with its files, its metadata file `record` and the reason in `why`. There are three
-//! ways:
+//! A node never deletes such data, so that the operator can still export it. Each database gets a subdirectory with its
+//! files, its metadata file `record` and the reason in `why`. There are three ways:
 //!
 //! - [`Store::set_aside`] moves a damaged or diverged database out of its *slot*, its numbered directory in `dbs`.
 //! - [`copy_aside`] copies a database whose WAL has commits that the cluster will never have.
@@ -37,6 +36,7 @@ impl Store {
         why: &str,
     ) -> Result<Aside, StoreError> {
         let mut slots = self.slots.lock();
+        // Empty the WAL if the database file has all of its frames. The copy in `aside` has no wal-index to say so.
         database.wal().trim()?;
         let aside = self.move_aside(&database.directory(), now, why)?;
         database.moved_to(aside.directory.clone());
@@ -52,32 +52,35 @@ impl Store {
         now: SystemTime,
         why: &str,
     ) -> Result<Aside, StoreError> {
+        // By this empty file, `take_back` distinguishes an intact database from a damaged one.
         let mark = database.directory().join(GAVE_WAY);
         fs::File::create(&mark).map_err(io_at("setting aside", &mark))?;
         self.set_aside(database, now, why)
     }
 
-    /// Serves the newest database again that was set aside for a snapshot, because the process ended before the
-    /// snapshot was complete. `incarnation` tells it from other databases that had this name. Returns `None` if there
-    /// is none.
+    /// Undoes [`Store::set_aside_for_snapshot`], because the process ended before the snapshot was complete. Of the
+    /// databases with this name and `incarnation` (one life of the name), it takes the one with the latest log entry.
+    /// Returns `None` if there is none.
     pub fn take_back(
         &self,
         name: &DatabaseName,
         incarnation: Incarnation,
     ) -> Result<Option<Arc<Database>>, StoreError> {
         let mut slots = self.slots.lock();
-        let mut last = 0;
-        let mut found = None;
+        let mut newest_index = 0;
+        let mut newest = None;
         for aside in self.asides()? {
             let Some(metadata) = aside.metadata else { continue };
             let is_wanted = metadata.name == *name && metadata.incarnation == Some(incarnation);
             let index = metadata.applied.index;
-            if is_wanted && index >= last && aside.directory.join(GAVE_WAY).exists() {
-                last = index;
-                found = Some(aside.directory);
+            if is_wanted && index >= newest_index && aside.directory.join(GAVE_WAY).exists() {
+                newest_index = index;
+                newest = Some(aside.directory);
             }
         }
-        let Some(aside) = found else { return Ok(None) };
+        let Some(aside) = newest else { return Ok(None) };
+
+        // Move it into a new slot, and open it as a start does.
         let id = slots.next_id();
         let directory = self.dbs.join(id.to_string());
         fs::rename(&aside, &directory).map_err(io_at("taking back", &aside))?;
@@ -166,7 +169,7 @@ impl Store {
     /// # Errors
     /// The directory cannot be read.
     pub fn pages_aside(&self, name: &DatabaseName) -> Result<Option<PagesAside>, StoreError> {
-        let mut last = None;
+        let mut newest = None;
         for aside in self.asides()? {
             let Some(metadata) = aside.metadata else { continue };
             if metadata.name != *name || metadata.page_size == 0 {
@@ -176,13 +179,13 @@ impl Store {
             let file = File::open(&path).map_err(io_at("opening", &path))?;
             let written = file.metadata().and_then(|meta| meta.modified());
             let written = written.map_err(io_at("reading the time of", &path))?;
-            if last.as_ref().is_none_or(|(before, _)| *before <= written) {
+            if newest.as_ref().is_none_or(|(newest_time, _)| *newest_time <= written) {
                 let page_size = metadata.page_size;
                 let pages = metadata.pages;
-                last = Some((written, PagesAside { file, page_size, pages }));
+                newest = Some((written, PagesAside { file, page_size, pages }));
             }
         }
-        Ok(last.map(|(_, pages)| pages))
+        Ok(newest.map(|(_, pages)| pages))
     }
 }
 
@@ -196,18 +199,19 @@ const REASON: &str =
 /// Copies the database in the directory `slot` with its WAL to `aside`, and returns the directory of the copy. Nobody
 /// may write to these files meanwhile.
 pub fn copy_aside(slot: &Path, now: SystemTime) -> Result<PathBuf, StoreError> {
+    // A slot is `<data>/dbs/<number>`, and the copy goes to `<data>/aside`.
     let aside = slot.ancestors().nth(2).unwrap_or(slot).join("aside");
     let number = slot.file_name().unwrap_or_default().to_string_lossy();
+    // Listings skip this name, so nobody sees the copy before it is complete and renamed.
     let incomplete = aside.join(format!("{INCOMPLETE}tail-{number}"));
-    let copied =
-        copy_slot(slot, &incomplete).map_err(io_at("copying the database to", &incomplete));
-    let named = copied.and_then(|()| {
+    let copy_and_rename = || -> Result<PathBuf, StoreError> {
+        copy_slot(slot, &incomplete).map_err(io_at("copying the database to", &incomplete))?;
         let target = make_aside_directory(&aside, slot, now)?;
-        let renamed =
-            fs::rename(&incomplete, &target).and_then(|()| durable::sync_directory(&aside));
-        renamed.map_err(io_at("setting aside", &target)).map(|()| target)
-    });
-    named.inspect_err(|_| _ = fs::remove_dir_all(&incomplete))
+        fs::rename(&incomplete, &target).map_err(io_at("setting aside", &target))?;
+        durable::sync_directory(&aside).map_err(io_at("setting aside", &target))?;
+        Ok(target)
+    };
+    copy_and_rename().inspect_err(|_| _ = fs::remove_dir_all(&incomplete))
 }
 
 /// Copies and syncs the files of a slot into the new directory `to`, if the disk has room.
@@ -249,7 +253,7 @@ impl ForeignDatabase<'_> {
         copy_files: impl FnOnce(&Path) -> io::Result<()>,
     ) -> io::Result<Option<PathBuf>> {
         let Self { name, position, why, seconds } = *self;
-        // The 0 stands for the incarnation, which such a database does not have.
+        // Directories are named `<name>-<incarnation>-<seconds>`. Such a database has no incarnation, so that is 0.
         let prefix = format!("{name}-0-");
         for entry in fs::read_dir(aside)?.flatten() {
             let is_known = entry.file_name().to_string_lossy().starts_with(&prefix)
@@ -260,6 +264,7 @@ impl ForeignDatabase<'_> {
                 return Ok(None);
             }
         }
+        // If the name is taken, add `-1`, `-2` and so on.
         let target = (0..u32::MAX)
             .map(|number| {
                 let more = if number == 0 { String::new() } else { format!("-{number}") };

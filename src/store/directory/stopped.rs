@@ -50,7 +50,8 @@ impl StoppedDatabase {
         self.directory.join("database")
     }
 
-    /// Opens the database with the transactions in its WAL. Only its checksum can tell which state that is.
+    /// Opens the database with the transactions in its WAL. The metadata does not describe that state, so the caller has
+    /// to identify it by its checksum. A journal is ignored, by passing the name of a file that does not exist.
     ///
     /// # Errors
     /// The files cannot be read.
@@ -97,7 +98,7 @@ fn has_pinned_file(directory: &Path) -> bool {
 /// Fills the directory of a slot with a copy of the database and its metadata. Returns the checksum of the copy.
 ///
 /// # Errors
-/// The file system reports an error, or `check` is set and SQLite found the database damaged.
+/// The file system reports an error, or `check` is set and `PRAGMA quick_check` found the copy damaged.
 pub fn make_slot(
     database: &SqliteFile,
     directory: &Path,

@@ -1,6 +1,6 @@
 //! [`Store`], which opens the data directory at startup, and creates and deletes the databases in it.
 //!
-//! Each database lives in a numbered directory `dbs/<number_after>`, its *slot*. Its name is only in the slot's
+//! Each database lives in a numbered directory `dbs/<number>`, its *slot*. Its name is only in the slot's
 //! metadata file `record`, which also says up to which entry of the Raft log the database is durable. A slot that is
 //! being filled from a snapshot or deleted has a prefix before its number, so that a start can clean up after a crash.
 //! A damaged database is *set aside*: moved to the directory `aside`, from which the operator can export it.
@@ -23,6 +23,9 @@ use crate::files::page_file::PageFile;
 use crate::metadata::DatabaseMetadata;
 use litefs_py_base::{DatabaseName, EntryId, Incarnation, durable};
 
+/// The number in the name of a new database's first wal-index file.
+const FIRST_GENERATION: u64 = 1;
+
 /// The number of digits in the largest possible slot number.
 const SLOT_DIGITS: usize = 20;
 
@@ -37,6 +40,7 @@ pub struct Store {
 
 /// The databases by the numbers of their slots, and the source of new numbers.
 pub struct Slots {
+    /// The number of the next new slot.
     next: u64,
     last: LastSlot,
     pub databases: BTreeMap<u64, Arc<Database>>,
@@ -46,9 +50,10 @@ impl Slots {
     /// Returns a number for a new slot. No number is used twice while the FUSE mount lives, or the kernel would show
     /// the cached pages of a deleted database as those of a new one.
     pub fn next_id(&mut self) -> u64 {
+        let id = self.next;
         self.next += 1;
-        self.last.write(self.next - 1);
-        self.next - 1
+        self.last.write(id);
+        id
     }
 }
 
@@ -117,12 +122,15 @@ impl Store {
         for directory in [&dbs, &aside] {
             fs::create_dir_all(directory).map_err(io_at("creating the directory", directory))?;
         }
+        // This turns off btrfs's copy-on-write for new files, so that space that was reserved for them is usable.
         durable::overwrite_in_place(&dbs);
         // The previous process may have ended before it synced its last changes.
         for directory in [dir, &dbs, &aside] {
             durable::sync_directory(directory)
                 .map_err(io_at("syncing the directory", directory))?;
         }
+
+        // Clean up what a crash has left in `aside` and in `dbs`, and list the slots.
         aside_list::remove_incomplete(&aside)?;
         for directory in directories(&aside)? {
             // A crash can leave an empty directory that was made for a database. This fails if it is not empty.
@@ -131,7 +139,7 @@ impl Store {
         let last = LastSlot::open(dir)?;
         let slots = Slots { next: last.read().saturating_add(1), last, databases: BTreeMap::new() };
         let store = Store { dbs, aside, slots: Mutex::new(slots) };
-        let mut found = Vec::new();
+        let mut on_disk = Vec::new();
         for directory in directories(&store.dbs)? {
             // A crash interrupted a deletion, or the creation of a database.
             if [DELETED, NEW]
@@ -141,13 +149,15 @@ impl Store {
                 remove_directory(&directory)?;
             }
             if let Some(id) = number_after(directory.file_name(), "") {
-                found.push(Slot { id, directory });
+                on_disk.push(Slot { id, directory });
             }
         }
+
+        // Open the database of each slot. The order of the `Err` arms matters.
         let mut set_aside = Vec::new();
         let mut slots = store.slots.lock();
-        let recovered = recover_all(&found, start);
-        for (Slot { id, directory }, recovered) in found.into_iter().zip(recovered) {
+        let recovered = recover_all(&on_disk, start);
+        for (Slot { id, directory }, recovered) in on_disk.into_iter().zip(recovered) {
             slots.next = slots.next.max(id.saturating_add(1));
             match recovered {
                 Ok(Some(database)) => {
@@ -177,7 +187,7 @@ impl Store {
         let metadata = DatabaseMetadata::empty(name.clone());
         metadata.write(&directory.join("record"))?;
         durable::sync_directory(&self.dbs).map_err(io_at("syncing the directory", &self.dbs))?;
-        let database = Arc::new(Database::open(id, &directory, 1, metadata)?);
+        let database = Arc::new(Database::open(id, &directory, FIRST_GENERATION, metadata)?);
         slots.databases.insert(id, database.clone());
         Ok(database)
     }
@@ -195,7 +205,7 @@ impl Store {
         let directory = self.dbs.join(id.to_string());
         fs::rename(&unfinished, &directory).map_err(io_at("creating the directory", &directory))?;
         durable::sync_directory(&self.dbs).map_err(io_at("syncing the directory", &self.dbs))?;
-        let database = Arc::new(Database::open(id, &directory, 1, metadata)?);
+        let database = Arc::new(Database::open(id, &directory, FIRST_GENERATION, metadata)?);
         self.slots.lock().databases.insert(id, Arc::clone(&database));
         Ok(database)
     }
@@ -263,6 +273,7 @@ impl Store {
             metadata.write(&unfinished.join("record"))?;
             Ok(metadata)
         })?;
+        // This compares the checksum of the file with the one that the sender has named.
         match database.history().finish_recovery() {
             Ok(_) => Ok(database),
             Err(error) => {

@@ -66,11 +66,11 @@ pub fn inspect(directory: &Path) -> io::Result<BareContents> {
 /// # Errors
 /// The directory cannot be read or changed.
 pub fn clear(directory: &Path) -> io::Result<RemainingFiles> {
-    let BareContents { empty_databases: nothing, other_names: rest } = inspect(directory)?;
-    if !rest.is_empty() {
-        return Ok(RemainingFiles::Files(rest));
+    let BareContents { empty_databases, other_names } = inspect(directory)?;
+    if !other_names.is_empty() {
+        return Ok(RemainingFiles::Files(other_names));
     }
-    for path in nothing {
+    for path in empty_databases {
         if !remove_empty(&path)? {
             return Ok(RemainingFiles::InUse(
                 path.file_name().unwrap_or_default().to_string_lossy().into(),

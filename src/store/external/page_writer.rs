@@ -5,6 +5,9 @@
 //! transaction is replicated like that of any program. It uses the table `sqlite_dbpage` as `sqlite3_rsync` does
 //! (sqlite.org/dbpage.html), which `.cargo/config.toml` turns on.
 //!
+//! The caller runs [`PageWriter::begin`], then [`PageWriter::write`] for each part of the original, then
+//! [`PageWriter::commit`], and at last [`PageWriter::checksum`] to verify the result.
+//!
 //! The copy is verified by checksums, where that of a database is the XOR of those of its pages. Page 1 is left out
 //! ([`LaterPagesChecksum`]), because some counters in its header differ between a copy and its original.
 
@@ -43,7 +46,8 @@ impl LaterPagesChecksum {
 
     /// Computes the checksum of the complete pages in `bytes`, which were read from `offset` of a database.
     pub fn from_pages(page_size: u32, offset: u64, bytes: &[u8]) -> Self {
-        let sums = later_pages(page_size, offset, bytes).map(|(at, page)| page_checksum(at, page));
+        let sums =
+            later_pages(page_size, offset, bytes).map(|(number, page)| page_checksum(number, page));
         Self(sums.fold(Self::NONE.0, Checksum::toggle))
     }
 
@@ -82,9 +86,9 @@ impl PageWriter {
             let flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_NO_MUTEX;
             let connection = Connection::open_with_flags(path, flags)?;
             connection.busy_timeout(BUSY_TIMEOUT)?;
-            // With the first setting, SQLite ignores most damage of the schema. A statement on a temporary table does
-            // not read the schema again when the first page has changed, which would fail in the middle of a
-            // transaction.
+            // Halfway through the update, the copy mixes old and new pages, and its schema may look damaged.
+            // `writable_schema` makes SQLite ignore most such damage. The pages are written through a temporary table,
+            // because a statement on that does not read the schema again when page 1 has changed.
             connection.execute_batch(
                 "PRAGMA writable_schema = ON; PRAGMA temp_store = MEMORY;
                  CREATE VIRTUAL TABLE temp.pages USING sqlite_dbpage; BEGIN",
@@ -100,9 +104,11 @@ impl PageWriter {
 
     /// Whether the pages of a database with the header `original` can be written into this copy.
     pub fn accepts_pages_of(&self, original: &DatabaseHeader) -> bool {
-        // An extension may keep a checksum in reserved bytes, which would not cover [`OWN_BYTES`].
+        // If the pages have reserved bytes, an extension may keep a page checksum there. The copy keeps some header
+        // bytes of its own, so that checksum would be wrong for its page 1.
         original.page_size == self.header.page_size
             && original.reserved == 0
+            // An original in WAL mode needs a copy in WAL mode, because the journal mode is not copied.
             && (self.header.is_wal() || !original.is_wal())
     }
 
@@ -113,8 +119,8 @@ impl PageWriter {
     /// SQLite fails.
     pub fn write(&self, offset: u64, bytes: &[u8]) -> Result<(), SqliteFileError> {
         let write_page = |(number, page): (u32, &[u8])| {
-            let is_there = read(&self.connection, number)?.is_some_and(|there| there == page);
-            if is_there { Ok(()) } else { write(&self.connection, number, Some(page)) }
+            let is_equal = read(&self.connection, number)?.is_some_and(|in_copy| in_copy == page);
+            if is_equal { Ok(()) } else { write(&self.connection, number, Some(page)) }
         };
         let mut pages = later_pages(self.header.page_size, offset, bytes);
         pages.try_for_each(write_page).map_err(failed(&self.path))
@@ -126,18 +132,18 @@ impl PageWriter {
     /// # Errors
     /// SQLite fails.
     pub fn commit(&self, mut first_page: Vec<u8>, pages: u32) -> Result<(), SqliteFileError> {
-        for own in OWN_BYTES {
-            first_page[own.clone()].copy_from_slice(&self.first_page[own]);
+        for range in OWN_BYTES {
+            first_page[range.clone()].copy_from_slice(&self.first_page[range]);
         }
         first_page[PAGE_COUNT].copy_from_slice(&pages.to_be_bytes());
         let commit = || {
-            let before: u32 =
+            let pages_in_copy: u32 =
                 self.connection.pragma_query_value(None, "page_count", |row| row.get(0))?;
             if first_page != self.first_page {
                 write(&self.connection, 1, Some(&first_page))?;
             }
             // The truncation comes last, because each write cancels it (`dbpageUpdate`, dbpage.c).
-            if pages < before {
+            if pages < pages_in_copy {
                 write(&self.connection, pages + 1, None)?;
             }
             self.connection.execute_batch("COMMIT")
@@ -151,7 +157,8 @@ impl PageWriter {
     /// # Errors
     /// The file is no database of a mount, or SQLite fails.
     pub fn checksum(self) -> Result<LaterPagesChecksum, SqliteFileError> {
-        // A reader keeps the daemon from changing the journal mode, and with it the first page.
+        // Page 1 and the `-pos` file must be of the same state. The open read transaction keeps the daemon from
+        // changing the journal mode, and with it page 1, between the two reads.
         let begin = || {
             if self.connection.is_autocommit() {
                 self.connection.execute_batch("BEGIN")?;
@@ -167,6 +174,7 @@ impl PageWriter {
             .and_then(|(_txid, hex)| u64::from_str_radix(hex, 16).ok());
         let why = "it has no position".to_owned();
         let sum = sum.ok_or(SqliteFileError::Damaged { path, why })?;
+        // That is the checksum of all pages. `toggle` is an XOR, and takes page 1 out of it.
         Ok(LaterPagesChecksum(Checksum(sum).toggle(page_checksum(1, &first_page))))
     }
 

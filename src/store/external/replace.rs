@@ -18,8 +18,8 @@ const RETRY_DELAY: Duration = Duration::from_millis(20);
 
 /// Copies the database `from` over `into` in one transaction, and creates `into` if it is missing.
 ///
-/// `before` runs when the transaction has the write lock and has changed nothing yet. Its result is the inner result of
-/// this function. If it fails, nothing is replaced.
+/// `before_copy` runs when the transaction has the write lock and has changed nothing yet. If it fails, nothing is
+/// replaced. The inner result is that of `before_copy`, and the outer one is SQLite's.
 ///
 /// # Errors
 /// Other connections use the database for longer than `timeout`, or SQLite fails.
@@ -27,9 +27,9 @@ pub fn replace<T, E>(
     from: &Path,
     into: &Path,
     timeout: Duration,
-    before: impl Fn() -> Result<T, E>,
+    before_copy: impl Fn() -> Result<T, E>,
 ) -> Result<Result<T, E>, SqliteFileError> {
-    try_replace(from, into, timeout, before)
+    try_replace(from, into, timeout, before_copy)
         .map_err(|error| SqliteFileError::Replace { path: into.to_owned(), why: error.to_string() })
 }
 
@@ -38,6 +38,7 @@ pub fn replace<T, E>(
 #[must_use]
 pub fn opens_as_database(path: &Path) -> bool {
     let count = "SELECT count(*) FROM sqlite_schema";
+    // Look at the file without locks first, so that only a readable database is opened for writing and converted.
     if read_schema(path).is_err() {
         return false;
     }
@@ -47,11 +48,12 @@ pub fn opens_as_database(path: &Path) -> bool {
     }
 }
 
+/// Does the work of [`replace`], and returns SQLite's error as it is.
 fn try_replace<T, E>(
     from: &Path,
     into: &Path,
     timeout: Duration,
-    before: impl Fn() -> Result<T, E>,
+    before_copy: impl Fn() -> Result<T, E>,
 ) -> rusqlite::Result<Result<T, E>> {
     let source = Connection::open(from)?;
     let mut database = Connection::open(into)?;
@@ -59,15 +61,16 @@ fn try_replace<T, E>(
     let pragma = |connection: &Connection, name: &str| {
         connection.pragma_query_value(None, name, |row| row.get::<_, rusqlite::types::Value>(0))
     };
-    // SQLite refuses another page size in WAL mode (`sqlite3_backup_step`, backup.c), so that mode is left for the
-    // copy.
+    // SQLite refuses to copy pages of another size into a database in WAL mode (`sqlite3_backup_step`, backup.c). In
+    // that case, switch to a rollback journal for the copy, and back afterwards.
     let is_wal = pragma(&database, "journal_mode")? == "wal".to_owned().into();
     let leaves_wal = is_wal && pragma(&source, "page_size")? != pragma(&database, "page_size")?;
     if leaves_wal {
         set_journal_mode(&database, "delete", timeout)?;
     }
-    let copied = copy(&source, &mut database, timeout, before);
-    // The content may be replaced by now, so this must not look like a failure of the copy.
+    let copied = copy(&source, &mut database, timeout, before_copy);
+    // A failure to switch back is only logged. The content may be replaced by now, so this must not
+    // look like a failure of the copy.
     if leaves_wal && let Err(error) = set_journal_mode(&database, "wal", timeout) {
         tracing::warn!(path = %into.display(), %error, "the database keeps a rollback journal; run PRAGMA journal_mode = wal on it");
     }
@@ -91,17 +94,17 @@ fn set_journal_mode(database: &Connection, mode: &str, timeout: Duration) -> rus
     }
 }
 
-/// Takes the write lock of `into`, runs `before`, and copies all pages if that succeeds.
+/// Takes the write lock of `into`, runs `before_copy`, and copies all pages if that succeeds.
 fn copy<T, E>(
     source: &Connection,
     into: &mut Connection,
     timeout: Duration,
-    before: impl Fn() -> Result<T, E>,
+    before_copy: impl Fn() -> Result<T, E>,
 ) -> rusqlite::Result<Result<T, E>> {
     let copy = Backup::new(source, into)?;
     // A step of no pages takes the write lock, and keeps it (`sqlite3_backup_step`).
     step(&copy, 0, timeout)?;
-    let outcome = before();
+    let outcome = before_copy();
     if outcome.is_ok() {
         step(&copy, -1, timeout)?;
     }

@@ -21,14 +21,18 @@ const CHECK_CACHE_KIB: u32 = 16 << 10;
 /// SQLite found the file damaged.
 pub fn quick_check(path: &Path) -> Result<(), SqliteFileError> {
     let damaged = |why: String| SqliteFileError::Damaged { path: path.to_owned(), why };
-    let found = run_quick_check(path).map_err(|error| damaged(error.to_string()))?;
-    found.map(damaged).map_or(Ok(()), Err)
+    match run_quick_check(path) {
+        Ok(None) => Ok(()),
+        Ok(Some(complaint)) => Err(damaged(complaint)),
+        Err(error) => Err(damaged(error.to_string())),
+    }
 }
 
 /// Returns the corruption that [`quick_check`] finds, if any. SQLite cannot check a database that needs a collation or
 /// a function of its application. It then reports `SQLITE_ERROR`, which does not count as corruption.
 pub fn find_corruption(path: &Path) -> Option<String> {
     run_quick_check(path).unwrap_or_else(|error| {
+        // `Unknown` is rusqlite's name for `SQLITE_ERROR`. An error without a code did not come from SQLite.
         let is_unchecked = matches!(error.sqlite_error_code(), None | Some(ErrorCode::Unknown));
         (!is_unchecked).then(|| error.to_string())
     })
@@ -89,7 +93,7 @@ pub fn play_back(path: &Path) -> Result<(), SqliteFileError> {
     connection.close().map_err(|(_, error)| damaged(error))
 }
 
-/// Whether SQLite would play this journal back.
+/// Whether SQLite would play this journal back, which is so if it exists and its first byte is not 0.
 pub fn is_hot(journal: &Path) -> Result<bool, SqliteFileError> {
     let file = match File::open(journal) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),

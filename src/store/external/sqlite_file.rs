@@ -34,14 +34,14 @@ pub struct SqliteFile {
     wal: PathBuf,
     journal: PathBuf,
     main: File,
-    /// The stamps of the file and its WAL when they were opened.
+    /// The size and the times of the file and of its WAL when they were opened, or `None` for a missing file.
     stamps: [Option<FileStamp>; 2],
     /// The committed frames of the WAL, or `None` if it has none.
     frames: Option<CommittedFrames>,
     header: DatabaseHeader,
     pages: u32,
     /// Whether frames after a given offset of the WAL are ignored.
-    is_cut: bool,
+    has_wal_limit: bool,
 }
 
 /// Describes a database that [`SqliteFile::encode`] has written as the first transaction of a new history.
@@ -67,8 +67,8 @@ impl SqliteFile {
         Self::open_until(path, wal, journal, None)
     }
 
-    /// Like [`Self::open_parts`], but ignores frames after the end of `until`. If the WAL was
-    /// restarted since `until` was written, all of its frames are ignored.
+    /// Like [`Self::open_parts`], but ignores the frames after `until`, which is the range of the WAL that one
+    /// transaction has written. If the WAL was restarted since that transaction, all of its frames are ignored.
     pub fn open_until(
         path: &Path,
         wal: &Path,
@@ -90,21 +90,24 @@ impl SqliteFile {
         if info.len() == 0 && frames.is_none() {
             return Err(SqliteFileError::Empty(path.to_owned()));
         }
-        let mut first = vec![0; header::SIZE];
-        // The header is in page 1, of which the WAL may have a newer version.
+
+        // Read the database header. It is in page 1, of which the WAL may have a newer version.
+        let mut header_bytes = vec![0; header::SIZE];
         if let Some(frames) = &frames
             && let Some(&frame) = frames.latest.get(&1)
         {
             let offset = wal::frame_offset(frames.tip.page_size, frame) + FRAME_HEADER_SIZE as u64;
-            let read = frames.file.read_exact_at(&mut first, offset);
+            let read = frames.file.read_exact_at(&mut header_bytes, offset);
             read.map_err(SqliteFileError::io("read", wal))?;
         } else {
-            let read =
-                read_full(&main, 0, &mut first).map_err(SqliteFileError::io("read", path))?;
-            first.truncate(read);
+            let read = read_full(&main, 0, &mut header_bytes)
+                .map_err(SqliteFileError::io("read", path))?;
+            header_bytes.truncate(read);
         }
-        let header = DatabaseHeader::parse(&first)
+        let header = DatabaseHeader::parse(&header_bytes)
             .map_err(|source| SqliteFileError::NotADatabase { path: path.to_owned(), source })?;
+
+        // Find the size of the database. If the WAL has a commit, its last frame (`tip`) has the size.
         let tip = frames.as_ref().map(|frames| frames.tip);
         if tip.is_some_and(|tip| tip.page_size != header.page_size) {
             let why = "its page size differs from that of the database beside it".to_owned();
@@ -119,8 +122,8 @@ impl SqliteFile {
             return Err(SqliteFileError::Damaged { path: path.to_owned(), why });
         }
         let [path, wal, journal] = [path, wal, journal].map(Path::to_owned);
-        let is_cut = until.is_some();
-        Ok(Self { path, wal, journal, main, stamps, frames, header, pages, is_cut })
+        let has_wal_limit = until.is_some();
+        Ok(Self { path, wal, journal, main, stamps, frames, header, pages, has_wal_limit })
     }
 
     /// Whether nobody has written to the database since it was opened. If somebody has, what was
@@ -158,23 +161,25 @@ impl SqliteFile {
             return Ok(len);
         };
         let page_size = u64::from(self.header.page_size);
+        // Read page by page, each from its last committed frame, or else from the database file.
         let mut done = 0;
         while done < len {
-            let at = offset + done as u64;
-            let within = at % page_size;
+            let file_offset = offset + done as u64;
+            let within = file_offset % page_size;
             let part = (page_size - within).min((len - done) as u64) as usize;
-            let to = buffer.get_mut(done..done + part).unwrap_or_default();
-            match frames.latest.get(&((at / page_size + 1) as u32)) {
+            let target = buffer.get_mut(done..done + part).unwrap_or_default();
+            let pgno = (file_offset / page_size + 1) as u32;
+            match frames.latest.get(&pgno) {
                 Some(frame) => {
                     let begin = wal::frame_offset(self.header.page_size, *frame);
                     let begin = begin + FRAME_HEADER_SIZE as u64 + within;
-                    let read = frames.file.read_exact_at(to, begin);
+                    let read = frames.file.read_exact_at(target, begin);
                     read.map_err(|error| {
                         let text = format!("{}: {error}", frames.path.display());
                         io::Error::new(error.kind(), text)
                     })?;
                 }
-                None => read_or_zeros(&self.main, to, at)?,
+                None => read_or_zeros(&self.main, target, file_offset)?,
             }
             done += part;
         }
@@ -198,7 +203,7 @@ impl SqliteFile {
 
     /// Whether [`Self::open_until`] was given a limit, so that the end of the WAL is ignored.
     pub fn has_wal_limit(&self) -> bool {
-        self.is_cut
+        self.has_wal_limit
     }
 
     /// Whether the database is in WAL mode.
@@ -211,7 +216,8 @@ impl SqliteFile {
         self.pages
     }
 
-    /// The checksum of the database, as LTX and LiteFS define it.
+    /// The checksum of the database, as LTX and LiteFS define it: the XOR (`toggle`) of the checksums of its pages, with
+    /// the top bit set.
     ///
     /// # Errors
     /// The database cannot be read.
@@ -335,14 +341,16 @@ impl SqliteFile {
     /// lock page and pages that a later commit cut off.
     pub fn pages_since(&self, offset: u64) -> Vec<u32> {
         let page_size = self.header.page_size;
-        let counts = |pgno: u32, frame: u32| {
+        let is_wanted = |pgno: u32, frame: u32| {
             wal::frame_offset(page_size, frame) >= offset
                 && pgno <= self.pages
                 && pgno != lock_page(page_size)
         };
         let latest = self.frames.iter().flat_map(|frames| &frames.latest);
-        let mut pages: Vec<u32> =
-            latest.filter(|(pgno, frame)| counts(**pgno, **frame)).map(|(pgno, _)| *pgno).collect();
+        let mut pages: Vec<u32> = latest
+            .filter(|(pgno, frame)| is_wanted(**pgno, **frame))
+            .map(|(pgno, _)| *pgno)
+            .collect();
         pages.sort_unstable();
         pages
     }
@@ -422,6 +430,7 @@ impl CommittedFrames {
             return Ok(None);
         }
         let end = until.map_or(u64::MAX, |until| until.offset.saturating_add(until.size));
+        // Walk along the frames. Those of a transaction count only once its commit frame has been read.
         let mut tip = header.tip();
         let mut committed = None;
         let mut latest = HashMap::new();
@@ -436,6 +445,7 @@ impl CommittedFrames {
                 break;
             }
             let frame = FrameHeader::parse(&frame);
+            // A frame with other salts or a wrong checksum ends the WAL.
             let Some(next) = tip.follow(&frame, &page) else { break };
             if wal::frame_offset(header.page_size, next.frame + 1) > end {
                 break;

@@ -36,8 +36,8 @@ pub struct OpenFiles {
     wal_reserved_bytes: AtomicU64,
     /// The wal-index.
     pub(crate) shm: Shm,
-    /// The frames that the mount overlays on the database file, so that the file alone looks complete to a program that
-    /// copies it.
+    /// The frames of the WAL that the mount *shows* in the database file: it answers a read of the file with their
+    /// pages, as if a checkpoint had copied them. A program that copies the file alone then gets all transactions.
     pub(crate) shown: RwLock<ShownFrames>,
     /// The state that the next daemon needs to resume with these files.
     pub(crate) restart: RestartFile,
@@ -82,12 +82,12 @@ impl OpenFiles {
         Self { main, wal, wal_reserved_bytes, shm, shown: RwLock::default(), restart }
     }
 
-    /// Locks the frames that the mount overlays on the database file. No checkpoint ends while the guard is held.
+    /// Locks the shown frames for reading. No checkpoint ends while the guard is held.
     pub fn shown_frames(&self) -> RwLockReadGuard<'_, ShownFrames> {
         self.shown.read()
     }
 
-    /// Writes one page of a checkpoint into the database file.
+    /// Writes one page of a checkpoint into the database file, and stops showing a frame in its place.
     pub(crate) fn write_checkpointed(&self, page: &[u8], offset: u64) -> std::io::Result<()> {
         self.main.write_all_at(page, offset)?;
         self.shown.write().note_copied(offset);
@@ -103,7 +103,7 @@ impl OpenFiles {
         Ok(())
     }
 
-    /// Stops overlaying frames on the database file, because it has all of them.
+    /// Stops showing frames in the database file, because the file has all of them.
     pub(crate) fn forget_shown_frames(&self) {
         *self.shown.write() = ShownFrames::default();
     }
@@ -144,12 +144,13 @@ impl OpenFiles {
         if end <= self.wal_reserved_bytes.load(Ordering::Acquire) {
             return Ok(());
         }
+        // Reserves `ahead` bytes more than asked for, and returns the offset at which the reserved space ends.
         let reserve = |ahead: u64| {
             let reserved = reserve_space(&self.wal, offset, len.saturating_add(ahead));
             reserved.map(|()| end.saturating_add(ahead))
         };
-        // Reserve more than asked for, in proportion to the WAL's size.
-        // A disk that is nearly full may still have room for the transaction itself.
+        // Try to double the WAL's space, within the limit. If the disk is too full for that, it may still have room for
+        // the transaction itself.
         let reserved = reserve(end.min(WAL_AHEAD_BYTES_MAX)).or_else(|_| reserve(0))?;
         self.wal_reserved_bytes.store(reserved, Ordering::Release);
         Ok(())

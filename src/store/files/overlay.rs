@@ -29,15 +29,15 @@ const WRITE_MAX: usize = 1 << 20;
 pub struct Overlay {
     /// Size of the file with these writes, in bytes.
     size: u64,
-    /// The lowest size to which the file was truncated. Unchanged blocks before this byte are read from the file, and
-    /// later ones are zeros.
-    base: u64,
-    /// Size of the file itself, in bytes.
-    original: u64,
+    /// How many bytes of the file below still count: its size, or the lowest size to which it was truncated since.
+    /// Outside the changed blocks, bytes before this offset are read from the file, and later ones are zeros.
+    valid_below: u64,
+    /// Size of the file below, in bytes.
+    original_size: u64,
     /// The index in `storage` of each changed block, by block number.
     blocks: BTreeMap<u64, u32>,
     /// The next free index. Indexes of truncated blocks are not used again.
-    next: u32,
+    next_index: u32,
     storage: Storage,
 }
 
@@ -48,11 +48,11 @@ enum Storage {
 }
 
 impl Overlay {
-    /// Creates an empty overlay for a file of `base` bytes.
-    pub fn new(base: u64) -> Self {
+    /// Creates an empty overlay for a file of `size` bytes.
+    pub fn new(size: u64) -> Self {
         let blocks = BTreeMap::new();
         let storage = Storage::Memory(Vec::new());
-        Self { size: base, base, original: base, blocks, next: 0, storage }
+        Self { size, valid_below: size, original_size: size, blocks, next_index: 0, storage }
     }
 
     /// Size of the file with these writes, in bytes.
@@ -71,20 +71,21 @@ impl Overlay {
         let end = offset
             .checked_add(data.len() as u64)
             .ok_or_else(|| io::Error::from(io::ErrorKind::FileTooLarge))?;
-        let mut at = offset;
+        let mut position = offset;
         let mut rest = data;
         while !rest.is_empty() {
-            let within = (at % BLOCK as u64) as usize;
+            let within = (position % BLOCK as u64) as usize;
             let (piece, remaining) = rest.split_at(rest.len().min(BLOCK - within));
             let mut block = [0; BLOCK];
+            // A write of part of a block keeps the rest of it.
             if piece.len() < BLOCK {
-                self.read_block(below, at / BLOCK as u64, &mut block)?;
+                self.read_block(below, position / BLOCK as u64, &mut block)?;
             }
             if let Some(part) = block.get_mut(within..within + piece.len()) {
                 part.copy_from_slice(piece);
             }
-            self.store_block(directory, at / BLOCK as u64, &block)?;
-            at += piece.len() as u64;
+            self.store_block(directory, position / BLOCK as u64, &block)?;
+            position += piece.len() as u64;
             rest = remaining;
         }
         if !data.is_empty() {
@@ -96,6 +97,7 @@ impl Overlay {
     /// Truncates the file, or extends it with zeros.
     pub fn truncate(&mut self, below: &File, directory: &Path, len: u64) -> io::Result<()> {
         if len < self.size {
+            // `edge` is the block in which the file now ends. Drop the changed blocks after it, and zero its end.
             let edge = len / BLOCK as u64;
             let within = (len % BLOCK as u64) as usize;
             drop(self.blocks.split_off(&(edge + 1)));
@@ -107,7 +109,7 @@ impl Overlay {
                 block.iter_mut().skip(within).for_each(|byte| *byte = 0);
                 self.store_block(directory, edge, &block)?;
             }
-            self.base = self.base.min(len);
+            self.valid_below = self.valid_below.min(len);
         }
         self.size = len;
         Ok(())
@@ -120,10 +122,10 @@ impl Overlay {
         let len = buffer.len().min(available);
         let mut done = 0;
         while done < len {
-            let at = offset + done as u64;
-            let within = (at % BLOCK as u64) as usize;
+            let position = offset + done as u64;
+            let within = (position % BLOCK as u64) as usize;
             let mut block = [0; BLOCK];
-            self.read_block(below, at / BLOCK as u64, &mut block)?;
+            self.read_block(below, position / BLOCK as u64, &mut block)?;
             let part = (len - done).min(BLOCK - within);
             if let (Some(to), Some(from)) =
                 (buffer.get_mut(done..done + part), block.get(within..within + part))
@@ -138,10 +140,11 @@ impl Overlay {
     /// Writes all changed blocks into the file, and sets its size.
     pub fn flush_into(&self, below: &File, progress: Progress<'_>) -> io::Result<()> {
         let truncation_size = self.truncation_size();
-        if truncation_size < self.original {
+        if truncation_size < self.original_size {
             // Old bytes beyond a truncation must not come back when the file grows again.
             below.set_len(truncation_size)?;
         }
+        // Collect adjacent blocks in `run`, which begins at the offset `start`, and write each run at once.
         let mut run: Vec<u8> = Vec::new();
         let mut start = 0;
         for (done, &number) in self.blocks.keys().enumerate() {
@@ -165,7 +168,7 @@ impl Overlay {
     /// are not cut off, because a program that finds the file empty for a moment removes the WAL
     /// (`pagerOpenWalIfPresent`, pager.c).
     fn truncation_size(&self) -> u64 {
-        let mut truncation_size = self.base;
+        let mut truncation_size = self.valid_below;
         while self.blocks.contains_key(&(truncation_size / BLOCK as u64)) {
             truncation_size = (truncation_size / BLOCK as u64 + 1) * BLOCK as u64;
         }
@@ -182,8 +185,9 @@ impl Overlay {
                 _ => ranges.push((offset, BLOCK as u64)),
             }
         }
-        if self.base < self.original || self.size != self.original {
-            ranges.push((self.base.min(self.size), 0));
+        // If the file was truncated or has another size, everything from its lowest size on may differ.
+        if self.valid_below < self.original_size || self.size != self.original_size {
+            ranges.push((self.valid_below.min(self.size), 0));
         }
         ranges
     }
@@ -204,7 +208,7 @@ impl Overlay {
         }
         let offset = number * BLOCK as u64;
         let from_file =
-            usize::try_from(self.base.saturating_sub(offset)).unwrap_or(BLOCK).min(BLOCK);
+            usize::try_from(self.valid_below.saturating_sub(offset)).unwrap_or(BLOCK).min(BLOCK);
         block.fill(0);
         read_or_zeros(below, block.get_mut(..from_file).unwrap_or_default(), offset)
     }
@@ -216,7 +220,7 @@ impl Overlay {
         number: u64,
         block: &[u8; BLOCK],
     ) -> io::Result<()> {
-        let index = self.blocks.get(&number).copied().unwrap_or(self.next);
+        let index = self.blocks.get(&number).copied().unwrap_or(self.next_index);
         let at = index as usize * BLOCK;
         match &mut self.storage {
             Storage::Spilled(file) => file.write_all_at(block, at as u64)?,
@@ -229,9 +233,10 @@ impl Overlay {
                 }
             }
         }
-        if index == self.next {
+        // A new block is recorded only after it was stored, so that a failed write leaves no entry without content.
+        if index == self.next_index {
             self.blocks.insert(number, index);
-            self.next += 1;
+            self.next_index += 1;
         }
         if let Storage::Memory(bytes) = &self.storage
             && bytes.len() > MEMORY_MAX

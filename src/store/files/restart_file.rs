@@ -11,8 +11,15 @@
 //! its two buffers, so that the other one is always complete. A buffer begins with an *item*, which is a sequence
 //! number, a length, a checksum and the bytes. A reader takes the valid item with the higher sequence number.
 //!
-//! The value [`RestartValue::Users`] changes with every lock, so further items with small *changes* can be appended to
-//! it. They repeat its sequence number, and each is either complete or ignored.
+//! Region 0 has the six buffers, two for each value. Only [`RestartValue::Users`], the *users*, can outgrow its buffers.
+//! Its buffer 0 then continues in the regions 1, 3, 5 and so on, and its buffer 1 in the regions 2, 4, 6.
+//!
+//! The users change with every lock, and writing them whole each time would be slow. So the caller can append small
+//! *changes* instead, each as a further item in the same buffer:
+//!
+//! ```text
+//! | sequence 7, all users | sequence 7, a change | sequence 7, a change | free, or old items with other numbers |
+//! ```
 
 use std::io;
 use std::ops::Range;
@@ -28,11 +35,16 @@ use litefs_py_logic::sqlite::wal_index::REGION_SIZE;
 /// 32-bit words of a region.
 const WORDS: usize = REGION_SIZE / 4;
 
-/// The number of words before the bytes of an item: its sequence number, its length in bytes, and a checksum over all.
+/// The number of words before the bytes of an item, which are the following three.
 const HEAD: usize = 3;
+const SEQUENCE_WORD: usize = 0;
+/// The length of the item's bytes.
+const LENGTH_WORD: usize = 1;
+/// A checksum over the sequence number, the length and the bytes.
+const CHECKSUM_WORD: usize = 2;
 
-/// Appended changes may take as many words as the users' item itself, plus this many. Then the users are written whole
-/// again, which therefore costs no more than the changes did.
+/// The changes may take as many words as the whole users do, plus this many. After that the users are written whole
+/// again. So the cost of writing them whole never exceeds that of the changes before it.
 const CHANGE_WORDS_MIN: usize = 1024;
 
 /// A value in the file.
@@ -58,7 +70,7 @@ pub struct InheritedRestartState {
 }
 
 impl RestartValue {
-    /// Where the two buffers of this value are in region 0.
+    /// Where the two buffers of this value are in region 0. Each pair begins where the previous one ends.
     fn layout(self) -> Layout {
         match self {
             Self::Progress => Layout { start: 0, buffer_words: 256 },
@@ -103,6 +115,7 @@ struct Item {
 
 /// The restart file of one open database.
 pub struct RestartFile {
+    /// The mapped file. It is no wal-index, but uses the same code for its regions.
     shm: Shm,
     writer: Mutex<Writer>,
 }
@@ -155,11 +168,13 @@ impl RestartFile {
         if value == RestartValue::Users {
             writer.room = None;
         }
-        let older =
-            usize::from(sequence_in(&writer.view, value, 0) > sequence_in(&writer.view, value, 1));
+        let is_first_newer =
+            sequence_in(&writer.view, value, 0) > sequence_in(&writer.view, value, 1);
+        let older = usize::from(is_first_newer);
         writer.last_sequence = writer.last_sequence.wrapping_add(1).max(1);
         let address = Address { value, buffer: older, start: 0 };
         let end = self.store(&mut writer.view, address, writer.last_sequence, bytes)?;
+        // Empty users mean that no application has the database open. No change is appended to those.
         if value == RestartValue::Users && !bytes.is_empty() {
             writer.room = Some(Room { buffer: older, words: end..2 * end + CHANGE_WORDS_MIN });
         }
@@ -174,7 +189,8 @@ impl RestartFile {
         if words.len() < item_words(change.len()) {
             return false;
         }
-        // The sequence number tells this change from those that earlier users have left in this buffer.
+        // A change repeats the sequence number of the users before it. That distinguishes it from the old changes that
+        // are still in this buffer.
         let sequence = sequence_in(view, RestartValue::Users, buffer);
         let address = Address { value: RestartValue::Users, buffer, start: words.start };
         let Ok(end) = self.store(view, address, sequence, change) else { return false };
@@ -192,27 +208,28 @@ impl RestartFile {
     ) -> io::Result<usize> {
         let Address { value, buffer, start } = address;
         let end = start + item_words(bytes.len());
-        let (region, _) = value.word(1, end);
-        if region >= view.regions() {
-            *view = self.shm.grow(region + 1)?;
+        // Size the file as for buffer 1, whose regions come after those of buffer 0, so that it fits either buffer.
+        let (last_region, _) = value.word(1, end);
+        if last_region >= view.regions() {
+            *view = self.shm.grow(last_region + 1)?;
         }
-        let store = |at: usize, word: u32| {
-            let (region, at) = value.word(buffer, start + at);
-            view.store(region, at, word);
+        let store_word = |index: usize, word: u32| {
+            let (region, in_region) = value.word(buffer, start + index);
+            view.store(region, in_region, word);
         };
         let (words, rest) = bytes.as_chunks::<4>();
-        for (at, word) in words.iter().enumerate() {
-            store(HEAD + at, u32::from_ne_bytes(*word));
+        for (index, word) in words.iter().enumerate() {
+            store_word(HEAD + index, u32::from_ne_bytes(*word));
         }
         if !rest.is_empty() {
             let mut word = [0; 4];
             word[..rest.len()].copy_from_slice(rest);
-            store(HEAD + words.len(), u32::from_ne_bytes(word));
+            store_word(HEAD + words.len(), u32::from_ne_bytes(word));
         }
         // The sequence number comes last, so this buffer stays the older one until the item is complete.
-        store(2, checksum(sequence, bytes));
-        store(1, bytes.len() as u32);
-        store(0, sequence);
+        store_word(CHECKSUM_WORD, checksum(sequence, bytes));
+        store_word(LENGTH_WORD, bytes.len() as u32);
+        store_word(SEQUENCE_WORD, sequence);
         Ok(end)
     }
 
@@ -253,22 +270,24 @@ fn newest(view: &ShmView, value: RestartValue) -> Option<Item> {
 
 /// Reads an item. Returns `None` if none was written there, or if it is incomplete.
 fn load(view: &ShmView, Address { value, buffer, start }: Address) -> Option<Item> {
-    let load = |at: usize| {
-        let (region, at) = value.word(buffer, start + at);
-        (region < view.regions()).then(|| view.load(region, at))
+    // Returns `None` beyond the end of the file.
+    let load_word = |index: usize| {
+        let (region, in_region) = value.word(buffer, start + index);
+        (region < view.regions()).then(|| view.load(region, in_region))
     };
-    let sequence = load(0).filter(|sequence| *sequence != 0)?;
-    let len = load(1)? as usize;
+    let sequence = load_word(SEQUENCE_WORD).filter(|sequence| *sequence != 0)?;
+    let len = load_word(LENGTH_WORD)? as usize;
     // A length that reaches beyond the file is garbage.
-    load(item_words(len))?;
-    let words = (HEAD..item_words(len)).filter_map(load).flat_map(u32::to_ne_bytes);
+    load_word(item_words(len))?;
+    let words = (HEAD..item_words(len)).filter_map(load_word).flat_map(u32::to_ne_bytes);
     let bytes: Vec<u8> = words.take(len).collect();
-    (load(2)? == checksum(sequence, &bytes)).then_some(Item { sequence, buffer, bytes })
+    let is_complete = load_word(CHECKSUM_WORD)? == checksum(sequence, &bytes);
+    is_complete.then_some(Item { sequence, buffer, bytes })
 }
 
 /// Reads the sequence number with which a buffer begins.
 fn sequence_in(view: &ShmView, value: RestartValue, buffer: usize) -> u32 {
-    let (region, word) = value.word(buffer, 0);
+    let (region, word) = value.word(buffer, SEQUENCE_WORD);
     view.load(region, word)
 }
 

@@ -7,6 +7,9 @@
 //! file. Without it, the daemon has to map the file *through the mount* too. A page fault then waits for one of the
 //! daemon's own FUSE worker threads, which explains most of the precautions below.
 //!
+//! To *close* a wal-index is not to close its file. It means to write a header with a version that no SQLite knows, so
+//! that every connection that still maps it fails with `SQLITE_CANTOPEN`.
+//!
 //! # Rules
 //!
 //! - **The daemon maintains the wal-index.** Only the daemon initialises and repairs wal-indexes, and it never
@@ -33,7 +36,8 @@ use rustix::fs::{FallocateFlags, fallocate};
 use litefs_py_logic::sqlite::IndexMemory;
 use litefs_py_logic::sqlite::wal_index::{self, REGION_SIZE, SLOTS, slot_offset};
 
-/// The prefix of the files in which programs with the native library cache their locks. These are [`Shm`] files too.
+/// The prefix of the files in which programs that load the project's SQLite extension cache their locks. These are
+/// [`Shm`] files too.
 pub const LOCK_CACHE: &str = "locks-";
 
 /// 32-bit words of a region.
@@ -47,7 +51,7 @@ const REGIONS_IN_ADVANCE: usize = 32;
 /// One shm file and its mappings.
 pub struct Shm {
     path: PathBuf,
-    /// The file grows by this many regions at a time.
+    /// The file grows by this many regions at a time, so that it always ends with a whole page of memory.
     step: usize,
     /// The file itself, not opened through the mount: reading its size never waits for the daemon.
     backing: File,
@@ -68,12 +72,12 @@ struct Mapped {
 struct Region {
     map: Arc<MmapRaw>,
     /// Where the region begins in the mapping, in bytes.
-    at: usize,
+    offset: usize,
 }
 
 impl Region {
     fn start(&self) -> *mut u8 {
-        self.map.as_mut_ptr().wrapping_add(self.at)
+        self.map.as_mut_ptr().wrapping_add(self.offset)
     }
 }
 
@@ -138,9 +142,9 @@ impl Shm {
     /// Whether anybody has a [`ShmView`], or the regions are mapped through the mount.
     pub fn is_used(&self) -> bool {
         let mapped = self.mapped.lock();
-        let mut maps = mapped.regions.chunk_by(|a, b| Arc::ptr_eq(&a.map, &b.map));
+        let mut by_mapping = mapped.regions.chunk_by(|a, b| Arc::ptr_eq(&a.map, &b.map));
         // Each region holds one reference to its mapping. Any further reference is that of a view.
-        let has_view = maps.any(|regions| {
+        let has_view = by_mapping.any(|regions| {
             regions.first().is_some_and(|region| Arc::strong_count(&region.map) > regions.len())
         });
         mapped.through_mount || has_view
@@ -183,17 +187,22 @@ impl Shm {
         self.view()
     }
 
-    /// Copies this wal-index into `other`, and invalidates this one ([`close`]). Nobody may write or checkpoint
+    /// Copies this wal-index into `other`, and closes this one ([`close`]). Nobody may write or checkpoint
     /// meanwhile.
     pub fn move_to(&self, other: &Self) -> io::Result<()> {
-        let from = self.view()?;
-        let to = other.grow(from.regions())?;
-        let copy = |at: usize| to.store(at / WORDS, at % WORDS, from.load(at / WORDS, at % WORDS));
+        let old = self.view()?;
+        let new = other.grow(old.regions())?;
+        let copy_word = |index: usize| {
+            let (region, word) = (index / WORDS, index % WORDS);
+            new.store(region, word, old.load(region, word));
+        };
+        // Closing overwrites the header, so that is copied first.
         let header_words = wal_index::closed().len() / 4;
-        (0..header_words).for_each(copy);
-        // A reader that sets its mark after the copy notices this, and begins again.
-        from.close();
-        (header_words..from.regions() * WORDS).for_each(copy);
+        (0..header_words).for_each(copy_word);
+        // Close before the read marks are copied. A reader checks the header again after it has set its mark, so one
+        // whose mark misses the copy sees the closed header and does not begin to read.
+        old.close();
+        (header_words..old.regions() * WORDS).for_each(copy_word);
         Ok(())
     }
 }
@@ -207,12 +216,11 @@ impl Mapped {
         }
         let offset = (have * REGION_SIZE) as u64;
         let len = (in_file - have) * REGION_SIZE;
-        // Read it into the page cache first. If the file is opened through the mount, a page fault
-        // waits for one of the daemon's own threads, and must not happen while this thread holds
-        // what that one needs.
+        // Read the regions into the page cache now, so that no later access causes a page fault. Through the mount, a
+        // fault waits for a FUSE worker, and would deadlock if the faulting thread held a lock that the worker needs.
         self.file.read_exact_at(&mut vec![0; len], offset)?;
         let map = Arc::new(MmapOptions::new().offset(offset).len(len).map_raw(&self.file)?);
-        let new = (0..in_file - have).map(|n| Region { map: map.clone(), at: n * REGION_SIZE });
+        let new = (0..in_file - have).map(|n| Region { map: map.clone(), offset: n * REGION_SIZE });
         self.regions.extend(new);
         Ok(())
     }
@@ -228,7 +236,7 @@ impl Drop for Mapped {
     }
 }
 
-/// Invalidates the wal-index of a previous daemon, which applications may still have mapped although their mount is
+/// Closes the wal-index of a previous daemon, which applications may still have mapped although their mount is
 /// dead. Otherwise a connection that was reading at that time would see the old state for ever, and its writes would
 /// fail with "database is busy".
 pub fn close(path: &Path) -> io::Result<()> {
@@ -257,6 +265,7 @@ fn extend(file: &File, have: u64, want: u64) -> io::Result<()> {
     }
 }
 
+/// The number of whole regions in a file of `len` bytes.
 fn regions_of(len: u64) -> usize {
     usize::try_from(len).unwrap_or(usize::MAX) / REGION_SIZE
 }

@@ -9,9 +9,14 @@
 //! 3. The *written* pages are those that SQLite has written since.
 //!
 //! A caller runs [`OwnConnection::begin`] and [`OwnConnection::set_overlay`], then its SQL, and at last
-//! [`OwnConnection::end`]. Before the end, it can move what SQLite has written into the overlay, or take both upper
-//! layers as an [`OwnTransaction`] to propose to the Raft log. The stored database changes only when that entry is
-//! applied.
+//! [`OwnConnection::end`]. Before the end, it keeps what SQLite has written in one of two ways:
+//!
+//! - [`OwnConnection::move_writes_into`] adds it to the overlay, so that many small changes share one Raft log entry.
+//! - [`OwnConnection::take_transaction`] returns both upper layers as an [`OwnTransaction`] to propose to the Raft log.
+//!   The stored database changes only when that entry is applied.
+//!
+//! SQLite keeps its page cache between transactions as long as the change counter in page 1 stays the same. The view
+//! therefore shows a counter of its own, and raises it whenever the content differs from what SQLite has cached.
 
 use std::collections::BTreeMap;
 use std::io::Write;
@@ -57,6 +62,7 @@ pub struct OwnTransaction {
     pub new: Position,
     /// The size of the database afterwards, in pages.
     pub pages: u32,
+    /// Whether the database has more pages afterwards than before.
     pub grows: bool,
     written: BTreeMap<u32, Vec<u8>>,
 }
@@ -97,12 +103,13 @@ impl OwnConnection {
         let state = Some(CachedState { position: self.position(), overlay_serial: overlay.serial });
         let mut view = self.view.lock();
         let base_pages = view.base.as_ref().map_or(0, |base| base.point.pages);
-        view.pages = if overlay.serial == 0 { base_pages } else { overlay.database_pages };
+        view.pages = if overlay.is_unset() { base_pages } else { overlay.database_pages };
         view.overlay = overlay.clone();
-        // A new change counter makes SQLite drop its page cache.
-        if std::mem::replace(&mut self.cached, state) != state {
+        if self.cached != state {
+            // A new change counter makes SQLite drop its page cache.
             view.counter = view.counter.wrapping_add(1);
         }
+        self.cached = state;
     }
 
     /// Moves the pages that SQLite has committed into `overlay`, which is the one that was set. Returns whether there
@@ -113,7 +120,7 @@ impl OwnConnection {
         if view.written.is_empty() {
             return false;
         }
-        // Without this reference, the map usually has no other owner, and is not copied.
+        // Drop the view's clone of the overlay first. `Arc::make_mut` below would otherwise have to copy the map.
         view.overlay = OwnPages::default();
         let written = std::mem::take(&mut view.written);
         let by_number = Arc::make_mut(&mut overlay.by_number);
@@ -121,6 +128,7 @@ impl OwnConnection {
         overlay.database_pages = view.pages;
         overlay.serial = LAST_SERIAL.fetch_add(1, Ordering::Relaxed) + 1;
         view.overlay = overlay.clone();
+        // SQLite's cache has these pages already, so it stays valid for the new overlay.
         self.cached = Some(CachedState { position, overlay_serial: overlay.serial });
         true
     }
@@ -128,7 +136,7 @@ impl OwnConnection {
     /// Whether there is an overlay or a written page, so that SQLite sees something else than the stored database.
     pub fn has_written(&self) -> bool {
         let view = self.view.lock();
-        !view.written.is_empty() || view.overlay.serial != 0
+        !view.written.is_empty() || !view.overlay.is_unset()
     }
 
     /// Takes the overlay and the written pages as one transaction. Returns `None` if the stored database has moved past
@@ -142,11 +150,13 @@ impl OwnConnection {
             Some(Base { point, .. }) => (point.incarnation, point.position, point.pages),
             None => (None, Position::EMPTY, 0),
         };
-        // SQLite does not write a new page that it has freed again (`sqlite3PagerDontWrite`).
+        // The transaction needs every page beyond the old end. But SQLite does not write a new page that it has freed
+        // again (`sqlite3PagerDontWrite`), so add those as zeros.
         for pgno in (base_pages + 1..=pages).filter(|pgno| *pgno != lock_page(PAGE_SIZE)) {
             written.entry(pgno).or_insert_with(|| vec![0; PAGE_SIZE as usize]);
         }
-        // The checksum is the XOR of those of all pages. Add the written pages, and take out those that they replace.
+        // The checksum is the XOR (`toggle`) of those of all pages. Add the written pages. Then take out the stored
+        // pages that they replace, and those that are cut off.
         let mut checksum = written
             .iter()
             .fold(base.checksum, |sum, (pgno, page)| sum.toggle(page_checksum(*pgno, page)));
@@ -162,6 +172,7 @@ impl OwnConnection {
                 .fold(checksum, |sum, pgno| sum.toggle(state.table.get(pgno)));
         }
         let new = Position { txid: Txid(base.txid.0 + 1), checksum };
+        // Once the transaction is applied, SQLite's cache equals the stored database without an overlay.
         self.cached = Some(CachedState { position: new, overlay_serial: 0 });
         Some(OwnTransaction { incarnation, base, new, pages, grows: pages > base_pages, written })
     }
@@ -169,6 +180,7 @@ impl OwnConnection {
     /// Releases the base, and drops the written pages. Returns the number of a corrupt page if SQLite has read one.
     pub fn end(&mut self) -> Option<u32> {
         let mut view = self.view.lock();
+        // SQLite's cache has the pages that are dropped here, so it must not be used again.
         if !std::mem::take(&mut view.written).is_empty() {
             self.cached = None;
         }
@@ -220,6 +232,12 @@ pub struct OwnPages {
 }
 
 impl OwnPages {
+    /// Whether no page was ever moved into this overlay.
+    fn is_unset(&self) -> bool {
+        self.serial == 0
+    }
+
+    /// The size of the changed pages, in bytes.
     pub fn bytes(&self) -> u64 {
         self.by_number.len() as u64 * u64::from(PAGE_SIZE)
     }
@@ -263,18 +281,20 @@ impl DatabaseView {
         Some(page)
     }
 
-    /// Takes the pages of the overlay and the written ones. SQLite raises the change counter in page 1 with each
-    /// transaction, but nothing reads the stored one. So that page is left out unless it has other changes, or is the
-    /// only one.
+    /// Takes the pages of the overlay and the written ones, merged.
+    ///
+    /// SQLite raises the change counter in page 1 with each transaction, but nothing reads the stored counter. So page 1
+    /// is left out if only the counter has changed, unless it is the only page.
     pub fn take_written(&mut self) -> BTreeMap<u32, Vec<u8>> {
         let mut written = std::mem::take(&mut self.written);
         for (pgno, page) in self.overlay.by_number.range(..=self.pages) {
             written.entry(*pgno).or_insert_with(|| page.to_vec());
         }
+        // The ranges are all of page 1 except the change counter (24..28) and the version-valid-for number (92..96).
         if let (Some(new), Some(old)) = (written.get(&1), self.read_base(1))
             && [0..24, 28..92, 96..PAGE_SIZE as usize]
                 .into_iter()
-                .all(|at| new[at.clone()] == old[at])
+                .all(|range| new[range.clone()] == old[range])
             && written.len() > 1
         {
             written.remove(&1);
@@ -290,21 +310,24 @@ impl DatabaseView {
             return Some(page);
         }
         point.locations.read_page(pgno, &mut page).ok()?;
-        let found = page_checksum(pgno, &page);
-        if database.history().state().table.get(pgno) != found {
-            // A corrupt page must not get into a transaction, which would spread it to all nodes. If it is not corrupt,
-            // a later transaction has changed it, or it was just repaired.
+        let checksum = page_checksum(pgno, &page);
+        if database.history().state().table.get(pgno) != checksum {
+            // The table is that of the last commit, so the page may be intact and merely older. The scrubber finds out.
+            // A corrupt page must not get into a transaction, which would spread it to all nodes.
             if database.scrubber().is_corrupt(pgno).unwrap_or(false) {
                 self.corrupt = Some(pgno);
                 return None;
             }
+            // Read again, in case the page was corrupt and has just been repaired.
             point.locations.read_page(pgno, &mut page).ok()?;
         }
         Some(page)
     }
 
+    /// Keeps a page that SQLite writes. For page 1, this undoes what [`Self::read`] has shown of the journal mode.
     pub fn write(&mut self, pgno: u32, mut page: Vec<u8>) {
         if pgno == 1 {
+            // SQLite has raised the change counter, and keeps its cache only if it reads the same value next time.
             self.counter = u32::from_be_bytes([page[24], page[25], page[26], page[27]]);
             // The stored database is in WAL mode, so that readers never wait.
             page[18..20].fill(2);

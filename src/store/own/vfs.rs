@@ -146,6 +146,7 @@ unsafe extern "C" fn read(
             ptr::write_bytes(into.cast::<u8>(), 0, len);
             return ffi::SQLITE_IOERR_SHORT_READ;
         }
+        // A page that is corrupt or cannot be read becomes an empty vector, which the next line turns into an error.
         let page = view.read(pgno).unwrap_or_default();
         let Some(bytes) = page.get(start..start + len) else { return ffi::SQLITE_IOERR_READ };
         ptr::copy_nonoverlapping(bytes.as_ptr(), into.cast(), len);
@@ -160,9 +161,10 @@ unsafe extern "C" fn write(
     offset: i64,
 ) -> c_int {
     // Only whole pages can be written.
-    let ((pgno, 0), PAGE_SIZE) = (locate(offset), len.cast_unsigned()) else {
+    let (pgno, start) = locate(offset);
+    if start != 0 || len.cast_unsigned() != PAGE_SIZE {
         return ffi::SQLITE_IOERR_WRITE;
-    };
+    }
     // SAFETY: SQLite hands in an open file, and `len` bytes.
     unsafe {
         view_of(file)

@@ -44,7 +44,8 @@ pub struct PageLocations {
     pub page_size: u32,
     /// The frames to use, or `None` if all pages are in the database file.
     pub frames: Option<FrameRange>,
-    /// The pages that were overwritten in the file since the reader began, if it holds no lock.
+    /// For a reader that holds no lock: the old content of the pages that transactions have overwritten in the file since
+    /// it began.
     pub overwritten: Option<Arc<OldPages>>,
 }
 
@@ -105,9 +106,10 @@ pub struct ReadPoint {
     pub locks: Vec<HeldLock>,
 }
 
-/// The pages of a database in WAL mode as of its last commit. It serves to find the pages that a local transaction has
-/// written without changing them, as a restore or a VACUUM does with most. It is valid while that writer waits in
-/// COMMIT.
+/// The pages of a database in WAL mode as they were before the running local transaction.
+///
+/// A restore or a VACUUM writes most pages without changing them. The daemon finds those by comparing them with these.
+/// This is valid only while the writer waits in COMMIT, and so holds the write lock.
 pub struct CommittedPages<'a> {
     history: &'a History,
     locations: PageLocations,
@@ -131,8 +133,8 @@ impl<'a> CommittedPages<'a> {
         Ok(&self.buffer)
     }
 
-    /// Whether the page with this number has this content. Equal checksums alone would not prove that, because users
-    /// can choose their data so that two of them collide.
+    /// Whether the page with this number already had this content. The checksum rules most pages out without a read.
+    /// Equal checksums alone prove nothing, because users can choose their data so that two of them collide.
     pub fn has(&mut self, number: u32, page: &[u8]) -> bool {
         self.history.checksum_of(number) == Some(page_checksum(number, page))
             && self.read(number).is_ok_and(|committed| committed == page)

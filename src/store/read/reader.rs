@@ -5,9 +5,10 @@
 //! Until they are released, the WAL is not restarted, and a rollback-journal writer waits. Where writers must not wait,
 //! a reader takes no lock and verifies each page by its checksum instead.
 //!
-//! Only transactions that the Raft log has committed are read. The WAL may end with a *tail* of pending commits, which
-//! the Raft log has not accepted yet, and a reader stops before it. The error `Unpublished` means that a local writer
-//! has yet to add its committed transaction to the wal-index.
+//! Only transactions that the Raft log has committed are read. The last of them is the *head*. It is *visible* (or
+//! *published*) once the wal-index has its frames. Until a local writer has added them, a read fails with `Unpublished`.
+//! The WAL may also end with a *tail* of pending commits, which the Raft log has not accepted yet. A reader stops before
+//! those.
 
 use super::image::Image;
 use super::point::{FrameRange, PageLocations, ReadPoint};
@@ -38,8 +39,11 @@ pub struct Readers<'a> {
     wal: LiveWal<'a>,
     handles: &'a FileHandles,
     ports: &'a Ports,
+    /// The head and the visible transaction, with the checksum of every page as of the head.
     history: &'a History,
+    /// Knows the journal mode in which this node uses the database.
     choice: &'a JournalChoice,
+    /// Writes the commits of a local rollback-journal writer into the file.
     overlay: &'a RollbackOverlay,
 }
 
@@ -74,7 +78,7 @@ impl<'a> Readers<'a> {
         Snapshot::new(self.begin_read()?, node, timestamp_ms)
     }
 
-    /// Like [`Self::snapshot`], and returns the checksum of each page with it.
+    /// Like [`Self::snapshot`], and returns the checksum of each page with it. The node and the time in the header are 0.
     ///
     /// # Errors
     /// As for [`Self::snapshot`].
@@ -103,8 +107,9 @@ impl<'a> Readers<'a> {
         Ok((Snapshot::new(point, 0, 0)?, sums))
     }
 
-    /// Begins to read the last committed state. Adds to `changed` the pages that `watch` has collected since the last
-    /// call. If `sums` is given, it receives the checksum of each page.
+    /// Begins to read the last committed state, for an incremental copy. `watch` collects the numbers of the pages that
+    /// transactions write. This moves the numbers that it has so far into `changed`, which are the pages to copy. If
+    /// `sums` is given, it receives the checksum of each page.
     ///
     /// # Errors
     /// After `Busy` or `Unpublished`, try again in a moment. The pages that were added to `changed` remain valid.
@@ -153,36 +158,42 @@ impl<'a> Readers<'a> {
         let files = self.handles.files()?;
         let owner = new_lock_owner();
         let shared = self.lock_shared(owner)?;
-        let lock_reader = |reader: usize| {
-            let byte = READ0 + reader as u64;
+        let lock_mark = |mark: usize| {
+            let byte = READ0 + mark as u64;
             let range = ByteRange { start: byte, end: byte };
             let granted = locks.lock(owner, LockFile::Shm, range, LockKind::Shared);
             granted.then(|| HeldLock { locks: locks.clone(), owner, file: LockFile::Shm, range })
         };
+        // Each `continue` means that a writer or a checkpoint came in between.
         for _ in 0..ATTEMPTS {
+            // 1. Find `end`, the last frame to read: the one before the tail, or else the last one of the WAL.
             let before_tail = self.history.tail().map(|tail| tail.base_frame);
             let view = self.wal.view()?;
             let Ok(live) = wal_index::read_header(&view) else { continue };
             let end = before_tail.unwrap_or(live.max_frame);
             let info =
                 wal_index::checkpoint_info(&view).map_err(|e| self.location.index_error(e))?;
-            // A reader needs a read mark at `end`, unless the database file has all frames up to there.
-            let reader = if info.backfill == end {
+
+            // 2. Lock a read mark at `end`. If the database file has all frames up to there, none is needed, and the
+            //    reader locks mark 0, which stands for the database file alone.
+            let mark = if info.backfill == end {
                 None
             } else {
-                let Some(reader) = self.read_mark(&view, end, &*locks, owner)? else { continue };
-                Some(reader)
+                let Some(mark) = self.find_or_set_read_mark(&view, end, &*locks, owner)? else {
+                    continue;
+                };
+                Some(mark)
             };
-            // Mark 0 means the database file alone.
-            let Some(lock) = lock_reader(reader.unwrap_or(0)) else { continue };
+            let Some(lock) = lock_mark(mark.unwrap_or(0)) else { continue };
             view.barrier();
-            // Check that nobody has moved the mark before its lock was granted.
-            let frames = match reader {
+
+            // 3. Check that nobody has moved the mark before its lock was granted.
+            let frames = match mark {
                 None => None,
-                Some(reader) => {
+                Some(mark) => {
                     let info = wal_index::checkpoint_info(&view)
                         .map_err(|e| self.location.index_error(e))?;
-                    if info.read_marks.get(reader) != Some(&end) {
+                    if info.read_marks.get(mark) != Some(&end) {
                         continue;
                     }
                     Some(FrameRange {
@@ -193,15 +204,17 @@ impl<'a> Readers<'a> {
                 }
             };
             view.barrier();
+
+            // 4. Take the position from the history. `state.visible` describes the frames up to `end` only if no commit
+            //    and no restart of the WAL has happened since step 1.
             let state = self.history.fresh_state();
             self.history.check_published(&state)?;
-            // The frames up to `end` are the state `state.visible` only if no commit and no restart of the WAL came in
-            // between.
-            let is_visible = match state.tail {
+            let is_end_unchanged = match state.tail {
+                // If the tail begins the WAL, no frame is read, and the salts do not matter.
                 Some(tail) => tail.base_frame == end && (end == 0 || tail.tip.salts == live.salts),
                 None => end == live.max_frame && wal_index::read_header(&view) == Ok(live),
             };
-            if !is_visible {
+            if !is_end_unchanged {
                 continue;
             }
             let locations =
@@ -220,7 +233,7 @@ impl<'a> Readers<'a> {
 
     /// Finds a read mark at the frame `end`, or sets one that nobody uses. Returns its index, or `None` if all are in
     /// use.
-    fn read_mark(
+    fn find_or_set_read_mark(
         &self,
         view: &ShmView,
         end: u32,
@@ -291,6 +304,7 @@ impl<'a> Readers<'a> {
         let file = LockFile::Database;
         let pending = ByteRange { start: PENDING, end: PENDING };
         let range = ByteRange { start: SHARED_FIRST, end: SHARED_FIRST + SHARED_SIZE - 1 };
+        // Like SQLite, take PENDING for a moment, so that new readers do not starve a waiting writer.
         if !locks.lock(owner, file, pending, LockKind::Shared) {
             return Err(self.location.busy("a writer is about to write"));
         }
@@ -315,7 +329,7 @@ pub struct IncrementalRead<'a> {
     watch: &'a PageWatch,
     point: ReadPoint,
     /// The checksum of each page, if the file is read without a lock.
-    unlocked: Option<Vec<u64>>,
+    unlocked_sums: Option<Vec<u64>>,
 }
 
 impl<'a> IncrementalRead<'a> {
@@ -323,9 +337,9 @@ impl<'a> IncrementalRead<'a> {
         history: &'a History,
         watch: &'a PageWatch,
         point: ReadPoint,
-        unlocked: Option<Vec<u64>>,
+        unlocked_sums: Option<Vec<u64>>,
     ) -> Self {
-        Self { history, watch, point, unlocked }
+        Self { history, watch, point, unlocked_sums }
     }
 
     pub fn position(&self) -> Position {
@@ -351,13 +365,14 @@ impl<'a> IncrementalRead<'a> {
     /// The file system reports an error.
     pub fn page(&self, pgno: u32, page: &mut Vec<u8>) -> Result<bool, StoreError> {
         self.point.locations.read_page(pgno, page)?;
-        if let Some(sums) = &self.unlocked {
+        if let Some(sums) = &self.unlocked_sums {
             return Ok(sums.get(pgno as usize - 1) == Some(&page_checksum(pgno, page).0));
         }
-        let found = page_checksum(pgno, page);
+        let checksum = page_checksum(pgno, page);
         let state = self.history.state();
-        // A page that a transaction has changed since cannot be verified.
-        Ok(state.table.get(pgno) == found || pgno > state.table.pages() || self.watch.has(pgno))
+        // The table has the checksums of the last commit. A page that a later transaction has cut off or changed cannot
+        // be verified with it, and counts as right.
+        Ok(state.table.get(pgno) == checksum || pgno > state.table.pages() || self.watch.has(pgno))
     }
 }
 

@@ -4,8 +4,9 @@
 //! the database file through the mount, and in a *scrub*, the periodic reading of all pages. The caller fetches a
 //! corrupt page from another node. The replacement is written only if it has the checksum that this node expects.
 //!
-//! Pages are read in a `Snapshot`, which is a read transaction of the daemon. The checksums are always those of the
-//! last commit, so a page that a transaction has just changed looks corrupt too. Suspects are therefore read again.
+//! Pages are read in a `Snapshot`, which is a read transaction of the daemon. (The two zeros in `snapshot(0, 0)` are for
+//! the header of an encoded snapshot, which is never made here.) The checksums are always those of the last commit, so
+//! a page that a transaction has just changed looks corrupt too. Such *suspects* are therefore read again.
 //!
 //! A corrupted page does not spread to other nodes, because sending a snapshot with one fails at its checksum.
 
@@ -48,8 +49,11 @@ pub struct Scrubber<'a> {
     readers: Readers<'a>,
     handles: &'a FileHandles,
     ports: &'a Ports,
+    /// Has the checksum of every page.
     history: &'a History,
+    /// Knows the journal mode in which this node uses the database.
     choice: &'a JournalChoice,
+    /// Holds the uncommitted writes of a local rollback-journal transaction.
     overlay: &'a RollbackOverlay,
 }
 
@@ -74,7 +78,7 @@ impl<'a> Scrubber<'a> {
     /// The kernel caches pages, so only the first read of a page comes through here. A page is skipped if the WAL has a
     /// newer frame of it: SQLite then reads the frame, which has its own checksum.
     pub fn find_suspect_page(&self, offset: u64, bytes: &[u8]) -> Option<u32> {
-        let (size, pages) = {
+        let (page_size, pages) = {
             let state = self.history.state();
             // The file and the checksums need not agree during a replay of the Raft log, or in the middle of a local
             // transaction.
@@ -83,19 +87,22 @@ impl<'a> Scrubber<'a> {
             }
             (state.table.page_size(), state.table.pages())
         };
-        if size == 0 || self.overlay.has_changes() {
+        if page_size == 0 || self.overlay.has_changes() {
             return None;
         }
-        let first = u32::try_from(offset.div_ceil(u64::from(size))).ok()?.checked_add(1)?;
-        let skip = usize::try_from(u64::from(first - 1) * u64::from(size) - offset).ok()?;
-        let whole = bytes.get(skip..)?.chunks_exact(size as usize);
-        let lock = lock_page(size);
-        let mut numbered = (first..=pages).zip(whole).filter(|(pgno, _)| *pgno != lock);
-        let found = numbered.find(|(pgno, page)| {
+        // Skip to the first page that begins within `bytes`.
+        let first = u32::try_from(offset.div_ceil(u64::from(page_size))).ok()?.checked_add(1)?;
+        let skip = usize::try_from(u64::from(first - 1) * u64::from(page_size) - offset).ok()?;
+        let whole_pages = bytes.get(skip..)?.chunks_exact(page_size as usize);
+        // SQLite's lock-byte page has no content and no checksum.
+        let lock = lock_page(page_size);
+        let mut numbered = (first..=pages).zip(whole_pages).filter(|(pgno, _)| *pgno != lock);
+        let suspect = numbered.find(|(pgno, page)| {
+            // If the wal-index cannot be read, the page counts as having a frame, and so is no suspect.
             self.history.checksum_of(*pgno) != Some(page_checksum(*pgno, page))
                 && !self.wal.has_frame(*pgno).unwrap_or(true)
         });
-        found.map(|(pgno, _)| pgno)
+        suspect.map(|(pgno, _)| pgno)
     }
 
     /// Whether a page is corrupted. Reads it several times to be sure.
@@ -116,20 +123,21 @@ impl<'a> Scrubber<'a> {
         let position = snapshot.position;
         let pages = snapshot.pages;
         let mut suspects = Vec::new();
-        let each_mib = (1 << 20) / snapshot.page_size().max(512);
+        let pages_per_mib = (1 << 20) / snapshot.page_size().max(512);
         for pgno in 1..=pages {
             if !snapshot.is_intact(pgno, self.history)? {
                 suspects.push(pgno);
             }
-            if pgno % each_mib == 0 {
+            if pgno % pages_per_mib == 0 {
                 pause();
             }
         }
         drop(snapshot);
         // A transaction may have changed a page since the snapshot began, so read the suspects
         // again.
-        let rotten = if suspects.is_empty() { suspects } else { self.still_corrupt(suspects)? };
-        Ok(ScrubFindings { position, pages, corrupt_pages: rotten })
+        let corrupt_pages =
+            if suspects.is_empty() { suspects } else { self.still_corrupt(suspects)? };
+        Ok(ScrubFindings { position, pages, corrupt_pages })
     }
 
     /// Returns the suspects that have a wrong checksum in each of [`CONFIRMATIONS`] new read transactions.
@@ -190,6 +198,7 @@ impl<'a> Scrubber<'a> {
         let repairing = |e| self.location.io_error("repairing a page", "database", e);
         main.write_all_at(bytes, offset).map_err(repairing)?;
         main.sync_data().map_err(repairing)?;
+        // The kernel may have cached the corrupt page for the mount.
         self.ports.cache().invalidate(offset, u64::from(size));
         Ok(true)
     }

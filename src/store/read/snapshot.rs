@@ -33,6 +33,7 @@ pub struct Snapshot {
     next: u32,
     /// The encoder, which is `None` after the end of the file or an error.
     encoder: Option<Encoder<EncodedBytes>>,
+    /// The buffer that `encoder` writes to. It is shared, because the encoder owns its writer.
     encoded: EncodedBytes,
     /// The output that was taken from `encoded`, of which `consumed` bytes were returned already.
     ready: Vec<u8>,
@@ -126,7 +127,8 @@ impl Snapshot {
         self.locations.is_in_wal(pgno)
     }
 
-    /// Encodes the next bytes into `ready`, which stays empty at the end of the snapshot.
+    /// Encodes the next page, or the trailer after the last page, and moves the encoder's output into `ready`. That may be
+    /// empty, in which case `read` calls this again.
     fn fill(&mut self) -> io::Result<()> {
         self.ready.clear();
         self.consumed = 0;
@@ -142,8 +144,8 @@ impl Snapshot {
             // This fails if the checksum of the pages differs from the position, so a damaged database does not spread.
             encoder.finish(self.position.checksum).map_err(io::Error::other)?;
         }
-        let mut made = self.encoded.0.lock();
-        mem::swap(&mut self.ready, &mut made);
+        let mut output = self.encoded.0.lock();
+        mem::swap(&mut self.ready, &mut output);
         Ok(())
     }
 }
