@@ -43,16 +43,13 @@ pub struct FakeEngine {
     /// The settings that requests have changed, on top of the example configuration.
     pub changed: Mutex<Overlay>,
     /// How long barriers and switchovers take.
-    // RENAME takes -> delay
-    pub takes: Mutex<Duration>,
+    pub delay: Mutex<Duration>,
     /// How many barriers have begun.
-    // RENAME begun -> barriers_begun
-    pub begun: AtomicU32,
+    pub barriers_begun: AtomicU32,
     /// Whether the export has released the database.
     pub export_over: Arc<AtomicBool>,
     /// The target node and the timeout of each switchover that was requested.
-    // RENAME asked -> requested_switchovers
-    pub asked: Mutex<Vec<(Option<String>, Duration)>>,
+    pub requested_switchovers: Mutex<Vec<(Option<String>, Duration)>>,
     /// The interface through which the last switchover was requested.
     pub asked_by: Mutex<Option<&'static str>>,
     /// The last subscription to events.
@@ -67,10 +64,10 @@ impl Default for FakeEngine {
             switchover: Mutex::new(Ok(Switchover::Done { leader: "n2".into() })),
             copies: Mutex::default(),
             changed: Mutex::default(),
-            takes: Mutex::default(),
-            begun: AtomicU32::new(0),
+            delay: Mutex::default(),
+            barriers_begun: AtomicU32::new(0),
             export_over: Arc::default(),
-            asked: Mutex::default(),
+            requested_switchovers: Mutex::default(),
             asked_by: Mutex::default(),
             subscribed: Mutex::default(),
         }
@@ -208,8 +205,8 @@ impl Engine for FakeEngine {
 
     fn barrier(&self, timeout: Duration) -> BoxedFuture<'_, Result<BarrierPassed, Unavailable>> {
         Box::pin(async move {
-            self.begun.fetch_add(1, Ordering::Relaxed);
-            let takes = *self.takes.lock().unwrap();
+            self.barriers_begun.fetch_add(1, Ordering::Relaxed);
+            let takes = *self.delay.lock().unwrap();
             tokio::time::sleep(takes.min(timeout)).await;
             if takes > timeout {
                 return Err(Unavailable(format!("not caught up within {timeout:?}")));
@@ -225,9 +222,9 @@ impl Engine for FakeEngine {
         timeout: Duration,
     ) -> BoxedFuture<'_, Result<Switchover, SwitchoverError>> {
         Box::pin(async move {
-            self.asked.lock().unwrap().push((to, timeout));
+            self.requested_switchovers.lock().unwrap().push((to, timeout));
             *self.asked_by.lock().unwrap() = Some(interface);
-            let takes = *self.takes.lock().unwrap();
+            let takes = *self.delay.lock().unwrap();
             tokio::time::sleep(takes).await;
             self.switchover.lock().unwrap().clone()
         })

@@ -358,7 +358,7 @@ async fn requests_from_the_network_need_the_token() {
     }
     assert_eq!(api.post("/barrier", None, "").await.code, 401);
     assert_eq!(api.post("/switchover", None, "").await.code, 401);
-    assert!(api.engine.asked.lock().unwrap().is_empty());
+    assert!(api.engine.requested_switchovers.lock().unwrap().is_empty());
 
     let api = Api::new("0.0.0.0:0", WITHOUT_TOKEN, EXPOSED_METRICS).await;
     assert_eq!(api.get("/metrics").await.code, 200, "by setting");
@@ -384,12 +384,12 @@ async fn only_the_token_or_the_socket_change_anything() {
         let answer = api.post("/switchover", wrong, "").await;
         assert_eq!(answer.code, 401, "{wrong:?}");
     }
-    assert!(api.engine.asked.lock().unwrap().is_empty());
+    assert!(api.engine.requested_switchovers.lock().unwrap().is_empty());
     assert_eq!(api.post("/switchover", Some("Bearer correct-horse"), "").await.code, 200);
     assert_eq!(api.post("/switchover", Some("bearer  correct-horse"), "").await.code, 200);
     assert_eq!(api.by_socket("POST", "/switchover").await.code, 200);
     assert_eq!(api.by_socket("GET", "/cluster").await.code, 200);
-    assert_eq!(api.engine.asked.lock().unwrap().len(), 3);
+    assert_eq!(api.engine.requested_switchovers.lock().unwrap().len(), 3);
 
     let api = Api::new("127.0.0.1:0", WITHOUT_TOKEN, PRIVATE_METRICS).await;
     assert_eq!(api.post("/switchover", Some("Bearer correct-horse"), "").await.code, 403);
@@ -483,7 +483,7 @@ async fn a_switchover_and_its_refusals() {
     let answer = ask("/switchover?timeout=3s", "{\"to\": \"n2\"}").await;
     assert_eq!(answer.code, 200);
     assert_eq!(answer.json(), serde_json::json!({"state": "done", "leader": "n2"}));
-    let asked = api.engine.asked.lock().unwrap().pop();
+    let asked = api.engine.requested_switchovers.lock().unwrap().pop();
     assert_eq!(asked, Some((Some("n2".to_owned()), Duration::from_secs(3))));
 
     *api.engine.switchover.lock().unwrap() = Ok(Switchover::Accepted { to: "n2".into() });
@@ -494,25 +494,25 @@ async fn a_switchover_and_its_refusals() {
     *api.engine.switchover.lock().unwrap() = Err(SwitchoverError::Unavailable("no leader".into()));
     assert_eq!(ask("/switchover", "").await.code, 503);
 
-    let asked = api.engine.asked.lock().unwrap().len();
+    let asked = api.engine.requested_switchovers.lock().unwrap().len();
     for body in ["{", "[]1", "{\"to\": 3}", "{\"too\": \"n2\"}", "\u{0}"] {
         assert_eq!(ask("/switchover", body).await.code, 400, "{body}");
     }
     for query in ["timeout=2", "timeout=61s", "time=1s"] {
         assert_eq!(ask(&format!("/switchover?{query}"), "").await.code, 400, "{query}");
     }
-    assert_eq!(api.engine.asked.lock().unwrap().len(), asked);
+    assert_eq!(api.engine.requested_switchovers.lock().unwrap().len(), asked);
 }
 
 #[tokio::test]
 async fn barriers() {
     let api = Api::loopback().await;
     assert_eq!(api.post("/barrier", None, "").await.json()["index"], 42);
-    *api.engine.takes.lock().unwrap() = Duration::from_hours(1);
+    *api.engine.delay.lock().unwrap() = Duration::from_hours(1);
     let answer = api.post("/barrier?timeout=20ms", None, "").await;
     assert_eq!(answer.code, 503);
     assert!(answer.body.contains("not caught up"));
-    *api.engine.takes.lock().unwrap() = Duration::ZERO;
+    *api.engine.delay.lock().unwrap() = Duration::ZERO;
     *api.engine.barrier.lock().unwrap() = Err(Unavailable("no leader".into()));
     assert_eq!(api.post("/barrier", None, "").await.code, 503);
 }
@@ -546,13 +546,13 @@ async fn a_slow_sender_is_disconnected() {
 #[tokio::test]
 async fn stopping_lets_the_last_request_be_answered() {
     let api = Api::loopback().await;
-    *api.engine.takes.lock().unwrap() = Duration::from_millis(200);
+    *api.engine.delay.lock().unwrap() = Duration::from_millis(200);
     let mut idle = api.tcp().await;
     let mut last = api.tcp().await;
     let request = b"POST /barrier HTTP/1.1\r\nhost: x\r\ncontent-length: 0\r\n\r\n";
     last.write_all(request).await.unwrap();
     let deadline = tokio::time::Instant::now() + Duration::from_secs(10);
-    while api.engine.begun.load(std::sync::atomic::Ordering::Relaxed) == 0 {
+    while api.engine.barriers_begun.load(std::sync::atomic::Ordering::Relaxed) == 0 {
         assert!(tokio::time::Instant::now() < deadline, "the request did not arrive");
         tokio::time::sleep(Duration::from_millis(1)).await;
     }

@@ -174,7 +174,7 @@ pub fn save_as(
     })?;
     // Find a target that has the new point, and the moment to which the point refers.
     let mut saved = None;
-    cluster.node.backup_that(&mut |source| {
+    cluster.node.find_backup(&mut |source| {
         let Some(named) = source.catalog.named(point.as_str()) else { return Ok(false) };
         let moments = Moment::near_entry(&source.target, &source.catalog, named.index)?;
         let moment = moments.iter().find(|moment| moment.time_ms == named.time_ms);
@@ -193,7 +193,7 @@ pub fn save_as(
 /// Whether a target of the backup has this restore point.
 pub(crate) fn has_point(cluster: &Cluster<'_>, point: &PointName) -> bool {
     let lists_point = &mut |source: &Source| Ok(source.catalog.named(point.as_str()).is_some());
-    cluster.node.backup_that(lists_point).is_ok_and(|source| source.is_some())
+    cluster.node.find_backup(lists_point).is_ok_and(|source| source.is_some())
 }
 
 /// A restore normally uses an [`Undo`] to back up the data that it replaces. This one does nothing, because the callers
@@ -239,7 +239,7 @@ impl BackedUpDirectory {
         let workspace = Workspace::private(&(cluster.config.mount.path.join(root), saved.entry))?;
         let mut contents = None;
         // The search stops at the first target with a matching moment, and leaves that moment's contents in `contents`.
-        let source = cluster.node.backup_that(&mut |source| {
+        let source = cluster.node.find_backup(&mut |source| {
             let moments = Moment::near_entry(&source.target, &source.catalog, saved.entry)?;
             let moment = moments.iter().find(|moment| has_state(moment, directory, saved));
             contents = moment
@@ -303,8 +303,10 @@ impl BackedUpDirectory {
 
     /// Replaces the directory by the `prepared` downloads, and verifies the result. The application has to be stopped,
     /// and the caller has to have saved whatever it wants to keep of the present data.
-    // RENAME run -> replace_directory
-    pub fn run(cluster: &Cluster<'_>, prepared: &mut InPlace<'_>) -> Result<(), Error> {
+    pub fn replace_directory(
+        cluster: &Cluster<'_>,
+        prepared: &mut InPlace<'_>,
+    ) -> Result<(), Error> {
         restore(cluster, prepared, REPLACING)
     }
 
@@ -327,12 +329,11 @@ fn restore(
 ) -> Result<(), Error> {
     prepared.run(&cluster.node.mount()?, &AlreadySaved, options)?;
     let differences = prepared.differences(&cluster.node.mount()?, options.removes)?;
-    if differences.is_empty() { Ok(()) } else { Err(differs(differences.iter())) }
+    if differences.is_empty() { Ok(()) } else { Err(mismatch_error(differences.iter())) }
 }
 
 /// The error for paths that differ from the saved state after a restore.
-// RENAME differs -> mismatch_error
-pub fn differs<P: AsRef<Path>>(paths: impl ExactSizeIterator<Item = P>) -> Error {
+pub fn mismatch_error<P: AsRef<Path>>(paths: impl ExactSizeIterator<Item = P>) -> Error {
     Error::Conflict(format!(
         "the restored data differ from the saved state in {}",
         list_paths(paths)

@@ -54,8 +54,7 @@ pub trait Node: Send + Sync {
 
     /// Opens the first backup target that `is_wanted` accepts. If none is accepted, it returns `None`, or the error of a
     /// target that could not be read.
-    // RENAME backup_that -> find_backup
-    fn backup_that(
+    fn find_backup(
         &self,
         is_wanted: &mut dyn FnMut(&Source) -> Result<bool, Error>,
     ) -> Result<Option<Source>, Error>;
@@ -379,8 +378,7 @@ impl Cluster<'_> {
     /// Whether this machine has to wait with installing a newly added application, until that works on the *first
     /// machine*, where `app add` ran. Installing it stops this machine's own copy of the application for good, which
     /// must not happen for an addition that is then undone.
-    // RENAME is_left_to_origin -> must_wait_for_first_machine
-    pub fn is_left_to_origin(&self, definition: &Definition) -> Result<bool, Error> {
+    pub fn must_wait_for_first_machine(&self, definition: &Definition) -> Result<bool, Error> {
         let history = self.history()?;
         let last_release = history.releases.last();
         let Some(addition) = last_release.filter(|release| release.kind == ReleaseKind::Add) else {

@@ -18,7 +18,7 @@ use std::path::{Path, PathBuf};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
-use crate::backup::{checksum_of, differs, positions_in};
+use crate::backup::{checksum_of, mismatch_error, positions_in};
 use crate::cluster::Cluster;
 use crate::definition::{Mirror, Progress, catch_up, copy_all};
 use crate::error::Error;
@@ -185,7 +185,7 @@ impl Manifest {
         });
         let paths: BTreeSet<_> =
             expected.symmetric_difference(&actual).map(|(path, _)| path).collect();
-        if paths.is_empty() { Ok(()) } else { Err(differs(paths.into_iter())) }
+        if paths.is_empty() { Ok(()) } else { Err(mismatch_error(paths.into_iter())) }
     }
 }
 

@@ -90,7 +90,7 @@ pub fn describe_adoption(cluster: &Cluster<'_>, adoption: &Adoption, ties: &Ties
         if adoption.is_plain() {
             String::new()
         } else {
-            format!("To copy in all: {}\n", amount(adoption.extent()))
+            format!("To copy in all: {}\n", amount(adoption.size_to_copy()))
         },
     ]
     .concat()
@@ -186,5 +186,8 @@ pub fn describe_stored(id: &str, definition: &Definition) -> String {
 
 /// Says where the application's original files and containers have been set aside.
 pub fn describe_originals(adoption: &Adoption) -> String {
-    section("The originals are no longer used, and are kept here", adoption.asides())
+    section(
+        "The originals are no longer used, and are kept here",
+        adoption.describe_kept_originals(),
+    )
 }

@@ -131,7 +131,11 @@ impl<'a> Affected<'a> {
         let mut differences =
             restore.differences(&first.operation.cluster.node.mount()?, removes)?;
         differences.retain(|path| self.operations.iter().any(|it| path.starts_with(&it.directory)));
-        if differences.is_empty() { Ok(()) } else { Err(backup::differs(differences.iter())) }
+        if differences.is_empty() {
+            Ok(())
+        } else {
+            Err(backup::mismatch_error(differences.iter()))
+        }
     }
 
     /// Runs `work` under the leases of all operations. The process exits if one of them runs out meanwhile.

@@ -119,7 +119,7 @@ pub(crate) fn restore_saved_state(
             } else {
                 None
             };
-            BackedUpDirectory::run(cluster, &mut prepared)?;
+            BackedUpDirectory::replace_directory(cluster, &mut prepared)?;
             kept
         }
         Some(Before::Copy) => {

@@ -284,7 +284,7 @@ impl<'a> Rollback<'a> {
                 deployment.save()?;
                 deployment.switch(|operation| {
                     announce_change(operation, *at_ms)?;
-                    BackedUpDirectory::run(cluster, &mut prepared)
+                    BackedUpDirectory::replace_directory(cluster, &mut prepared)
                 })
             }
             // There is no `save` here, because a new local copy would replace the one that is being restored.

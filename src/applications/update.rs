@@ -90,7 +90,7 @@ fn inherit_compose_options(
         // machine, `offer_project` creates that directory from the installed definition.
         let installation = cluster.installation();
         if installation.approval().is_some() {
-            installation.offer_project()?;
+            installation.create_editable_project()?;
         }
         let conflicts = installation.conflicts();
         if !conflicts.is_empty() {
@@ -194,7 +194,7 @@ fn note_unseen_code(
 ) {
     let has_new_version = definition.given.app_version.is_some()
         && definition.given.app_version != present.given.app_version;
-    let is_unchanged = definition.has_input_of(present)
+    let is_unchanged = definition.has_same_input_as(present)
         && definition.image_references() == present.image_references();
     let earlier = present.code.as_ref().map_or(0, |code| code.unseen_revision);
     let is_replaced = has_new_version || (is_unchanged && may_be_code);
@@ -440,7 +440,8 @@ impl<'a> Update<'a> {
                 "{name} skips the newest image, because release {} had it, and was {fate}; litefs-py app update {name} without --pull tries it again",
                 release.number
             );
-            if definition.has_input_of(&earlier) || definition.has_input_of(&self.present) {
+            if definition.has_same_input_as(&earlier) || definition.has_same_input_as(&self.present)
+            {
                 return Ok(Some(Deployed::Nothing { why }));
             }
             return Err(Error::Conflict(format!(

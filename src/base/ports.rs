@@ -71,8 +71,7 @@ pub trait KernelCache: Send + Sync {
 
     /// Makes the kernel forget the file names of a database that was deleted. Returns false if that is not possible at
     /// the moment, and the caller then tries again later.
-    // RENAME deleted -> invalidate_names
-    fn deleted(&self) -> bool {
+    fn invalidate_names(&self) -> bool {
         true
     }
 }

@@ -173,15 +173,13 @@ const ROWS_MAX: usize = 32_768;
 
 impl Blocks {
     /// Replaces the list of the old content that this node does not need.
-    // RENAME release -> set_released
-    pub fn release(&self, rows: Released) {
+    pub fn set_released(&self, rows: Released) {
         *self.released.lock() = rows.into_iter().take(ROWS_MAX).collect();
     }
 
     /// Returns the rows that this node and all of `others` have released. The result is empty if any of them does not
     /// answer. Works with any executor.
-    // RENAME released_by -> released_by_all
-    pub async fn released_by(self: &Arc<Self>, others: Vec<NodeId>) -> Released {
+    pub async fn released_by_all(self: &Arc<Self>, others: Vec<NodeId>) -> Released {
         let ask = |node| {
             let peer = self.peer(node);
             self.runtime.spawn(async move { peer.ask(&Request::Released, None).await })

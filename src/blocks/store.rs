@@ -314,8 +314,7 @@ impl BlockStore {
     }
 
     /// Returns the file names of the blocks in a group. It also removes what earlier processes have left unfinished.
-    // RENAME list -> list_and_clean
-    pub fn list(&self, group: i64) -> Result<Vec<String>, BlockError> {
+    pub fn list_and_clean(&self, group: i64) -> Result<Vec<String>, BlockError> {
         let mut names = names_in(&self.directory_of(group))?;
         let own_prefix = format!("{UNFINISHED}.{:x}.", self.process_token);
         for name in names.extract_if(.., |name| Block::id_in(name).is_none()) {
@@ -433,7 +432,7 @@ mod tests {
             }
         }
         assert_eq!(store.groups().unwrap(), [0, 1, 2]);
-        assert_eq!(store.list(1).unwrap().len(), 2);
+        assert_eq!(store.list_and_clean(1).unwrap().len(), 2);
     }
 
     #[test]

@@ -129,7 +129,7 @@ pub fn run(args: &Args) -> Result<(), Failure> {
             })?;
             print(&shown)
         }
-        Command::Set { .. } | Command::Diff { .. } => print(&block_on(ask(args))?),
+        Command::Set { .. } | Command::Diff { .. } => print(&block_on(set_or_diff(args))?),
         Command::ImportLitefs(import) => import_litefs(import),
         Command::Schema => print(&json(&config::schema())?),
         Command::Docs => print(&config::manual()),
@@ -200,8 +200,7 @@ fn import_litefs(args: &ImportLitefs) -> Result<(), Failure> {
 }
 
 /// Runs `config set` or `config diff`, which ask a running node, and returns the text to print.
-// RENAME ask -> set_or_diff
-pub async fn ask(args: &Args) -> Result<String, Failure> {
+pub async fn set_or_diff(args: &Args) -> Result<String, Failure> {
     match &args.command {
         Command::Set { target, key, value, local } => {
             set(target, key, value, !local && is_shared(key)).await

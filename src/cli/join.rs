@@ -289,7 +289,7 @@ pub fn join_cluster(
         ],
         None,
     )?;
-    DataDirectory::prepare(&config.data_dir, &config.cluster, config.node.id)
+    DataDirectory::mark_as_newcomer(&config.data_dir, &config.cluster, config.node.id)
         .map_err(|error| Failure::new(Exit::Io, error.to_string()))?;
     let skew_ms = admission.unix_ms.abs_diff(unix_ms());
     if skew_ms > CLOCK_SKEW_WARNING_MS {

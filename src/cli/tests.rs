@@ -194,9 +194,9 @@ async fn settings_of_a_running_node() {
     let token = node.directory.path().join("token").display().to_string();
     let by = ["--api", &url, "--token-file", &token];
     let set = async |key: &str, value: &str| {
-        config::ask(&target(&[&["set", key, value], &by[..]].concat())).await
+        config::set_or_diff(&target(&[&["set", key, value], &by[..]].concat())).await
     };
-    let diff = async || config::ask(&target(&[&["diff"], &by[..]].concat())).await.unwrap();
+    let diff = async || config::set_or_diff(&target(&[&["diff"], &by[..]].concat())).await.unwrap();
     assert_eq!(diff().await, "the running settings match the file\n");
     let text = set("write.lock_wait", "20ms").await.unwrap();
     assert_eq!(
@@ -226,7 +226,7 @@ async fn switchover_and_barrier() {
     let config = node.config();
     let text = output_of(&["switchover", "--to", "n2", "--config", &config]).await.unwrap();
     assert_eq!(text, "n2 leads now\n");
-    assert_eq!(node.engine.asked.lock().unwrap()[0].0.as_deref(), Some("n2"));
+    assert_eq!(node.engine.requested_switchovers.lock().unwrap()[0].0.as_deref(), Some("n2"));
     assert_eq!(*node.engine.asked_by.lock().unwrap(), Some("the Unix socket"));
     *node.engine.switchover.lock().unwrap() = Ok(Switchover::Accepted { to: "n3".into() });
     let text = output_of(&["switchover", "--config", &config]).await.unwrap();

@@ -227,7 +227,7 @@ impl LocalHolder for Catalog {
         }
     }
 
-    fn is_granted(&self, node: NodeId, database: &DatabaseName) -> bool {
+    fn may_write(&self, node: NodeId, database: &DatabaseName) -> bool {
         self.shared.applications.borrow().may_write(node, database.as_str().as_bytes())
     }
 
@@ -276,8 +276,7 @@ impl LastEntries {
 
     /// Replaces all indexes with those of a snapshot's `state`, and sets the node's last `applied` entry to the
     /// snapshot's. Both happen under the lock, so that nobody reads the new indexes together with the old `applied`.
-    // RENAME take_state -> replace_from_snapshot
-    pub fn take_state(&self, state: &State, applied: &watch::Sender<EntryId>) {
+    pub fn replace_from_snapshot(&self, state: &State, applied: &watch::Sender<EntryId>) {
         let mut known = self.0.lock();
         known.clear();
         known.extend(state.databases().map(|(name, database)| (name.clone(), database.index)));
@@ -374,7 +373,7 @@ mod tests {
         entries.note(&app, 5);
         assert_eq!(entries.index_of(&app), Some(5));
         let applied = watch::Sender::new(EntryId { term: 1, index: 5 });
-        entries.take_state(&State::default(), &applied);
+        entries.replace_from_snapshot(&State::default(), &applied);
         assert_eq!(entries.index_of(&app), None);
         assert_eq!(*applied.borrow(), State::default().applied());
     }

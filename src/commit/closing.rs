@@ -200,16 +200,14 @@ impl Admission {
 
     /// Whether this request is left for the next daemon to answer. A transaction with a rollback journal must not begin
     /// during a restart, because its changes would be in the memory of the daemon that ends.
-    // RENAME leaves -> is_for_next_daemon
-    pub fn leaves(&self, request: LockRequest) -> bool {
+    pub fn is_for_next_daemon(&self, request: LockRequest) -> bool {
         self.restarting.load(Ordering::Acquire)
             && request.file == LockFile::Database
             && request.is_to_write()
     }
 
     /// Keeps a request unanswered until this daemon ends.
-    // RENAME leave -> leave_unanswered
-    pub fn leave(&self, reply: Reply<()>) {
+    pub fn leave_unanswered(&self, reply: Reply<()>) {
         self.left_requests.lock().push(reply);
     }
 }
@@ -262,8 +260,11 @@ mod tests {
             ..JournalWriter::request(LockKind::Exclusive, WRITE, WRITE)
         };
         let reader = JournalWriter::request(LockKind::Shared, SHARED_FIRST, SHARED_FIRST);
-        assert!(!admission.leaves(journal));
+        assert!(!admission.is_for_next_daemon(journal));
         admission.begin_restart();
-        assert_eq!([journal, wal, reader].map(|it| admission.leaves(it)), [true, false, false]);
+        assert_eq!(
+            [journal, wal, reader].map(|it| admission.is_for_next_daemon(it)),
+            [true, false, false]
+        );
     }
 }

@@ -132,7 +132,7 @@ impl<'a> ClusterView<'a> {
     /// `tree_txid`. Returns `None` if that state of the tree is too old, because it lacks batches that this node has
     /// dropped since. The reader then has to begin again with the newest state.
     pub fn batches_on(self, tree_txid: Txid, after_index: u64) -> Option<Vec<Arc<LoggedBatch>>> {
-        self.shared.batches.lock().shown_on(tree_txid.0, after_index)
+        self.shared.batches.lock().on_top_of(tree_txid.0, after_index)
     }
 
     /// The logged batches that no transaction has folded yet. As a side effect, this drops the batches from memory that

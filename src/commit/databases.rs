@@ -136,8 +136,7 @@ impl AllDatabases {
     }
 
     /// Creates the *arbiter*, which grants the cluster-wide write locks while this node is the Raft leader.
-    // RENAME with_arbiter -> create_arbiter
-    pub fn with_arbiter(&self, clock: Arc<dyn Clock>) -> Arc<Arbiter> {
+    pub fn create_arbiter(&self, clock: Arc<dyn Clock>) -> Arc<Arbiter> {
         // Through this, the arbiter asks which locks this node holds, and takes them back.
         let holder: Weak<dyn LocalHolder> = Arc::downgrade(&self.catalog) as _;
         // With each lock, the arbiter names the database's last entry, up to which the new holder has to catch up.

@@ -43,7 +43,7 @@ impl Replica for AllDatabases {
         self.shared().batches.take_state(state);
         self.shared().set_applications(state.applications());
         self.shared().set_learners(&state.registry().learners());
-        self.lost_databases().replay_begins(state).map_err(io::Error::other)
+        self.lost_databases().check_before_replay(state).map_err(io::Error::other)
     }
 
     fn applied(&self, applied: Applied) {
@@ -89,7 +89,7 @@ impl Replica for AllDatabases {
     }
 
     /// Opens this node's own copy, so that a sender can leave out the pages that this node has already.
-    fn pages_here(&self, name: &DatabaseName) -> Option<Box<dyn Pages>> {
+    fn open_local_pages(&self, name: &DatabaseName) -> Option<Box<dyn Pages>> {
         self.snapshot_source().pages_of(name)
     }
 
@@ -97,7 +97,7 @@ impl Replica for AllDatabases {
         self.find(name).is_some_and(|database| database.local_copy().is_at(position, incarnation))
     }
 
-    fn sends_snapshot(&self) {
+    fn note_snapshot_sent(&self) {
         count(&self.shared().counters.snapshots_sent);
     }
 

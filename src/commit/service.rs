@@ -90,7 +90,8 @@ impl Service {
                 // The caller was waiting for this lock when the previous leader stopped answering. A program on that
                 // leader's node may still hold the lock, so the arbiter reserves it for that node.
                 let (term, database, previous_leader) = WaitedForCall::read_request(request)?;
-                let is_recorded = self.arbiter.was_waited_for(term, &database, previous_leader);
+                let is_recorded =
+                    self.arbiter.keep_for_previous_leader(term, &database, previous_leader);
                 // `Waiting` means that this node does not lead `term` yet, and makes the caller try again.
                 WaitedForCall::write_answer(&if is_recorded {
                     Progress::Done

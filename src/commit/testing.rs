@@ -323,7 +323,7 @@ impl TestNode {
         let (store, recovered) = Store::open(directory.path(), SystemTime::now()).unwrap();
         let names = Box::new(|node: NodeId| Some(format!("n{}", node.0)));
         let databases = AllDatabases::new(&shared, store, recovered.databases, names);
-        let arbiter = databases.with_arbiter(Arc::new(SystemClock::default()));
+        let arbiter = databases.create_arbiter(Arc::new(SystemClock::default()));
         let service = Arc::new(Service {
             group: group.clone(),
             arbiter: Arc::clone(&arbiter),

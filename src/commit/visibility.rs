@@ -107,7 +107,7 @@ impl<'a> Visibility<'a> {
         // A pending commit has returned on this node, so it counts as committed before the call, and has to reach the
         // log first. A path outside of any application's directory selects all pending commits.
         let root_path = b"";
-        let pending = OptionFuture::from(shared.pending.commit_before(root_path));
+        let pending = OptionFuture::from(shared.pending.flush_commits_before(root_path));
         if tokio::time::timeout_at(deadline, pending).await.is_err() {
             return Err(BarrierError::Pending);
         }
@@ -187,7 +187,10 @@ impl<'a> Visibility<'a> {
             self.catalog.shared().applied.subscribe().wait_for(|entry| entry.index >= index).await;
         // An earlier run of the application on this node may have left pending commits, which the log will refuse. Send
         // them and wait for that, so that the new run does not read them.
-        OptionFuture::from(self.catalog.shared().pending.commit_before(directory.as_bytes())).await;
+        OptionFuture::from(
+            self.catalog.shared().pending.flush_commits_before(directory.as_bytes()),
+        )
+        .await;
         for database in self.catalog.databases_in(directory) {
             database.state().until_shown(index).await;
         }

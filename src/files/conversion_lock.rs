@@ -36,7 +36,7 @@ pub async fn await_conversion(tree: &Tree, file: FileId, errno: i32) -> Result<(
     let deadline = Instant::now() + CONVERSION_TIMEOUT;
     loop {
         let seen = tree.position();
-        if tree.read(|tables| use_by_locks(tables, file))? != FileUse::Converted {
+        if tree.read(|tables| use_by_locks(tables, file))? != FileUse::BeingConverted {
             return Ok(());
         }
         let Some(left) = deadline.checked_duration_since(Instant::now()) else {

@@ -116,7 +116,8 @@ impl Creator {
             // The first version of a file has the number of its id.
             Ok(Entry { id, permissions, mtime_ns, ctime_ns, version: id, ..Entry::default() })
         };
-        let entry = self.context.queue.change(ChangeKind::NewName, allocate_entry).await?;
+        let entry =
+            self.context.queue.submit_and_fetch(ChangeKind::NewName, allocate_entry).await?;
         let instance = FileInstance { file: entry.id, number: 0 };
         let mut draft = self.new_draft(instance, entry, (handle, opener));
         // A nameless draft is never published. It is saved locally, so that the next daemon can go on with the handle.

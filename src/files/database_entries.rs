@@ -23,8 +23,11 @@ use litefs_py_base::DatabaseName;
 const FIRST_COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Returns the tree's regular file whose path is that of the database plus `suffix`, such as `""` or `"-wal"`.
-// RENAME part -> file_of_database
-pub fn part(tables: &Tables<'_>, name: &DatabaseName, suffix: &str) -> Result<Option<Entry>> {
+pub fn file_of_database(
+    tables: &Tables<'_>,
+    name: &DatabaseName,
+    suffix: &str,
+) -> Result<Option<Entry>> {
     tables.entries().file_at(format!("{name}{suffix}").as_bytes())
 }
 
@@ -35,7 +38,7 @@ pub fn entry_beneath(
     tables: &Tables<'_>,
     database: &DatabaseName,
 ) -> Result<Entry> {
-    if let Some(entry) = part(tables, database, "")? {
+    if let Some(entry) = file_of_database(tables, database, "")? {
         return Ok(entry);
     }
     let (directory, name) = database.split();
@@ -74,13 +77,15 @@ impl DatabaseEntries {
 
     /// Returns the id of the database's entry, by which all nodes `flock` it. It makes the entry if there is none.
     pub async fn id_of(&self, database: &DatabaseName) -> Result<FileId> {
-        if let Some(entry) = self.context.tree.read(|tables| part(tables, database, ""))? {
+        if let Some(entry) =
+            self.context.tree.read(|tables| file_of_database(tables, database, ""))?
+        {
             return Ok(entry.id);
         }
         let database = database.clone();
         let defaults = self.context.tree.defaults;
         let make = move |tables: &Tables<'_>| Ok(entry_beneath(defaults, tables, &database)?.id);
-        self.context.queue.change(ChangeKind::Small, make).await
+        self.context.queue.submit_and_fetch(ChangeKind::Small, make).await
     }
 
     /// Sets the permissions of a database's entry before the import, so that the content is never exposed with other
@@ -100,23 +105,25 @@ impl DatabaseEntries {
             // Inside an application's directory, only the node that runs the application may write.
             tree.check_grant(database.as_str().as_bytes())?;
             // A tombstone is the entry that a deleted database has left behind.
-            if let Some(deleted) = part(tables, &database, "")?.filter(Entry::is_tombstone) {
+            if let Some(deleted) =
+                file_of_database(tables, &database, "")?.filter(Entry::is_tombstone)
+            {
                 tables.entries().remove(&deleted, ExpectedKind::File)?;
             }
-            let is_new = part(tables, &database, "")?.is_none();
+            let is_new = file_of_database(tables, &database, "")?.is_none();
             let mut entry =
                 Entry { permissions, ..entry_beneath(tree.defaults, tables, &database)? };
             tables.entries().update(&mut entry)?;
             Ok(is_new.then_some(entry.id))
         };
-        self.context.queue.change(ChangeKind::Small, prepare).await
+        self.context.queue.submit_and_fetch(ChangeKind::Small, prepare).await
     }
 
     /// Removes the entry that [`Self::prepare_import`] created, after a failed import, unless it has content by now.
     pub async fn abandon_import(&self, database: &DatabaseName, id: FileId) -> Result<()> {
         let database = database.clone();
         let tree = Arc::clone(&self.context.tree);
-        let remove = move |tables: &Tables<'_>| match part(tables, &database, "")? {
+        let remove = move |tables: &Tables<'_>| match file_of_database(tables, &database, "")? {
             Some(entry)
                 if entry.id == id
                     && entry.size == 0
@@ -126,7 +133,7 @@ impl DatabaseEntries {
             }
             _ => Ok(()),
         };
-        self.context.queue.change(ChangeKind::Small, remove).await
+        self.context.queue.submit_and_fetch(ChangeKind::Small, remove).await
     }
 
     /// Makes the missing directories on the path of a database. Blocks the calling thread.
@@ -139,7 +146,7 @@ impl DatabaseEntries {
         }
         let database = database.clone();
         let tree = Arc::clone(&self.context.tree);
-        block_on(self.context.queue.change(ChangeKind::Small, move |tables| {
+        block_on(self.context.queue.submit_and_fetch(ChangeKind::Small, move |tables| {
             // The database may have been deleted meanwhile, and then needs no directory.
             match tree.databases.find(&database) {
                 Some(_) => tables

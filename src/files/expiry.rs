@@ -87,10 +87,10 @@ impl Expirer {
             released.retain(|row| row.content().is_some_and(|(id, _)| !needed.contains(&id)));
         }
         // This only stores the list, for which the leader asks.
-        tree.blocks.release(released.iter().filter_map(UnusedRow::content).collect());
+        tree.blocks.set_released(released.iter().filter_map(UnusedRow::content).collect());
         // The leader adds the rows that all members have released to the expired ones.
         if tree.leads() && !released.is_empty() {
-            let by_all = block_on(tree.blocks.released_by(tree.databases.cluster().others()));
+            let by_all = block_on(tree.blocks.released_by_all(tree.databases.cluster().others()));
             expired.extend(among(released, &by_all));
         }
         // Delete them in the order of their ids, because neighbouring rows share pages, which keeps each transaction
@@ -216,7 +216,7 @@ impl Sweeper {
         let of_drafts = blocks_of_drafts(open_files);
         // The store has one directory for each group of `GROUP_IDS` consecutive ids.
         for group in blocks.store.groups()? {
-            let mut names = blocks.store.list(group)?;
+            let mut names = blocks.store.list_and_clean(group)?;
             let ids = group * GROUP_IDS..(group + 1) * GROUP_IDS;
             let (rows, last_number) = tree.read(|tables| {
                 Ok((

@@ -171,8 +171,7 @@ impl FileLocks {
 
     /// Runs `call`, the handler of a FUSE request from this thread. Each change of the tree that the handler makes
     /// fails if the thread works under a lost lock.
-    // RENAME unless_lost -> with_lost_lock_check
-    pub async fn unless_lost<T>(&self, thread: u32, call: impl Future<Output = T>) -> T {
+    pub async fn with_lost_lock_check<T>(&self, thread: u32, call: impl Future<Output = T>) -> T {
         LockCheck { held: Arc::clone(self.context.leases.held()), thread }.during(call).await
     }
 

@@ -63,7 +63,7 @@ fn replace_ranges(tables: &Tables<'_>, file: FileId, packed: &[PackedRange]) -> 
             // is neither `old` nor a patch on `old`.
             if *old != HOLE
                 && let Some(moved) =
-                    tables.pieces().moved(*piece, *old, in_block(block.id, index))?
+                    tables.pieces().move_onto(*piece, *old, in_block(block.id, index))?
             {
                 cov_mark::hit!(packing_moves_an_unchanged_range);
                 *piece = moved;

@@ -245,7 +245,7 @@ impl Publisher {
             return Ok(());
         }
         let writer = self.lock_between_appends(open, cause).await;
-        self.publish_as(&writer, open, cause).await
+        self.publish_locked(&writer, open, cause).await
     }
 
     /// Updates an open file to the newest version, for a program that has just got a lock. Any local writes are
@@ -299,8 +299,7 @@ impl Publisher {
     }
 
     /// Like [`Self::publish`], for a caller that holds the writer's lock already.
-    // RENAME publish_as -> publish_locked
-    pub(crate) async fn publish_as(
+    pub(crate) async fn publish_locked(
         self: &Arc<Self>,
         writer: &WriterGuard<'_>,
         open: &Arc<OpenFile>,
@@ -616,7 +615,7 @@ impl Publisher {
             let attempt = Arc::clone(attempt);
             let this = Arc::clone(self);
             let append = move |tables: &Tables<'_>| this.append_next_part(tables, &attempt);
-            match self.context.queue.change(kind, append).await? {
+            match self.context.queue.submit_and_fetch(kind, append).await? {
                 Some((end, outcome)) if end >= size => return Ok(Break(outcome)),
                 Some(_) => {}
                 // Only `Route::Upload` can set the draft aside.
@@ -681,7 +680,9 @@ impl Publisher {
         let this = Arc::clone(self);
         self.context
             .queue
-            .change(kind, move |tables| this.make_version(tables, &attempt, &upload, &difference))
+            .submit_and_fetch(kind, move |tables| {
+                this.make_version(tables, &attempt, &upload, &difference)
+            })
             .await
     }
 

@@ -232,8 +232,7 @@ impl CommitQueue {
 
     /// Like [`Self::submit`], for `work` that reads content. Large files are stored in *blocks* outside the tree, which
     /// this node may lack. If `work` fails for that reason, this fetches the block and runs `work` again.
-    // RENAME change -> submit_and_fetch
-    pub async fn change<T: Send + 'static>(
+    pub async fn submit_and_fetch<T: Send + 'static>(
         &self,
         kind: ChangeKind,
         work: impl Fn(&Tables<'_>) -> Result<T> + Send + 'static,

@@ -86,7 +86,7 @@ impl Syncer {
     /// Syncs all that only this node has to its disk, so that it survives a power loss. Blocks the calling thread.
     fn keep(&self) -> Result<()> {
         self.context.tree.databases.cluster().pending().sync_to_disk();
-        let mut kept = self.context.committer.keep();
+        let mut kept = self.context.committer.sync_journal();
         for open in self.context.open_files.all() {
             let mut draft = open.draft.lock();
             if draft.state.is_unpublished() {

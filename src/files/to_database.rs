@@ -36,7 +36,7 @@ use parking_lot::Mutex;
 
 use super::context::Context;
 use super::conversion_lock::{ConversionLocks, await_conversion, use_by_locks};
-use super::database_entries::part;
+use super::database_entries::file_of_database;
 use super::error::{FileError, Result};
 use super::finding::is_filled;
 use super::instance::FileInstance;
@@ -307,7 +307,7 @@ impl ToDatabase {
             }
             Ok(Some(Inspection { step, rejection, is_writing_owner, parts: Arc::new(parts) }))
         };
-        self.context.queue.change(ChangeKind::Small, inspect).await
+        self.context.queue.submit_and_fetch(ChangeKind::Small, inspect).await
     }
 
     /// Imports the database, and then drops the content of its parts. Returns the reason if they cannot be a database.
@@ -336,7 +336,7 @@ impl ToDatabase {
             Some(_) => drop_parts(&tree, tables, &owned_name, &parts, is_writing_owner),
             None => Ok(()),
         };
-        self.context.queue.change(ChangeKind::Small, tidy_up).await.map(|()| None)
+        self.context.queue.submit_and_fetch(ChangeKind::Small, tidy_up).await.map(|()| None)
     }
 
     /// Returns the step that has to precede a program's `call` (a lock or a write) on an empty database. `used` says
@@ -345,8 +345,7 @@ impl ToDatabase {
     ///
     /// When SQLite writes the header, its first transaction is about to make the database known to all nodes. This
     /// method then takes the conversion lock, and starts a task that releases the lock when that transaction has ended.
-    // RENAME step_of_empty -> prepare_call_on_empty
-    pub async fn step_of_empty(
+    pub async fn prepare_call_on_empty(
         self: &Arc<Self>,
         name: &DatabaseName,
         used: DatabaseUse,
@@ -354,8 +353,11 @@ impl ToDatabase {
     ) -> Result<Step> {
         let step = |file_use| Form::EmptyDatabase(file_use, used).step(call);
         // The part with the empty suffix is the main file.
-        let Some(file) =
-            self.context.tree.read(|tables| part(tables, name, ""))?.map(|entry| entry.id)
+        let Some(file) = self
+            .context
+            .tree
+            .read(|tables| file_of_database(tables, name, ""))?
+            .map(|entry| entry.id)
         else {
             return Ok(step(FileUse::Unused));
         };
@@ -568,11 +570,11 @@ fn drop_parts(
     let id = |entry: &Option<Entry>| entry.as_ref().map(|entry| entry.id);
     let last_commit = tree.databases.find(name).and_then(|database| database.commit_time());
     // Do nothing if the path has another main file by now.
-    if id(&part(tables, name, "")?) != id(&absorbed[0]) {
+    if id(&file_of_database(tables, name, "")?) != id(&absorbed[0]) {
         return Ok(());
     }
     for (suffix, absorbed_entry) in PARTS.iter().zip(absorbed) {
-        let Some(mut entry) = part(tables, name, suffix)? else { continue };
+        let Some(mut entry) = file_of_database(tables, name, suffix)? else { continue };
         let is_main = suffix.is_empty();
         let is_newer = absorbed_entry.as_ref().is_none_or(|old| old.version != entry.version);
         // The database may already be on its way back to an ordinary file. Its content is then copied into this entry,
@@ -614,7 +616,7 @@ fn drop_parts(
     }
     // `cp` may have copied the `-pos` of another database along. That file would hide this database's real position.
     let owner = absorbed[0].as_ref().map(|main| main.permissions.uid);
-    match part(tables, name, "-pos")? {
+    match file_of_database(tables, name, "-pos")? {
         Some(entry)
             if is_writing_owner
                 && Some(entry.permissions.uid) == owner

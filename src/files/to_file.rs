@@ -206,26 +206,30 @@ impl ToFile {
         let upload = self.context.sender.send_stream(export.file, size)?;
         let database = Arc::clone(database);
         let tree = Arc::clone(&self.context.tree);
-        block_on(self.context.queue.change(ChangeKind::Content(upload.bytes()), move |tables| {
-            // The copy is outdated if the database is gone, or has a newer commit. `shows(u64::MAX)` says that no
-            // commit is still waiting to become visible on this node.
-            if database.state().is_deleted()
-                || !database.state().shows(u64::MAX)
-                || database.store().position() != position
-            {
-                return Ok(None);
-            }
-            let name = &database.name;
-            tree.check_grant(name.as_str().as_bytes())?;
-            let mut entry = entry_beneath(tree.defaults, tables, name)?;
-            reset_companions(tables, name, &entry, companions)?;
-            // Keep the modification time. A stamp that equals the time of the last commit makes the database show the
-            // entry's time, and marks this version of the entry as the database's copy.
-            entry.mtime_ns = database_mtime_ns(&*database, Some(&entry)).unwrap_or(entry.mtime_ns);
-            entry.stamp = database.committed_ms().unwrap_or_default();
-            tables.contents().set(&mut entry, &upload.store(tables)?, size)?;
-            Ok(Some(position))
-        }))
+        block_on(self.context.queue.submit_and_fetch(
+            ChangeKind::Content(upload.bytes()),
+            move |tables| {
+                // The copy is outdated if the database is gone, or has a newer commit. `shows(u64::MAX)` says that no
+                // commit is still waiting to become visible on this node.
+                if database.state().is_deleted()
+                    || !database.state().shows(u64::MAX)
+                    || database.store().position() != position
+                {
+                    return Ok(None);
+                }
+                let name = &database.name;
+                tree.check_grant(name.as_str().as_bytes())?;
+                let mut entry = entry_beneath(tree.defaults, tables, name)?;
+                reset_companions(tables, name, &entry, companions)?;
+                // Keep the modification time. A stamp that equals the time of the last commit makes the database show the
+                // entry's time, and marks this version of the entry as the database's copy.
+                entry.mtime_ns =
+                    database_mtime_ns(&*database, Some(&entry)).unwrap_or(entry.mtime_ns);
+                entry.stamp = database.committed_ms().unwrap_or_default();
+                tables.contents().set(&mut entry, &upload.store(tables)?, size)?;
+                Ok(Some(position))
+            },
+        ))
     }
 
     /// Deletes a database with its entry. The entry is first marked as a tombstone, which counts as removed from the
@@ -248,7 +252,7 @@ impl ToFile {
             }
             _ => Ok(()),
         };
-        self.context.queue.change(ChangeKind::Small, mark).await?;
+        self.context.queue.submit_and_fetch(ChangeKind::Small, mark).await?;
 
         // 2. Delete the database.
         let (sender, receiver) = oneshot::channel();
@@ -266,7 +270,7 @@ impl ToFile {
             _ => Ok(()),
         };
         // If this fails, the mark stays until the name or its directory is changed again.
-        let _ = self.context.queue.change(ChangeKind::Small, remove).await;
+        let _ = self.context.queue.submit_and_fetch(ChangeKind::Small, remove).await;
         Ok(())
     }
 }

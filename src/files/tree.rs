@@ -263,7 +263,7 @@ impl Tree {
             let (applications, overlay_generation, overlay_bytes) = {
                 let mut overlay = self.overlay.lock();
                 let applications = self.begin_with_overlay(&mut overlay, connection)?;
-                (applications, overlay.stamp(), overlay.bytes())
+                (applications, overlay.generation(), overlay.bytes())
             };
             let own_id = self.databases.cluster().own_id();
             if !applications.has_grant(own_id, &writer.directory, writer.epoch)
@@ -351,7 +351,7 @@ impl Tree {
             let fold_input = {
                 let mut overlay = self.overlay.lock();
                 let applications = self.begin_with_overlay(&mut overlay, connection)?;
-                overlay.shown(applications, self.databases.cluster(), &self.own_records)
+                overlay.fold_input(applications, self.databases.cluster(), &self.own_records)
             };
             let (keys, marks) = self.run(connection, |tables| {
                 self.complete_fold(tables, &fold_input)?;
@@ -443,9 +443,12 @@ impl Tree {
             let applications = cluster.applications();
             self.databases.own_databases().begin(&self.name, connection)?;
             let sources = (cluster, &self.own_records);
-            if overlay.show(connection, &applications, sources, &|connection, work| {
-                self.run(connection, work)
-            })? {
+            if overlay.update_and_attach(
+                connection,
+                &applications,
+                sources,
+                &|connection, work| self.run(connection, work),
+            )? {
                 return Ok(applications);
             }
         }

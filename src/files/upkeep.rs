@@ -72,7 +72,7 @@ impl Files {
             .name("files-writeback".into())
             .spawn(panics::watch(|| block_on(Writeback::write_back(writeback))))?;
         // Send the records that the previous daemon has left uncommitted.
-        self.context.committer.send_inherited();
+        self.context.committer.send_all_soon();
         let mut timer = FoldTimer::default();
         self.every(FOLD_PERIOD, "files-fold", move |files| {
             // First deal with records that can never take effect: pass on those that a reboot has cut off from the

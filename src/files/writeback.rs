@@ -150,7 +150,7 @@ impl Writeback {
         // Applications also log their changes of files as records (see `crate::records`), which need a quorum too.
         if block_on(self.context.committer.commit_all()).is_err() {
             // The records that no quorum has are synced to the local disk instead. That call logs its own failure.
-            let _ = self.context.committer.keep();
+            let _ = self.context.committer.sync_journal();
         }
     }
 
@@ -196,7 +196,7 @@ impl Writeback {
         // Errors are ignored here, because the next `close` or `fsync` reports them: it meets the same error, or finds
         // that the writes were moved to `lost+found`.
         if should_publish {
-            let _ = self.publisher.publish_as(writer, open, Cause::Writeback).await;
+            let _ = self.publisher.publish_locked(writer, open, Cause::Writeback).await;
         } else if self.context.sender.send_filled(open, full_ranges).await.is_ok()
             && open.draft.lock().sent.unsent_bytes >= UNSENT_BYTES_MAX
         {

@@ -78,7 +78,7 @@ pub async fn check_start(
         Some(project) => {
             // Docker cannot start a stopped container whose network was removed. Compose makes both anew.
             project.remove_stranded().await?;
-            project.images().await?
+            project.inspect_images().await?
         }
         None => images::Images::new(),
     };

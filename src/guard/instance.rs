@@ -99,8 +99,7 @@ pub fn kill_leftovers(settings: &Settings) {
 
 /// Prepares the application's directory on the mount for a start, mounts its parts where the application expects them,
 /// and records there which version runs on it. This call blocks.
-// RENAME make_directory -> prepare_data_directory
-pub fn make_directory(settings: &Settings, payload: &Payload) -> io::Result<()> {
+pub fn prepare_data_directory(settings: &Settings, payload: &Payload) -> io::Result<()> {
     // Otherwise the instance would begin with an empty directory on the local disk.
     if !is_mounted(&settings.mount) {
         return Err(io::Error::other("the node's mount is gone"));
@@ -148,7 +147,7 @@ impl Instance {
             instance.refusal.clone(),
             end_sender,
         ));
-        instance.run_until(deadline);
+        instance.set_deadline(deadline);
 
         // The watchdog is this same program, with a hidden subcommand.
         let mut command = Command::new(OWN_PROGRAM);
@@ -185,8 +184,7 @@ impl Instance {
 
     /// Tells the watchdog to kill the instance at this time of [`since_boot`](super::clock::since_boot), in place of
     /// the earlier deadline.
-    // RENAME run_until -> set_deadline
-    pub fn run_until(&self, deadline: Duration) {
+    pub fn set_deadline(&self, deadline: Duration) {
         let deadline_ms = u64::try_from(deadline.as_millis()).unwrap_or(u64::MAX);
         // A smaller number, such as the deadline 0 of a lost grant, would be taken for another order.
         self.order(deadline_ms.max(ORDER_MAX + 1));

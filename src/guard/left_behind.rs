@@ -142,7 +142,7 @@ impl LeftBehind {
     async fn search_directories(&mut self, settings: &Arc<Settings>, payload: &Arc<Payload>) {
         let containers = match payload.project() {
             Some(project) => {
-                let Ok(containers) = project.started().await else { return };
+                let Ok(containers) = project.all_containers().await else { return };
                 Some(containers)
             }
             None => None,

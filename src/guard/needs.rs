@@ -87,8 +87,7 @@ impl Need {
     }
 
     /// Whether a newly installed machine with Docker meets this need, or can do so without the user's help.
-    // RENAME is_provided -> is_met_by_new_machine
-    pub fn is_provided(&self) -> bool {
+    pub fn is_met_by_new_machine(&self) -> bool {
         matches!(
             self,
             Self::FreePort(_) | Self::FreeName { .. } | Self::Network { creation: Some(_), .. }

@@ -290,8 +290,7 @@ impl Payload {
     }
 
     /// The observation, if it names users to whom the replicated files have to be given on each machine.
-    // RENAME with_owners -> observation_with_owners
-    pub fn with_owners(&self) -> Option<&Observed> {
+    pub fn observation_with_owners(&self) -> Option<&Observed> {
         self.mode
             .observation()
             .filter(|observed| !observed.users.is_empty() && !self.places.is_empty())
@@ -386,8 +385,7 @@ impl Payload {
     }
 
     /// The usual paths, except those of Docker's volumes. Their parent directories are the user's business.
-    // RENAME own_paths -> usual_paths_outside_docker
-    pub fn own_paths(&self) -> impl Iterator<Item = &Path> {
+    pub fn usual_paths_outside_docker(&self) -> impl Iterator<Item = &Path> {
         let places =
             self.places.iter().filter(|place| place.has_usual_path() && place.volume.is_none());
         places.filter_map(|place| place.original.as_deref())
@@ -397,7 +395,7 @@ impl Payload {
     /// This call blocks.
     pub fn check_parents(&self) -> Result<(), GuardError> {
         let Some(observed) = self.mode.adopted() else { return Ok(()) };
-        self.own_paths().try_for_each(|path| observed.parents.check_private(path))
+        self.usual_paths_outside_docker().try_for_each(|path| observed.parents.check_private(path))
     }
 
     /// Creates `data`, the application's directory on the mount, if it is missing. This call blocks.
@@ -455,15 +453,16 @@ impl Payload {
         // With an observation, a record in `data` says which user's name each number stands for. Without that record,
         // the places of a service are given to the user of its units. The record is also missing at the first start
         // after an update has added the observation.
-        let has_record = self.with_owners().is_some() && data.join(owners::RECORD_FILE).exists();
+        let has_record =
+            self.observation_with_owners().is_some() && data.join(owners::RECORD_FILE).exists();
         if !has_record && let Some(units) = self.units() {
             for place in &self.places {
                 let Some(usual_path) = &place.original else { continue };
-                units.give(&data.join(&place.directory), usual_path)?;
+                units.chown_to_service_user(&data.join(&place.directory), usual_path)?;
             }
         }
         // This renumbers the owners by the record, or writes the first record.
-        if let Some(observed) = self.with_owners() {
+        if let Some(observed) = self.observation_with_owners() {
             owners::adopt(data, observed, &[])?;
         }
         self.give_to_command_user(data)

@@ -238,8 +238,7 @@ impl Choices {
 
 /// Fails if there are any `paths`. The application can write them, but the user has given neither `--replicate` nor
 /// `--local` for them. `writer` names the application in the error.
-// RENAME undecided -> refuse_undecided
-pub fn undecided(writer: &str, paths: BTreeSet<PathBuf>) -> Result<(), GuardError> {
+pub fn refuse_undecided(writer: &str, paths: BTreeSet<PathBuf>) -> Result<(), GuardError> {
     if paths.is_empty() {
         Ok(())
     } else {

@@ -30,7 +30,7 @@ pub async fn container_of(
     project: &Project,
     service: Option<&str>,
 ) -> Result<Container, GuardError> {
-    let started = project.started().await?;
+    let started = project.all_containers().await?;
     let running = || started.running().filter(|one| one.is_guarded());
     let services: BTreeSet<_> = running().map(Container::service).collect();
     let only = if services.len() == 1 { services.first().copied() } else { None };

@@ -65,7 +65,7 @@ pub fn check_servers(settings: &Settings, payload: &Payload) -> Result<(), Guard
 /// Fails if [`Payload::prepare`] would give the files to another number than the other machines have for their owner.
 pub(super) fn check_owners(settings: &Settings, payload: &Payload) -> io::Result<()> {
     let data = settings.data();
-    if let Some(observed) = payload.with_owners() {
+    if let Some(observed) = payload.observation_with_owners() {
         return owners::check_adopted(&data, observed);
     }
     for place in &payload.places {

@@ -160,7 +160,7 @@ impl Supervisor<'_> {
         // firewall was in place for the whole time.
         if self.is_on_trial()
             && let Some(ports) = self.closed_ports.lock().await.as_mut()
-            && let Err(error) = ports.confirm(&self.probe_sources()).await
+            && let Err(error) = ports.check_stayed_closed(&self.probe_sources()).await
         {
             self.report_exposure(&error).await;
         }
@@ -307,7 +307,7 @@ impl Supervisor<'_> {
                 sharing::check_servers(&settings, &payload).map_err(std::io::Error::other)?;
                 sharing::check_owners(&settings, &payload)?;
             }
-            instance::make_directory(&settings, &payload)?;
+            instance::prepare_data_directory(&settings, &payload)?;
             if let Some(data) = settings.data_with_images()
                 && !images.is_empty()
             {
@@ -583,7 +583,7 @@ impl Supervisor<'_> {
             let mut ports = self.closed_ports.lock().await;
             while let Some(ports) = ports.as_mut() {
                 ports.until_due().await;
-                if let Err(error) = ports.renew(&self.probe_sources()).await {
+                if let Err(error) = ports.check_and_update(&self.probe_sources()).await {
                     self.report_exposure(&error).await;
                     // Once the log has recorded the exposure, the instance's own connections may get their answers.
                     if !can_close_ports(&self.last_renewal().await.report) {
@@ -684,7 +684,7 @@ impl Supervisor<'_> {
         instance.terminate();
         let deadline = Instant::now() + self.payload.stop_timeout(&self.settings, was_ready);
         while Instant::now() < deadline && !self.is_lost() {
-            instance.run_until(self.deadline());
+            instance.set_deadline(self.deadline());
             if timeout(CHECK_INTERVAL, instance.exited()).await.is_ok() {
                 return;
             }
@@ -747,7 +747,7 @@ impl Supervisor<'_> {
     fn pass_on_renewal(&self, instance: Option<&Instance>) -> Result<(), End> {
         let Some(instance) = instance else { return Ok(()) };
         let Some(until) = self.granted_until() else { return Ok(()) };
-        instance.run_until(self.deadline());
+        instance.set_deadline(self.deadline());
         self.admit_clients();
         if self.heartbeat.active_until().is_none() {
             return Ok(());

@@ -175,7 +175,7 @@ pub async fn run(
         };
         // The guard has to get the last refused writes before the end, because they may explain it.
         if let Some(refusals) = &refusals {
-            refusals.settle().await;
+            refusals.flush().await;
         }
         how
     };
@@ -206,7 +206,7 @@ fn watch_refusals(
     let on_refusal =
         move |refused| WatchdogEvent::Refused(one_line(&format!("{refused}"))).send(&for_thread);
     Refusals::watch(units, &launch.writable, on_refusal)
-        .inspect_err(|why| WatchdogEvent::Unwatched(Confinement::unnamed(why)).send(guard))
+        .inspect_err(|why| WatchdogEvent::Unwatched(Confinement::unwatched_note(why)).send(guard))
         .ok()
 }
 
@@ -445,7 +445,7 @@ async fn run_project(
     let mut first_up = up();
     if matches!(task, Task::Active) {
         // The services of `--once` have a permit file of their own.
-        project.permit_once()?;
+        project.permit_active_only_services()?;
     } else {
         first_up.args(project.once.iter().map(|service| format!("--scale={service}=0")));
     }
@@ -462,7 +462,7 @@ async fn run_project(
     let mut activated = pin!(async {
         activation.notified().await;
         if !project.once.is_empty() {
-            project.permit_once()?;
+            project.permit_active_only_services()?;
             let mut up_once = up();
             up_once.arg("--no-deps").args(&project.once);
             tool::output_async(up_once).await?;

@@ -67,8 +67,7 @@ pub enum Content {
 pub enum FileUse {
     Unused,
     /// A node is converting the file, and holds the [`CONVERSION_LOCK`].
-    // RENAME Converted -> BeingConverted
-    Converted,
+    BeingConverted,
     /// A program has a byte-range lock on the file, has its WAL or journal open, or has written to it while this node
     /// treats it as an empty database.
     Used,
@@ -77,7 +76,8 @@ pub enum FileUse {
 impl FileUse {
     /// Returns the use that these byte-range locks show.
     pub fn from_locks(ranges: impl IntoIterator<Item = ByteRange>) -> Self {
-        let use_of = |range| if range == CONVERSION_LOCK { Self::Converted } else { Self::Used };
+        let use_of =
+            |range| if range == CONVERSION_LOCK { Self::BeingConverted } else { Self::Used };
         ranges.into_iter().map(use_of).max().unwrap_or(Self::Unused)
     }
 }
@@ -160,7 +160,7 @@ impl Form {
         match self {
             // An ordinary file changes its form only when SQLite locks it, and only if nobody else uses it.
             Self::File(content, file_use) => match (call, content, file_use) {
-                (Call::SqliteLock, _, FileUse::Converted) => Step::Wait,
+                (Call::SqliteLock, _, FileUse::BeingConverted) => Step::Wait,
                 (Call::SqliteLock, Content::Empty, FileUse::Unused) => Step::ToEmptyDatabase,
                 (Call::SqliteLock, Content::Pages, FileUse::Unused) => Step::ToDatabase,
                 _ => Step::Stay,
@@ -181,7 +181,7 @@ impl Form {
                     Step::ToFile
                 }
                 // SQLite writes the first page, which begins the first commit.
-                (Call::SqliteHeader, FileUse::Converted, _) => Step::Wait,
+                (Call::SqliteHeader, FileUse::BeingConverted, _) => Step::Wait,
                 (Call::SqliteHeader, FileUse::Unused, _) => Step::ToDatabase,
                 // A connection holds a lock, so the name cannot become a file for the other program.
                 (Call::OtherWriteLock, ..) => Step::Refuse,
@@ -254,7 +254,7 @@ mod tests {
         assert_eq!(call(LockKind::Shared, 0, whole), None);
         assert_eq!(call(LockKind::Unlock, PENDING, PENDING), None);
         assert_eq!(FileUse::from_locks([]), FileUse::Unused);
-        assert_eq!(FileUse::from_locks([CONVERSION_LOCK]), FileUse::Converted);
+        assert_eq!(FileUse::from_locks([CONVERSION_LOCK]), FileUse::BeingConverted);
         assert_eq!(FileUse::from_locks([ByteRange { start: 0, end: whole }]), FileUse::Used);
     }
 

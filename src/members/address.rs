@@ -98,8 +98,8 @@ impl MembershipManager {
         let votes =
             if known.voters.contains(&id) { IntendedRole::Voter } else { IntendedRole::Learner };
         let record = Node { name: name.clone(), address, part: part.unwrap_or(votes) };
-        self.change(Change::Register { node: id, record }).await?;
-        self.settle().await?;
+        self.change_registry(Change::Register { node: id, record }).await?;
+        self.reconcile_and_wait().await?;
         Ok(Told::Done { name, id })
     }
 }

@@ -128,7 +128,7 @@ impl MembershipManager {
                 self.create_token(learner, ttl_seconds).await
             }
             MemberRequest::RevokeToken { id } => {
-                self.change(Change::RevokeToken { id: id.clone() }).await?;
+                self.change_registry(Change::RevokeToken { id: id.clone() }).await?;
                 Ok(Told::Revoked { id })
             }
             MemberRequest::Add { name, address, learner } => self.add(name, address, learner).await,
@@ -181,7 +181,7 @@ impl MembershipManager {
         let id = token.id.clone();
         let secret_sha256 = secret_sha256(&token.secret());
         let change = Change::CreateToken { id: id.clone(), secret_sha256, expires, part, now };
-        self.change(change).await?;
+        self.change_registry(change).await?;
         Ok(Told::Token { token: token.to_string(), id, expires_seconds: expires })
     }
 
@@ -204,8 +204,8 @@ impl MembershipManager {
         let id = self.next_number(&known);
         let part = if learner { IntendedRole::Learner } else { IntendedRole::Voter };
         let record = Node { name: name.clone(), address, part };
-        self.change(Change::Register { node: id, record }).await?;
-        self.settle().await?;
+        self.change_registry(Change::Register { node: id, record }).await?;
+        self.reconcile_and_wait().await?;
         Ok(Told::Done { name, id })
     }
 
@@ -260,8 +260,8 @@ impl MembershipManager {
         } else {
             Node { name: known.name_of(id), address, part }
         };
-        self.change(Change::Register { node: id, record }).await?;
-        self.settle().await?;
+        self.change_registry(Change::Register { node: id, record }).await?;
+        self.reconcile_and_wait().await?;
         // Tell the operator if Raft has not followed yet. Large files are replicated outside the log, so a voter can go
         // only when enough of the others have copies.
         let votes_now = self.raft.membership().borrow().voters.contains(&id);

@@ -120,14 +120,14 @@ impl MembershipManager {
                     now: unix_seconds(),
                 };
                 // The state machine refuses this change if the token is used, revoked or expired.
-                self.change(change).await?;
+                self.change_registry(change).await?;
                 node
             }
         };
         check_clock(&request.name, request.unix_ms);
 
         // Let Raft's membership follow the registry. That adds no member if this node has stopped leading meanwhile.
-        self.settle().await?;
+        self.reconcile_and_wait().await?;
         let members = self.raft.membership().borrow().members.clone();
         if !members.contains_key(&node) {
             return Err(unavailable("the leader has just changed; try again"));

@@ -116,7 +116,7 @@ async fn act_on_roster(membership: &MembershipManager, arbiter: &Arbiter, before
     }
     for id in gone {
         // The removed node can no longer return its write locks, so the arbiter frees them.
-        arbiter.node_lost(id);
+        arbiter.handle_unreachable_node(id);
     }
 }
 

@@ -44,8 +44,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 impl MembershipManager {
     /// Fails if the log, as far as it is applied, shows another engine than this node's. It also suspends or resumes
     /// the writes to this node's mount, which is read-only during a dispute.
-    // RENAME check_engine -> enforce_engine
-    pub fn check_engine(&self) -> Result<(), OtherEngine> {
+    pub fn enforce_engine(&self) -> Result<(), OtherEngine> {
         let (engine, own) = (self.raft.state().engine(), self.config.engine);
         if engine.admits(own) {
             self.databases.shared().resume_writes();
@@ -91,7 +90,7 @@ impl MembershipManager {
         loop {
             changes.mark_unchanged();
             let engine = self.raft.state().engine();
-            if let Err(other) = self.check_engine() {
+            if let Err(other) = self.enforce_engine() {
                 self.other_engine.send_replace(Some(other));
                 return;
             }

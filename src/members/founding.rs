@@ -85,8 +85,7 @@ pub fn remember(config: &Config, known: &MemberList) {
 pub struct StartupState {
     pub has_log: bool,
     /// Whether the configuration says `bootstrap: true`.
-    // RENAME is_configured -> may_bootstrap
-    pub is_configured: bool,
+    pub may_bootstrap: bool,
     /// Whether the founding file exists.
     pub was_founded: bool,
     /// How many other voters this node knows.
@@ -124,7 +123,7 @@ pub fn first_step(state: StartupState) -> FirstStep {
         StartupState { has_log: true, .. } => FirstStep::Continue,
         StartupState { was_founded: true, others: 1.., .. } => FirstStep::Fetch,
         StartupState { was_founded: true, .. } => FirstStep::Stop,
-        StartupState { is_configured: true, .. } => FirstStep::Found,
+        StartupState { may_bootstrap: true, .. } => FirstStep::Found,
         StartupState { .. } => FirstStep::Wait,
     }
 }
@@ -144,7 +143,7 @@ mod tests {
     #[test]
     fn a_cluster_is_founded_once() {
         let all = |has_log, is_configured, was_founded, others| {
-            first_step(StartupState { has_log, is_configured, was_founded, others })
+            first_step(StartupState { has_log, may_bootstrap: is_configured, was_founded, others })
         };
         for bits in 0..16_u8 {
             let bit = |n: u8| bits & (1 << n) != 0;

@@ -128,8 +128,11 @@ impl History {
 
     /// Takes the `problems` that a node's status lists, and marks those that follow from planned or ordinary work, such
     /// as a requested handover.
-    // RENAME explain -> mark_planned_problems
-    pub fn explain(&self, status: &Status, problems: Vec<SafetyProblem>) -> Vec<SafetyProblem> {
+    pub fn mark_planned_problems(
+        &self,
+        status: &Status,
+        problems: Vec<SafetyProblem>,
+    ) -> Vec<SafetyProblem> {
         let last_change = self.last_change();
         let list = &*self.incidents.lock();
         let work = PlannedWork {

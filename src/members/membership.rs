@@ -192,8 +192,7 @@ impl MembershipManager {
     }
 
     /// On the leader: writes a change into the registry by an entry of the log, and waits until that is applied.
-    // RENAME change -> change_registry
-    pub(super) async fn change(&self, change: Change) -> Result<(), MemberRefusal> {
+    pub(super) async fn change_registry(&self, change: Change) -> Result<(), MemberRefusal> {
         // The outer result says whether the entry was committed, and the inner one whether the state machine accepted
         // it.
         let refused = match self.raft.change_registry(change).await {
@@ -244,7 +243,7 @@ impl MembershipManager {
             .map_err(|error| refused(&error))?;
         let signs = RootCertificate { certificate_pem: certificate, key_pem: key };
         let authority = Authority { signs, rotation: None };
-        self.change(Change::Certify(authority.clone())).await?;
+        self.change_registry(Change::Certify(authority.clone())).await?;
         tracing::info!("the cluster holds its CA's key from now on");
         Ok(authority)
     }

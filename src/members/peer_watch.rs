@@ -36,7 +36,7 @@ pub async fn watch_peers(mesh: Mesh, raft: Arc<RaftNode>, arbiter: Arc<Arbiter>)
                 }
                 Ok(PeerEvent { node, kind: PeerEventKind::Refused }) => {
                     silent_since.remove(&node);
-                    arbiter.node_left(node);
+                    arbiter.handle_daemon_exit(node);
                     raft.peer_died(node);
                 }
                 Err(RecvError::Lagged(_)) => {}
@@ -46,7 +46,7 @@ pub async fn watch_peers(mesh: Mesh, raft: Arc<RaftNode>, arbiter: Arc<Arbiter>)
                 silent_since.retain(|node, since| {
                     let lost = since.elapsed() >= NODE_SILENT;
                     if lost {
-                        arbiter.node_lost(*node);
+                        arbiter.handle_unreachable_node(*node);
                     }
                     !lost
                 });

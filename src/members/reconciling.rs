@@ -50,8 +50,7 @@ fn note_reason(reasons: &mut Reasons, present: &Voters, next: &Voters, why: &str
 impl MembershipManager {
     /// Reconciles after a change of the registry. Then it waits until this node's own list of members has followed, so
     /// that `GET /members` shows the result.
-    // RENAME settle -> reconcile_and_wait
-    pub(super) async fn settle(&self) -> Result<(), MemberRefusal> {
+    pub(super) async fn reconcile_and_wait(&self) -> Result<(), MemberRefusal> {
         self.reconcile().await?;
         let _updated_list = self.current_members().await;
         Ok(())
@@ -194,7 +193,7 @@ impl MembershipManager {
         let Some(record) = record.filter(|record| record.part == IntendedRole::Leaving) else {
             return Ok(());
         };
-        self.change(Change::Register {
+        self.change_registry(Change::Register {
             node,
             record: Node { part: IntendedRole::Removed, ..record },
         })

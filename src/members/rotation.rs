@@ -65,7 +65,7 @@ impl MembershipManager {
             key_pem: next.key_pem(),
         };
         authority.rotation = Some(Rotation::Spreading { next });
-        self.change(Change::Certify(authority)).await?;
+        self.change_registry(Change::Certify(authority)).await?;
         tracing::info!("the CA is being rotated: first, all members have to trust the new one");
         Ok(Told::Accepted {
             what:
@@ -152,7 +152,7 @@ impl MembershipManager {
             Rotation::Renewing { .. } => Authority { signs: signs.clone(), rotation: None },
         };
         let done = authority.rotation.is_none();
-        match self.change(Change::Certify(authority)).await {
+        match self.change_registry(Change::Certify(authority)).await {
             Ok(()) if done => {
                 tracing::info!("the CA was rotated; the old one is no longer trusted");
             }

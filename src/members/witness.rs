@@ -86,10 +86,10 @@ impl MembershipManager {
 
         // Register it, fetch its present state, and let Raft's membership follow, which gives the witness its vote.
         if present.as_ref() != Some(&witness) {
-            self.change(Change::Witness(Some(witness))).await?;
+            self.change_registry(Change::Witness(Some(witness))).await?;
         }
         self.raft.refresh_witness().await;
-        self.settle().await?;
+        self.reconcile_and_wait().await?;
         // A replacement starts with an empty record. It is usable only once the node that has borrowed the old
         // witness's vote has written that fact into the new record.
         let is_recorded = replaced.is_none() || self.wait_until_usable().await;
@@ -166,8 +166,8 @@ impl MembershipManager {
                   the one that is gone. If the witness has failed, litefs-py member add-witness replaces it",
             ));
         }
-        self.change(Change::Witness(None)).await?;
-        self.settle().await?;
+        self.change_registry(Change::Witness(None)).await?;
+        self.reconcile_and_wait().await?;
         // `release` empties the record, so that another cluster can use the witness. That must not happen while the
         // witness still votes, because it would stop a node that has borrowed the vote. `pair` is empty once it has no
         // vote.

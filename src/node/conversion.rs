@@ -218,7 +218,7 @@ fn to_embedded(conversion: &Conversion<'_>) -> Result<Converted, ConvertError> {
     // removes what was moved. So from here on the directory has to stay, even after an error.
     unfinished.kept = true;
     if part == GroupRole::Newcomer && !into.join(NEWCOMER).exists() {
-        DataDirectory::prepare(into, &config.cluster, config.node.id)?;
+        DataDirectory::mark_as_newcomer(into, &config.cluster, config.node.id)?;
     }
     for name in ["dbs", "raft"] {
         let made = unfinished.path.join(name);
@@ -288,7 +288,7 @@ fn to_litefs(conversion: &Conversion<'_>) -> Result<Converted, ConvertError> {
         fs::rename(&new_group.path, &raft).map_err(io("put in place", &raft))?;
         durable::sync_directory(&config.data_dir).map_err(io("sync", &config.data_dir))?;
     } else if config.engine == EngineKind::Litefs && !config.data_dir.join(NEWCOMER).exists() {
-        DataDirectory::prepare(&config.data_dir, &config.cluster, config.node.id)?;
+        DataDirectory::mark_as_newcomer(&config.data_dir, &config.cluster, config.node.id)?;
     }
     new_group.kept = true;
     Ok(Converted { from: from.clone(), into: into.clone(), part: None, databases: converted })

@@ -235,8 +235,11 @@ impl DataDirectory {
     ///
     /// # Errors
     /// A file operation failed.
-    // RENAME prepare -> mark_as_newcomer
-    pub fn prepare(path: &Path, cluster: &str, node: u64) -> Result<(), DataDirectoryError> {
+    pub fn mark_as_newcomer(
+        path: &Path,
+        cluster: &str,
+        node: u64,
+    ) -> Result<(), DataDirectoryError> {
         let failed =
             |what| move |source| DataDirectoryError::Io { what, path: path.into(), source };
         durable::make_directory(path).map_err(failed("make"))?;

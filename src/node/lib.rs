@@ -239,7 +239,7 @@ async fn start(
     );
     // Fail if the cluster uses the other engine. Replace an expired certificate by an interim one, and give the mesh
     // the facts that nodes exchange when they connect.
-    membership.check_engine()?;
+    membership.enforce_engine()?;
     membership.bridge_expiry();
     members::tell_mesh(&membership);
     // The arbiter hands out the databases' write locks while this node leads.
@@ -296,7 +296,7 @@ fn open_roster(
     let roster = Arc::new(Roster::open(config, directory.part(members::MEMBERS_FILE), remembered));
     let first_step = members::first_step(members::StartupState {
         has_log: has_log(&directory.part("raft")),
-        is_configured: config.bootstrap,
+        may_bootstrap: config.bootstrap,
         was_founded: founded,
         others: roster.other_voters(NodeId(config.node.id)).len(),
     });

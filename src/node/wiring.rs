@@ -106,7 +106,7 @@ impl Wiring<'_> {
 pub fn write_service(databases: &Arc<AllDatabases>) -> Service {
     Service {
         group: Arc::clone(&databases.shared().group),
-        arbiter: databases.with_arbiter(Arc::new(SystemClock::default())),
+        arbiter: databases.create_arbiter(Arc::new(SystemClock::default())),
         databases: Arc::clone(databases),
         fetching: StagedFetches::default(),
     }

@@ -67,7 +67,9 @@ impl Compactor {
     /// Makes all applied entries durable in the databases and the state, and purges as much of the log as the limits
     /// allow.
     pub async fn compact(&self) -> Result<(), RaftError> {
-        let Some(applied) = self.machine.now().applied.map(|id| id.index) else { return Ok(()) };
+        let Some(applied) = self.machine.current_state().applied.map(|id| id.index) else {
+            return Ok(());
+        };
         let triggered = self.raft.trigger().snapshot().await;
         triggered.map_err(|error| failed(&error))?;
         // This takes as long as the databases need to become durable; if that fails, openraft
@@ -143,7 +145,7 @@ impl Compactor {
 
     /// Whether the entries that were applied since the state was made durable are too many, or too large.
     fn has_grown(&self) -> bool {
-        let end = self.machine.now().applied.map_or(0, |id| id.index + 1);
+        let end = self.machine.current_state().applied.map_or(0, |id| id.index + 1);
         let start = *self.log.state_durable().borrow();
         end.saturating_sub(start) > ENTRIES_MAX
             || self.log.bytes_in(start..end) >= self.bounds().after

@@ -384,7 +384,7 @@ impl RaftNode {
 
     /// The replicated state as it is now. The copy is cheap.
     pub fn state(&self) -> Arc<State> {
-        self.inner.machine.now().state
+        self.inner.machine.current_state().state
     }
 
     /// Notifies when a [`Change`] or a snapshot may have changed [`Self::state`]. Transactions cause no notification.

@@ -50,8 +50,7 @@ pub enum Content {
     /// A file of pages, which may be moved into the database's place.
     Pages(Arc<ReceivedPages>),
     /// No pages were sent, because this node already has the database at this position ([`Replica::is_at`]).
-    // RENAME Here -> AlreadyPresent
-    Here(Position),
+    AlreadyPresent(Position),
 }
 
 impl Content {
@@ -60,7 +59,7 @@ impl Content {
     pub fn page_size(&self) -> Option<u32> {
         match self {
             Content::Pages(pages) => Some(pages.file().page_size),
-            Content::Here(_) => None,
+            Content::AlreadyPresent(_) => None,
         }
     }
 }
@@ -110,8 +109,7 @@ pub trait Replica: Send + Sync + 'static {
 
     /// Opens this node's own database of this name, if it has one, whatever its incarnation and position. While the
     /// database is received from another node, the pages that are equal are copied from here, and need not be sent.
-    // RENAME pages_here -> open_local_pages
-    fn pages_here(&self, _name: &DatabaseName) -> Option<Box<dyn Pages>> {
+    fn open_local_pages(&self, _name: &DatabaseName) -> Option<Box<dyn Pages>> {
         None
     }
 
@@ -121,8 +119,7 @@ pub trait Replica: Send + Sync + 'static {
     }
 
     /// Notes that a snapshot is being sent to another node, for the metrics.
-    // RENAME sends_snapshot -> note_snapshot_sent
-    fn sends_snapshot(&self) {}
+    fn note_snapshot_sent(&self) {}
 
     /// Replaces the databases of this node by those of the snapshot, and blocks until they are
     /// durable. Databases that the snapshot does not have are removed. No entry is applied
@@ -155,12 +152,10 @@ pub trait Pages: Send {
     ///
     /// # Errors
     /// The database was deleted or replaced, or an application keeps it busy for too long.
-    // RENAME hold -> hold_position
-    fn hold(&mut self) -> io::Result<()>;
+    fn hold_position(&mut self) -> io::Result<()>;
 
     /// Releases the position, so that the WAL of the database can be reset.
-    // RENAME let_go -> release_position
-    fn let_go(&mut self);
+    fn release_position(&mut self);
 }
 
 /// A database at one position, opened for sending to a node that may have some of its pages.

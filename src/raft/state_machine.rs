@@ -113,8 +113,7 @@ impl SharedMachine {
 
     /// A copy of the current state. It shares the `State`, which is cloned only if an entry is applied while the copy
     /// exists.
-    // RENAME now -> current_state
-    pub fn now(&self) -> AppliedState {
+    pub fn current_state(&self) -> AppliedState {
         self.current.lock().clone()
     }
 
@@ -245,7 +244,7 @@ impl RaftStateMachine<Types> for Machine {
     }
 
     async fn get_snapshot_builder(&mut self) -> Builder {
-        Builder { shared: Arc::clone(&self.0), target: self.0.now() }
+        Builder { shared: Arc::clone(&self.0), target: self.0.current_state() }
     }
 
     /// Installs a snapshot from the leader: first its databases, then the state file, and last the state in memory.
@@ -281,7 +280,7 @@ impl RaftStateMachine<Types> for Machine {
 
     /// Returns a snapshot that refers to the live state and databases. Nothing is copied until it is sent.
     async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot>, io::Error> {
-        let current = self.0.now();
+        let current = self.0.current_state();
         Ok(current.applied.is_some().then(|| live_snapshot(&self.0, &current)))
     }
 }

@@ -68,11 +68,11 @@ impl Pages for FixedPages {
         Ok(found.map(|found| found.clone_into(page)).is_some())
     }
 
-    fn hold(&mut self) -> io::Result<()> {
+    fn hold_position(&mut self) -> io::Result<()> {
         Ok(())
     }
 
-    fn let_go(&mut self) {}
+    fn release_position(&mut self) {}
 }
 
 /// All databases of a [`TestReplica`].

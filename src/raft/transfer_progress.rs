@@ -35,8 +35,7 @@ pub struct DatabaseTransfer {
     /// Bytes of pages that the receiver has, including `present_at_start`.
     pub done: u64,
     /// Bytes of pages that the receiver had from the beginning.
-    // RENAME before -> present_at_start
-    pub before: u64,
+    pub present_at_start: u64,
     /// The size of the database in bytes.
     pub total: u64,
     /// The time since the transfer began.
@@ -173,7 +172,7 @@ impl TransferProgress {
             stage: stages.get(stage).copied().unwrap_or(Stage::Comparing),
             // Pages that changed are sent again, so that more bytes may be sent than there are.
             done: self.done.load(Ordering::Relaxed).min(total),
-            before: self.present_at_start.load(Ordering::Relaxed).min(total),
+            present_at_start: self.present_at_start.load(Ordering::Relaxed).min(total),
             total,
             since: self.started_at.elapsed(),
         }

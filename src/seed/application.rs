@@ -217,7 +217,7 @@ fn check_project(options: &Options, mount: &Path) -> Result<CheckedProject, Seed
     // List what the project needs of each machine, such as paths, devices and networks, unless a blank one has that.
     let is_lacking = |need: &Need| {
         let is_common_path = matches!(need, Need::Path(path) if is_on_every_machine(path));
-        !need.is_provided() && !is_common_path
+        !need.is_met_by_new_machine() && !is_common_path
     };
     let floating_ip = options.address.map(|address| address.ip);
     let needs = needs_of(&model, &layout, &[root], floating_ip);

@@ -99,8 +99,7 @@ impl FileHandles {
     /// It is also so if the WAL is empty and the daemon maps the wal-index through its own mount ([`Self::use_shm`]).
     /// Such files stay open for good: unmapping would make the kernel write the wal-index back through the mount, and
     /// the daemon would wait for itself.
-    // RENAME has_closed_files -> has_nothing_to_close
-    pub fn has_closed_files(&self) -> bool {
+    pub fn has_nothing_to_close(&self) -> bool {
         let Ok(files) = self.files_if_open() else { return true };
         if !files.shm.is_through_mount() {
             return false;

@@ -268,8 +268,7 @@ impl<'a> LiveWal<'a> {
     ///
     /// # Errors
     /// The wal-index cannot be read. Readers then set a mark themselves.
-    // RENAME offer_read_mark -> preset_read_mark
-    pub fn offer_read_mark(
+    pub fn preset_read_mark(
         &self,
         next_end: Option<u32>,
         is_free: impl Fn(usize) -> bool,

@@ -72,8 +72,7 @@ impl LockCache {
     }
 
     /// Clears the flag of [`Self::writes_again`], once the daemon has noticed the new transaction.
-    // RENAME note_new_hold -> clear_writes_again
-    pub fn note_new_hold(&self) {
+    pub fn clear_writes_again(&self) {
         self.view.store(0, WRITES_AGAIN, 0);
     }
 

@@ -164,7 +164,7 @@ fn local_pages_are_compared_while_a_commit_keeps_readers_out() {
         create(cluster, "delete");
         let name = DatabaseName::new("app.db").unwrap();
         let second_page = || {
-            let mut pages = cluster.nodes[1].databases.pages_here(&name)?;
+            let mut pages = cluster.nodes[1].databases.open_local_pages(&name)?;
             let mut page = Vec::new();
             pages.read(2, &mut page).unwrap().then_some(page)
         };

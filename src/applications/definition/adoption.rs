@@ -42,7 +42,7 @@ use litefs_py_guard::observation::{FileId, unjournaled_databases};
 use litefs_py_guard::owners;
 use litefs_py_guard::parents::Parents;
 use litefs_py_guard::payload::Payload;
-use litefs_py_guard::places::{Place, undecided};
+use litefs_py_guard::places::{Place, refuse_undecided};
 use litefs_py_guard::settings::{Settings, Workload};
 use litefs_py_guard::sharing;
 use litefs_py_guard::tree::{TreeSize, join, remove_all, walk};
@@ -364,7 +364,8 @@ impl Adoption {
     pub fn check_decided(&self, active: &str, left_behind: &[String]) -> Result<(), GuardError> {
         let choices = &self.settings.choices;
         let in_containers = choices.in_containers.iter().map(|chosen| chosen.path.as_path());
-        let replicated: Vec<_> = self.payload.own_paths().chain(in_containers).collect();
+        let replicated: Vec<_> =
+            self.payload.usual_paths_outside_docker().chain(in_containers).collect();
         // `accepted` are the paths that the user has given to `--local`.
         let is_local =
             |path: &PathBuf| self.payload.accepted.iter().any(|local| path.starts_with(local));
@@ -382,7 +383,7 @@ impl Adoption {
                 path.display()
             ))),
             // This fails unless `lost` is empty.
-            _ => undecided(&self.settings.name, lost),
+            _ => refuse_undecided(&self.settings.name, lost),
         }
     }
 
@@ -461,8 +462,7 @@ impl Adoption {
     }
 
     /// The number and the size of all files that go to the mount, including the images.
-    // RENAME extent -> size_to_copy
-    pub fn extent(&self) -> TreeSize {
+    pub fn size_to_copy(&self) -> TreeSize {
         let images = self.capture.iter().flat_map(Capture::images).filter_map(|(_, bytes)| bytes);
         let mut all = TreeSize { files: 0, bytes: images.sum() };
         for (_, content) in &self.places {
@@ -480,7 +480,7 @@ impl Adoption {
     pub fn expected_downtime(&self) -> Duration {
         let speed =
             if self.is_new { COMPARED_BYTES_PER_SECOND } else { CONVERTED_BYTES_PER_SECOND };
-        let seconds = self.extent().files / CHECKED_FILES_PER_SECOND
+        let seconds = self.size_to_copy().files / CHECKED_FILES_PER_SECOND
             + self.database_bytes / speed
             + self.container_layer_bytes / CONVERTED_BYTES_PER_SECOND;
         INSTALLATION_TIME + Duration::from_secs(seconds)
@@ -491,7 +491,7 @@ impl Adoption {
         let mount = &self.settings.mount;
         let room = rustix::fs::statvfs(mount).map_err(|it| failed("measure", mount)(it.into()))?;
         let free = room.f_bavail.saturating_mul(room.f_frsize);
-        let needed = self.extent().bytes;
+        let needed = self.size_to_copy().bytes;
         // The partial copy of an interrupted addition takes up space that is freed when it is replaced, so skip the
         // check.
         if needed <= free || begun_on(&self.settings.data()).is_some() {
@@ -549,8 +549,7 @@ impl Adoption {
     }
 
     /// Lists for the user where the original files and containers are kept once the guard has started here.
-    // RENAME asides -> describe_kept_originals
-    pub fn asides(&self) -> Vec<String> {
+    pub fn describe_kept_originals(&self) -> Vec<String> {
         // The guard renames an original or mounts over it, and records that in its local directory.
         let usual_paths = UsualPaths::load(Installation::new(&self.settings.name).directory()).ok();
         let describe = |(place, content): &(Place, InitialContent)| {
@@ -738,7 +737,7 @@ impl Adoption {
     /// Whether there is something to go back to if the addition fails: the original was running, or there are files to
     /// copy.
     pub fn has_something_to_restore(&self) -> bool {
-        self.original.was_running() || self.extent().files > 0
+        self.original.was_running() || self.size_to_copy().files > 0
     }
 
     /// Stops the units or the project that ran before the addition. The user stops a command.

@@ -97,8 +97,7 @@ impl Definition {
 
     /// Whether the user has supplied the same for both definitions: options, command, project files and programs. Their
     /// images may differ.
-    // RENAME has_input_of -> has_same_input_as
-    pub fn has_input_of(&self, other: &Self) -> bool {
+    pub fn has_same_input_as(&self, other: &Self) -> bool {
         // An archive's id is the hash of its content.
         let archive_id =
             |definition: &Self| definition.project.as_ref().map(|project| project.archive.clone());

@@ -141,7 +141,7 @@ impl Handback {
     fn copy_places(&self, progress: Progress<'_>) -> Result<Option<String>, GuardError> {
         let data = self.settings.data();
         // If the owners' names were recorded, give the files the uids and gids that these names have on this machine.
-        if let Some(observed) = self.payload.with_owners() {
+        if let Some(observed) = self.payload.observation_with_owners() {
             owners::adopt(&data, observed, &[]).map_err(failed("change the owners in", &data))?;
         }
         copy_all(&self.settings.name, &data, &self.destination, progress)?;
@@ -166,10 +166,10 @@ impl Handback {
                 // Without recorded owners, the files go to the units' user. `give` takes where the files are, and where
                 // the units see them, which is the same here.
                 if let Some(units) = self.payload.units()
-                    && self.payload.with_owners().is_none()
+                    && self.payload.observation_with_owners().is_none()
                 {
                     units
-                        .give(usual_path, usual_path)
+                        .chown_to_service_user(usual_path, usual_path)
                         .map_err(failed("change the owner of", usual_path))?;
                 }
             }

@@ -167,8 +167,7 @@ impl Installation {
     }
 
     /// Creates the user's editable directory of the Compose project from the installed copy, if this machine lacks it.
-    // RENAME offer_project -> create_editable_project
-    pub fn offer_project(&self) -> Result<(), GuardError> {
+    pub fn create_editable_project(&self) -> Result<(), GuardError> {
         let Some(project) =
             self.definition()?.project.filter(|project| !project.directory().exists())
         else {

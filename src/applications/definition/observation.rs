@@ -44,7 +44,9 @@ use litefs_py_guard::observation::{
 };
 use litefs_py_guard::parents::Parents;
 use litefs_py_guard::payload::Payload;
-use litefs_py_guard::places::{Choices, ContainerPath, Place, belongs_to_the_machine, undecided};
+use litefs_py_guard::places::{
+    Choices, ContainerPath, Place, belongs_to_the_machine, refuse_undecided,
+};
 use litefs_py_guard::programs;
 use litefs_py_guard::settings::{Settings, Workload};
 use litefs_py_guard::survey::{Survey, outermost};
@@ -241,7 +243,8 @@ impl Observation {
         // Record the owners and modes of the directories above the places, and of the user's project directory, so that
         // other machines can create them. The user's directory is the last of `directories()`.
         let project_directory = payload.project().and_then(|project| project.directories().last());
-        let directories = payload.own_paths().filter_map(Path::parent).chain(project_directory);
+        let directories =
+            payload.usual_paths_outside_docker().filter_map(Path::parent).chain(project_directory);
         self.observed.parents = Parents::observe(directories, &self.observed.parents);
 
         if project_directory.is_some() {
@@ -308,7 +311,7 @@ impl Observation {
             let likely_directories =
                 units.map_or_default(|units| evidence(units, &self.processes).named_directories());
             let proposed_places = payload
-                .own_paths()
+                .usual_paths_outside_docker()
                 .filter(|path| !self.replicated_by_user.iter().any(|given| given == path));
             let search = Survey::new(settings, payload, &self.processes, &users, &caches)
                 .search_machine(proposed_places.map(Path::to_owned).collect(), &likely_directories);
@@ -331,7 +334,7 @@ impl Observation {
         }
 
         // This fails, and lists the paths, unless there are none.
-        undecided(&settings.name, outermost(undecided_paths))
+        refuse_undecided(&settings.name, outermost(undecided_paths))
     }
 
     /// Warns about the directories and databases that a command names in its arguments, but will not be able to write.
@@ -378,7 +381,7 @@ impl Observation {
         let report = self.containers.classify(&self.decided, local);
         self.local_in_containers = report.local;
         self.notes.extend(report.notes);
-        undecided("outside its volumes, the project", outermost(report.undecided))
+        refuse_undecided("outside its volumes, the project", outermost(report.undecided))
     }
 
     /// Hashes the programs that no Debian package owns, so that only machines with the same files take over. They are
@@ -391,7 +394,7 @@ impl Observation {
         let is_unpackaged_code = |path: &PathBuf| {
             // `belongs_to_the_machine` holds for devices, temporary files, logs and caches.
             let is_data = path.starts_with(&settings.mount)
-                || payload.own_paths().any(|place| path.starts_with(place))
+                || payload.usual_paths_outside_docker().any(|place| path.starts_with(place))
                 || belongs_to_the_machine(path);
             !is_data
                 && !path.starts_with("/etc")

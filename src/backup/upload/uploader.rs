@@ -77,11 +77,9 @@ pub struct UploadProgress {
     pub failure: Option<String>,
     /// The start of the last round that is over, because all its jobs have ended or because the target has failed. A
     /// caller of [`Uploader::back_up_now`] can tell from it whether `failure` is the result of its own request.
-    // RENAME settled -> ended_round_began
-    pub settled: Option<Instant>,
+    pub ended_round_began: Option<Instant>,
     /// The start of the last round in which a commit has succeeded. Jobs of that round may still be running.
-    // RENAME confirmed -> committed_round_began
-    pub confirmed: Option<Instant>,
+    pub committed_round_began: Option<Instant>,
     /// The time of the newest state in the target. Like the fields below, it comes from the catalog.
     pub stored_ms: Option<i64>,
     /// The earliest time to which everything can be restored.
@@ -466,8 +464,8 @@ impl Worker {
                 _ => since,
             }),
             failure: session.failure().map(ToString::to_string),
-            settled: ended_round_began.or(previous.settled),
-            confirmed: Some(self.round_began),
+            ended_round_began: ended_round_began.or(previous.ended_round_began),
+            committed_round_began: Some(self.round_began),
             stored_ms: summary.stored_ms,
             restorable_from_ms: session.catalog.restorable_from_ms(),
             claim: Some(summary.claim),
@@ -502,7 +500,7 @@ impl Worker {
         self.progress.send_modify(|progress| {
             progress.behind_since.get_or_insert(since);
             progress.failure = Some(why);
-            progress.settled = Some(self.round_began);
+            progress.ended_round_began = Some(self.round_began);
         });
     }
 

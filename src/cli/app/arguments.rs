@@ -36,7 +36,7 @@ pub struct DefinitionOptions(pub Options);
 /// Hides the options that only `litefs-py run` takes. They are still parsed, so that the error can say what to use
 /// instead.
 fn hide_options_of_run(command: Command) -> Command {
-    Options::OF_RUN
+    Options::ONLY_FOR_RUN
         .iter()
         .fold(command, |command, name| command.mut_arg(name.replace('-', "_"), |it| it.hide(true)))
 }

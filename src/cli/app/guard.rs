@@ -87,7 +87,7 @@ fn install(target: &Target, name: &str) -> Result<Option<Settings>, Failure> {
     if installation.approval().as_ref() != Some(&approval) {
         // A new application must first work on the machine where it was added, its origin. Until then, the others wait.
         let definition = cluster.store().read(definition_id)?;
-        if cluster.is_left_to_origin(&definition)? {
+        if cluster.must_wait_for_first_machine(&definition)? {
             return Ok(None);
         }
         // That wait also ends if the addition is undone, which withdraws the approval that was read above.

@@ -119,7 +119,7 @@ impl Node for LocalNode {
         Ok(self.0.open_for_time(self.0.open()?, at_ms))
     }
 
-    fn backup_that(
+    fn find_backup(
         &self,
         suits: &mut dyn FnMut(&Source) -> Result<bool, Error>,
     ) -> Result<Option<Source>, Error> {

@@ -43,8 +43,7 @@ struct Environment {
     /// The node's configuration, or the defaults if the machine is not set up yet.
     config: Config,
     /// The path of the configuration file, if it does not exist yet.
-    // RENAME missing -> missing_config_file
-    missing: Option<PathBuf>,
+    missing_config_file: Option<PathBuf>,
     /// The report of the node, if it is running. The node itself then uses the ports and the mount point.
     node: Option<RunningNode>,
     /// The other members of the cluster: name and address.
@@ -88,7 +87,12 @@ impl Environment {
             load_config(&path)?
         } else {
             let config = Config::new("", 0, Vec::new());
-            return Ok(Self { config, missing: Some(path), node: None, others: Vec::new() });
+            return Ok(Self {
+                config,
+                missing_config_file: Some(path),
+                node: None,
+                others: Vec::new(),
+            });
         };
         let client = Client::for_socket(config.api.socket.clone());
         let node = block_on(async { Ok(RunningNode::ask(&client).await) })?;
@@ -101,7 +105,7 @@ impl Environment {
             _ => litefs_py_node::known_members(&config),
         };
         let others = members.into_iter().filter(|(name, _)| *name != config.node.name).collect();
-        Ok(Self { config, missing: None, node, others })
+        Ok(Self { config, missing_config_file: None, node, others })
     }
 }
 
@@ -127,7 +131,7 @@ impl RunningNode {
 
 /// Runs all checks that apply, in the order in which they are printed.
 fn inspect(environment: &Environment) -> Vec<Check> {
-    let Environment { config, missing, node, others } = environment;
+    let Environment { config, missing_config_file: missing, node, others } = environment;
     let is_node_running = node.is_some();
     let mut checks = Vec::new();
     checks.extend(missing.as_deref().map(not_set_up));

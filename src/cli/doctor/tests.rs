@@ -42,7 +42,12 @@ fn config(directory: &Path) -> Config {
 }
 
 fn environment(config: &Config) -> Environment {
-    Environment { config: config.clone(), missing: None, node: None, others: Vec::new() }
+    Environment {
+        config: config.clone(),
+        missing_config_file: None,
+        node: None,
+        others: Vec::new(),
+    }
 }
 
 #[test]

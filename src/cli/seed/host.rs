@@ -288,7 +288,9 @@ pub fn enter(local: &LocalMachine) -> Result<EnterOutcome, Failure> {
     );
     // If the containers of `serve` have all lost their volumes, they found the cluster anew with the data of its backup.
     let backup = match (&step, local.origin) {
-        (Step::Found, SeedOrigin::Peers) => RestoreArgs::from_own_backup(settings, &seed.cluster)?,
+        (Step::FoundCluster, SeedOrigin::Peers) => {
+            RestoreArgs::from_own_backup(settings, &seed.cluster)?
+        }
         _ => RestoreArgs::default(),
     };
     local.is_entering.store(true, Ordering::SeqCst);

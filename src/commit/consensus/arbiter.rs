@@ -35,7 +35,7 @@ use super::rpc::{HeldCall, LockAnswer, LockTicket, RecallCall};
 use crate::settings::{CALL_TIMEOUT, LOCK_CALL_TIME, RECLAIM_TIME};
 use litefs_py_base::{Clock, DatabaseName, NodeId, TransactionId};
 use litefs_py_logic::cluster::{
-    Action, CRASH_RETURN_TIME, Command, RETURN_TIME, Reclaimed, Ticket, WriteLocks,
+    Action, CRASH_RETURN_TIME, Command, LockReportAnswer, RETURN_TIME, Ticket, WriteLocks,
     WriteLocksStatus,
 };
 use litefs_py_mesh::Call;
@@ -63,8 +63,7 @@ pub trait LocalHolder: Send + Sync {
 
     /// Whether `node` may change the database. This is unrelated to the write lock: a database in the directory of an
     /// application that runs on one machine at a time may be changed only by the node on which the application runs.
-    // RENAME is_granted -> may_write
-    fn is_granted(&self, _node: NodeId, _database: &DatabaseName) -> bool {
+    fn may_write(&self, _node: NodeId, _database: &DatabaseName) -> bool {
         true
     }
 }
@@ -74,7 +73,8 @@ pub type LastIndex = Arc<dyn Fn(&DatabaseName) -> u64 + Send + Sync>;
 
 /// The method of the table that handles a node's report of its locks. There is one for the start of a term, and one for
 /// the time after the node's daemon has restarted.
-type ReportHandler = fn(&mut WriteLocks, Duration, NodeId, &[(DatabaseName, Ticket)]) -> Reclaimed;
+type ReportHandler =
+    fn(&mut WriteLocks, Duration, NodeId, &[(DatabaseName, Ticket)]) -> LockReportAnswer;
 
 /// Identifies a node's request in the queue of a database's write lock.
 #[derive(PartialEq, Eq, Hash)]
@@ -218,7 +218,7 @@ impl Arbiter {
         let mut table = WriteLocks::new(term, members, now + RECLAIM_TIME);
         // The table has to know which nodes are restarting, to give their next daemons time to report.
         for (node, exited_at) in &*self.exited_at.lock() {
-            table.node_left(*exited_at, *node, self.return_time(*node));
+            table.handle_daemon_exit(*exited_at, *node, self.return_time(*node));
         }
         let own_locks = self.local_holder.upgrade().map_or_default(|holder| holder.held(term));
         let actions = {
@@ -232,9 +232,9 @@ impl Arbiter {
             for proposal in proposals.values() {
                 table.proposal_started(&proposal.database);
             }
-            let mut actions = table.first_entry_applied(now);
+            let mut actions = table.note_first_entry_applied(now);
             // This node reports its own locks directly. The other nodes are asked below.
-            actions.extend(table.reclaim(now, self.group.own_id(), &own_locks).actions);
+            actions.extend(table.handle_report(now, self.group.own_id(), &own_locks).actions);
             *leading = Some(LeaderTerm { term, table, waiting_calls: HashMap::new(), proposals });
             actions
         };
@@ -252,7 +252,7 @@ impl Arbiter {
         let answer = HeldCall::call(&*self.group, node, &term, RECLAIM_TIME * 2).await;
         match answer {
             Ok(databases) => {
-                self.reclaim_locks(term, node, databases, WriteLocks::reclaim).await;
+                self.reclaim_locks(term, node, databases, WriteLocks::handle_report).await;
             }
             // The node is dead or partitioned, so the locks that it had from earlier leaders are free. If it is alive
             // after all, the log still refuses a commit that it makes on a stale state. The node keeps the locks that it
@@ -392,7 +392,8 @@ impl Arbiter {
     /// Whether this node leads `term`, and `node` still holds the lock with this ticket.
     fn holds(&self, term: u64, database: &DatabaseName, node: NodeId, ticket: Ticket) -> bool {
         self.leading.lock().as_ref().is_some_and(|leading| {
-            leading.term == term && leading.table.hold(database) == Some((node, ticket))
+            leading.term == term
+                && leading.table.holder_with_ticket(database) == Some((node, ticket))
         })
     }
 
@@ -445,10 +446,14 @@ impl Arbiter {
         database: &DatabaseName,
         requester: NodeId,
     ) {
-        let held = self.leading.lock().as_ref().and_then(|leading| leading.table.hold(database));
+        let held = self
+            .leading
+            .lock()
+            .as_ref()
+            .and_then(|leading| leading.table.holder_with_ticket(database));
         let Some((node, ticket)) = held else { return };
         let Some(local_holder) = self.local_holder.upgrade() else { return };
-        if node == requester || local_holder.is_granted(node, database) {
+        if node == requester || local_holder.may_write(node, database) {
             return;
         }
         self.release(term, database, node, ticket);
@@ -493,10 +498,14 @@ impl Arbiter {
     /// Keeps a lock for the node of the previous `leader` while its daemon restarts. A node calls this if it was waiting
     /// for the lock when that daemon ended: a program on the previous leader's node may then hold the lock, and cannot
     /// report it yet. Returns false if this node does not lead `term`, or not yet.
-    // RENAME was_waited_for -> keep_for_previous_leader
-    pub fn was_waited_for(&self, term: u64, database: &DatabaseName, leader: NodeId) -> bool {
+    pub fn keep_for_previous_leader(
+        &self,
+        term: u64,
+        database: &DatabaseName,
+        leader: NodeId,
+    ) -> bool {
         self.with_table(term, |table, now| {
-            table.was_waited_for(now, database, leader);
+            table.keep_for_previous_leader(now, database, leader);
             Vec::new()
         })
     }
@@ -507,19 +516,17 @@ impl Arbiter {
     }
 
     /// Frees the locks of a node that has been silent for too long, or is no longer a member.
-    // RENAME node_lost -> handle_unreachable_node
-    pub fn node_lost(&self, node: NodeId) {
+    pub fn handle_unreachable_node(&self, node: NodeId) {
         self.exited_at.lock().remove(&node);
-        self.handle_departure(node, WriteLocks::node_lost);
+        self.handle_departure(node, WriteLocks::handle_unreachable_node);
     }
 
     /// Records that a node's daemon has ended. The node keeps its locks for its [`Self::return_time`], because the next
     /// daemon may start soon.
-    // RENAME node_left -> handle_daemon_exit
-    pub fn node_left(&self, node: NodeId) {
+    pub fn handle_daemon_exit(&self, node: NodeId) {
         self.exited_at.lock().entry(node).or_insert_with(|| self.clock.now());
         let wait = self.return_time(node);
-        self.handle_departure(node, |table, now, node| table.node_left(now, node, wait));
+        self.handle_departure(node, |table, now, node| table.handle_daemon_exit(now, node, wait));
     }
 
     /// Sets how long a node's locks are kept for its next daemon. Zero means that no daemon can resume its
@@ -547,7 +554,14 @@ impl Arbiter {
         self.runtime.spawn(async move {
             match HeldCall::call(&*arbiter.group, node, &term, RETURN_TIME).await {
                 Ok(databases) => {
-                    arbiter.reclaim_locks(term, node, databases, WriteLocks::node_returned).await;
+                    arbiter
+                        .reclaim_locks(
+                            term,
+                            node,
+                            databases,
+                            WriteLocks::handle_report_after_restart,
+                        )
+                        .await;
                 }
                 Err(error) => tracing::debug!(
                     node = node.0,

@@ -218,8 +218,7 @@ impl Proposer {
 
     /// Finds out the verdict on a transaction that the previous daemon has proposed, by proposing to abandon it. If the
     /// log has the transaction already, `on_event` gets its original verdict. Otherwise the transaction is refused.
-    // RENAME settle -> ask_for_old_verdict
-    pub(crate) fn settle(
+    pub(crate) fn ask_for_old_verdict(
         self: &Arc<Self>,
         id: TransactionId,
         database: Option<DatabaseName>,

@@ -72,7 +72,7 @@ impl<'a> Applier<'a> {
             }
             self.storage.store().apply_in_place_with(reader, queued.entry, progress)?;
             // The transaction may have changed the journal mode in the first page.
-            self.storage.mode_may_have_changed()?;
+            self.storage.refresh_journal_mode()?;
         }
         let found = self.storage.store().head();
         if found != queued.new {

@@ -185,7 +185,7 @@ impl<'a> FileUpkeep<'a> {
         let suspension = shared.pending.suspend(Some(name));
         if self.state.lock().gate.tail != Tail::Empty {
             // The call alone makes write-behind send its commits now, so the returned future is not needed.
-            drop(shared.pending.commit_before(name.as_str().as_bytes()));
+            drop(shared.pending.flush_commits_before(name.as_str().as_bytes()));
             // Waiting is useless without a quorum. If the tail stays, the caller's checkpoint finds the database busy.
             self.wait_until(Instant::now() + TAIL_TIMEOUT, |gate| {
                 !matches!(gate.tail, Tail::Pending { .. }) || !shared.has_recent_quorum()
@@ -272,7 +272,7 @@ impl<'a> FileUpkeep<'a> {
                 sizes.frames == sizes.backfilled && sizes.wal <= IDLE_TREE_WAL_BYTES_MAX
             })
         } else {
-            self.storage.store().handles().has_closed_files()
+            self.storage.store().handles().has_nothing_to_close()
         }
     }
 

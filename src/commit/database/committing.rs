@@ -112,7 +112,7 @@ impl Database {
     /// on which the transaction builds. The COMMIT fails if the tail is refused, or the wait is cut short.
     fn propose_after_tail(self: &Arc<Self>, pid: u32) {
         // The call alone makes write-behind send the tail now, so its future is not needed.
-        drop(self.shared.pending.commit_before(self.name.as_str().as_bytes()));
+        drop(self.shared.pending.flush_commits_before(self.name.as_str().as_bytes()));
         let limit = self.wait_limit(pid, self.shared.settings.current().commit_timeout);
         let this = Arc::clone(self);
         let continue_commit = move || {
@@ -390,7 +390,8 @@ impl Database {
                 // With a rollback journal, the changed pages have waited in the overlay, outside the database file.
                 let written = self.store.overlay().commit(&change, entry);
                 // If the header says WAL now, the writer still reads the file without the WAL until it unlocks.
-                if let Err(error) = written.and_then(|()| state.read_on_without_wal(&self.storage))
+                if let Err(error) =
+                    written.and_then(|()| state.update_wal_suspension(&self.storage))
                 {
                     self.storage.log().stop_after_quorum("writing the pages", &error);
                 }
@@ -398,7 +399,7 @@ impl Database {
                     self.storage.log().stop_after_quorum("ending the journal", &"see above");
                 }
                 let follows_commit_under_same_lock =
-                    state.transaction.as_ref().is_some_and(|transaction| transaction.is_next);
+                    state.transaction.as_ref().is_some_and(|transaction| transaction.reuses_lock);
                 if follows_commit_under_same_lock || leaves_wal.is_some() {
                     // In these two cases `commit` may have adjusted the first page, but the kernel caches it as the
                     // application wrote it. Invalidating the first byte drops that page before the answer.
@@ -488,8 +489,7 @@ impl Database {
 
     /// Handles the verdict on the previous daemon's proposal. It finishes the COMMIT if the kernel has sent the withheld
     /// operation again already, and otherwise keeps the verdict.
-    // RENAME take_verdict -> on_inherited_verdict
-    pub(super) fn take_verdict(
+    pub(super) fn on_inherited_verdict(
         self: &Arc<Self>,
         state: &mut State,
         verdict: Verdict,
@@ -500,14 +500,13 @@ impl Database {
             CommitStage::Resent(withheld) => {
                 self.finish_inherited(state, withheld, verdict, deferred);
             }
-            _ => self.settle_unless_awaited(state, deferred),
+            _ => self.end_inherited_unless_writer_waits(state, deferred),
         }
     }
 
     /// Ends an inherited COMMIT that has its verdict, if no operation will be sent again because the writer has gone or
     /// has got an error already. If the transaction was accepted, it is then applied from the log like another node's.
-    // RENAME settle_unless_awaited -> end_inherited_unless_writer_waits
-    pub(super) fn settle_unless_awaited(
+    pub(super) fn end_inherited_unless_writer_waits(
         self: &Arc<Self>,
         state: &mut State,
         deferred: &mut Deferred,
@@ -600,7 +599,7 @@ impl Database {
         let apply = || {
             let payload = open_payload(&self.shared, &queued.payload)?;
             self.store.apply_in_place(payload, queued.entry)?;
-            self.state.lock().read_on_without_wal(&self.storage)
+            self.state.lock().update_wal_suspension(&self.storage)
         };
         if let Err(error) = apply() {
             self.storage.log().stop_after_quorum("writing the pages", &error);

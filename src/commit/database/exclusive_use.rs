@@ -60,7 +60,7 @@ fn track_next_transaction(storage: &Storage, state: &mut State, tracker: WriteTr
         .unwrap_or_default();
     let next = OpenTransaction::new(storage.store().head(), tracker);
     state.transaction =
-        Some(OpenTransaction { writes_as, has_own_index, is_next: true, stage, ..next });
+        Some(OpenTransaction { writes_as, has_own_index, reuses_lock: true, stage, ..next });
     // Without this, a restarted daemon would mistake the new transaction for the committed one.
     state.record_for_restart(storage);
 }

@@ -383,7 +383,7 @@ impl DatabaseFiles for Database {
         this.with_state(|state, deferred| {
             // First the gate learns of the lock calls that a lock cache has saved. Then the cached locks in the request's
             // range are taken back, so that a lock that is not really in use is not reported as a conflict.
-            this.update_hold_for(state, request, deferred);
+            this.reconcile_cached_write_lock(state, request, deferred);
             this.recall(state, lock_caches::affected_by(request), deferred);
             state.gate.locks().conflict(request)
         })

@@ -148,7 +148,7 @@ impl Database {
             && PageSource::Write { transaction, offset, data }.changes_only_counters(&self.store)
             // A group is proposed at once, and would overtake earlier write-behind commits or changes of ordinary
             // files.
-            && self.shared.pending.commit_before(path).is_none()
+            && self.shared.pending.flush_commits_before(path).is_none()
             && !self.shared.pending.has_records_before(&self.name)
     }
 
@@ -333,7 +333,7 @@ impl Database {
         // `Proposer::settle` asks the log for the verdict on a proposal of the previous daemon.
         let ask_for_verdict = |id, change| {
             let (name, on_event) = (Some(self.name.clone()), self.on_group_event(change));
-            self.shared.proposer.settle(id, name, self.group_limit(), on_event);
+            self.shared.proposer.ask_for_old_verdict(id, name, self.group_limit(), on_event);
         };
         self.with_state(|state, deferred| {
             if let Some(tail) = self.group_tail() {

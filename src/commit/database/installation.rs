@@ -80,8 +80,8 @@ pub fn install(
         match content {
             // The sender has found that this node had the position `at`. Later entries have only advanced it from
             // there.
-            Content::Here(at) if store.head().txid >= at.txid => {}
-            Content::Here(_) => return Err(store.skipped_snapshot_error()),
+            Content::AlreadyPresent(at) if store.head().txid >= at.txid => {}
+            Content::AlreadyPresent(_) => return Err(store.skipped_snapshot_error()),
             Content::Pages(pages) if appends => {
                 store.snapshot_installer().append_pages(pages.file(), entry, incarnation)?;
             }
@@ -94,7 +94,7 @@ pub fn install(
             }
         }
         if !appends {
-            database.storage.mode_may_have_changed()?;
+            database.storage.refresh_journal_mode()?;
         }
     }
     installed(database, held, incarnation, entry);

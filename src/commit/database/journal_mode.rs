@@ -44,7 +44,7 @@ impl JournalChoice {
     ) -> Result<(), StoreError> {
         self.reader = reader;
         storage.store().journal_choice().suspend_wal(reader.is_some());
-        storage.mode_may_have_changed()
+        storage.refresh_journal_mode()
     }
 
     /// Whether this request has to be refused because the WAL is suspended for another process. With SHARED, the

@@ -97,7 +97,7 @@ impl<'a> LeaderCalls<'a> {
     ) -> bool {
         if leader == self.shared.group.own_id() {
             // Despite its name, this records the report, and returns whether this node leads.
-            return self.shared.arbiter().was_waited_for(term, self.name, silent);
+            return self.shared.arbiter().keep_for_previous_leader(term, self.name, silent);
         }
         let request = (term, self.name.clone(), silent);
         let answer = call_node::<WaitedForCall>(self.shared, leader, &request, CALL_TIMEOUT).await;

@@ -197,13 +197,13 @@ impl Database {
                 return Err(store::StoreError::Busy { name: self.name.clone(), what });
             }
         }
-        let is_replayed = state.gate.fix_replay_end();
+        let is_replayed = state.gate.freeze_replay_end();
         if !is_replayed {
             return Ok(false);
         }
         // This compares the checksum of the files with the one in the log.
         self.store.history().finish_recovery()?;
-        self.storage.mode_may_have_changed()?;
+        self.storage.refresh_journal_mode()?;
         state.gate.serve(self.storage.gate_mode());
         // This starts the timer that closes the files of an unused database.
         self.note_use(&mut state);
@@ -341,7 +341,7 @@ impl Database {
             let deleted = Arc::clone(database);
             database.shared.runtime.spawn_blocking(move || {
                 // This invalidates the kernel's directory entries, which is not possible at every moment.
-                let is_forgotten = deleted.storage.kernel_cache().deleted();
+                let is_forgotten = deleted.storage.kernel_cache().invalidate_names();
                 if !is_forgotten {
                     deleted.forget_names();
                 }

@@ -200,7 +200,7 @@ impl LockCaches {
                 false
             })
         };
-        if let Err(error) = storage.store().wal().offer_read_mark(next_end, suspend_if_free) {
+        if let Err(error) = storage.store().wal().preset_read_mark(next_end, suspend_if_free) {
             tracing::debug!(database = %storage.name(), %error, "no read mark was set");
         }
         suspended.take().into_iter().for_each(CachedLock::resume);
@@ -218,7 +218,7 @@ impl Database {
     pub(super) fn allow_caching_write_lock(&self, state: &mut State) {
         let Some(cache) = state.lock_caches.of_writer(&state.gate) else { return };
         // This transaction has begun with a lock request, so the flag for one that began without a request is cleared.
-        cache.note_new_hold();
+        cache.clear_writes_again();
         // A program with `locking_mode=EXCLUSIVE` keeps its locks by itself, and needs no cache.
         let shares_wal = state.gate.hold.is_some_and(|hold| !state.gate.writes_alone(&hold));
         // `own_epoch` is `Some` if the database is in the directory of an application that runs on this node.
@@ -253,8 +253,7 @@ impl Database {
 
     /// Prepares the gate for `request`, if the write lock is cached. The gate learns of a transaction that has begun
     /// without a lock request, and the write lock is recalled if `request` can conflict with it.
-    // RENAME update_hold_for -> reconcile_cached_write_lock
-    pub(super) fn update_hold_for(
+    pub(super) fn reconcile_cached_write_lock(
         self: &Arc<Self>,
         state: &mut State,
         request: LockRequest,
@@ -287,7 +286,7 @@ impl Database {
             state.record_for_restart(&self.storage);
         }
         // This clears `writes_again`.
-        cache.note_new_hold();
+        cache.clear_writes_again();
     }
 
     /// Releases the cached write lock if it is idle. If the program is using the lock, the recall makes its library

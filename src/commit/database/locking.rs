@@ -38,13 +38,13 @@ const BLOCKING_RETRY_DELAY: Duration = Duration::from_millis(20);
 pub fn lock_request(database: &Arc<Database>, request: LockRequest, reply: Reply<()>) {
     // While the daemon restarts, a transaction with a rollback journal must not begin. Its request is left unanswered,
     // so that the kernel sends it again to the next daemon.
-    if database.shared.admission.leaves(request) {
-        return database.shared.admission.leave(reply);
+    if database.shared.admission.is_for_next_daemon(request) {
+        return database.shared.admission.leave_unanswered(reply);
     }
     database.with_state(|state, deferred| {
         // A program can keep ("cache") locks between its transactions. Idle ones that would conflict with this request
         // are released first: the write lock, and then the read locks.
-        database.update_hold_for(state, request, deferred);
+        database.reconcile_cached_write_lock(state, request, deferred);
         database.recall(state, lock_caches::affected_by(request), deferred);
         if request.kind == LockKind::Unlock {
             database.step_locked(state, Event::Unlock(request), deferred);

@@ -158,8 +158,7 @@ impl StateMonitor {
     ///
     /// Returns true if the files hold a committed database, which the caller then has to move away. False means that a
     /// local program has created the database and not committed yet, so that it can stay.
-    // RENAME ends_before -> drop_queue_for_snapshot
-    pub(crate) fn ends_before(&self, snapshot: EntryId) -> bool {
+    pub(crate) fn drop_queue_for_snapshot(&self, snapshot: EntryId) -> bool {
         loop {
             let mut state = self.state.lock();
             if !state.gate.is_applying() {
@@ -298,7 +297,7 @@ mod tests {
         assert!(monitor.shows(4));
         let mut shown = Box::pin(monitor.until_shown(5));
         assert!(shown.as_mut().now_or_never().is_none());
-        assert!(monitor.ends_before(EntryId { term: 1, index: 5 }));
+        assert!(monitor.drop_queue_for_snapshot(EntryId { term: 1, index: 5 }));
         assert!(shown.now_or_never().is_some());
     }
 

@@ -35,8 +35,7 @@ pub struct OpenTransaction {
     /// the shared wal-index for it.
     pub has_own_index: bool,
     /// The application has made an earlier transaction without releasing the write lock, as in exclusive locking mode.
-    // RENAME is_next -> reuses_lock
-    pub is_next: bool,
+    pub reuses_lock: bool,
     /// The journal mode of this node after the transaction: `Some(true)` for a rollback journal, and `Some(false)` for
     /// WAL mode. It is set only for a transaction that writes page 1 with a journal while the replicated header says
     /// WAL.
@@ -126,7 +125,7 @@ impl OpenTransaction {
             tracker,
             stage: CommitStage::Writing,
             has_own_index: false,
-            is_next: false,
+            reuses_lock: false,
             leaves_wal: None,
             wal_handle: None,
         }
@@ -173,7 +172,7 @@ impl OpenTransaction {
                 }
                 self.leaves_wal = Some(leaves_wal);
             }
-        } else if self.is_next && changes_anything(store, commit)? {
+        } else if self.reuses_lock && changes_anything(store, commit)? {
             // While SQLite keeps its lock, it increments the change counter only for the first transaction. Connections
             // on other nodes drop their cached pages only when the counter changes, so the daemon increments it.
             store.overlay().increment_change_counter()?;

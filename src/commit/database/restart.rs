@@ -102,7 +102,7 @@ pub fn resume(
         let mut transaction = OpenTransaction::new(database.store.head(), tracker);
         transaction.has_own_index = has_own_index;
         // A program with the exclusive lock may have made earlier transactions under it.
-        transaction.is_next = has_exclusive_lock;
+        transaction.reuses_lock = has_exclusive_lock;
         transaction.leaves_wal = users.leaves_wal;
         if undecided_id.is_some() {
             transaction.stage = CommitStage::Inherited;
@@ -132,7 +132,7 @@ pub fn resume(
     if hold.is_some_and(|hold| hold.has_journal() && matches!(hold.phase, Phase::Committed { .. }))
     {
         // The commit may have switched the header to WAL, while its writer still reads the file without a WAL.
-        state.read_on_without_wal(&database.storage)?;
+        state.update_wal_suspension(&database.storage)?;
     }
     state.record_for_restart(&database.storage);
     database.note_use(&mut state);
@@ -168,7 +168,7 @@ fn ask_for_verdict(database: &Arc<Database>, id: TransactionId, pid: u32) {
         }
         propose::Event::TimedOut | propose::Event::NotProposed => fail_without_verdict(&this),
     });
-    database.shared.proposer.settle(id, Some(name), limit, on_event);
+    database.shared.proposer.ask_for_old_verdict(id, Some(name), limit, on_event);
 }
 
 /// Passes the verdict to the waiting COMMIT, on another thread. For an accepted transaction, it first waits until the
@@ -181,8 +181,9 @@ fn deliver_verdict(database: &Arc<Database>, verdict: Verdict) {
             // It fails when the node stops.
             let _ = applied.wait_for(|entry| entry.index >= index).await;
         }
-        let work =
-            move || this.with_state(|state, deferred| this.take_verdict(state, verdict, deferred));
+        let work = move || {
+            this.with_state(|state, deferred| this.on_inherited_verdict(state, verdict, deferred))
+        };
         let _ = tokio::task::spawn_blocking(work).await;
     });
 }

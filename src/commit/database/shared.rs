@@ -263,7 +263,7 @@ impl Shared {
         path: &[u8],
         timeout: Duration,
     ) -> Result<bool, TransferError> {
-        let Some(committed) = self.pending.commit_before(path) else { return Ok(true) };
+        let Some(committed) = self.pending.flush_commits_before(path) else { return Ok(true) };
         self.while_quorum_answers(committed, timeout).await
     }
 
@@ -319,7 +319,7 @@ impl Shared {
         timeout: Option<Duration>,
         preparation: Option<BoxFuture<'static, bool>>,
     ) -> Option<BoxFuture<'static, bool>> {
-        let Some(decided) = self.pending.commit_before(database.as_str().as_bytes()) else {
+        let Some(decided) = self.pending.flush_commits_before(database.as_str().as_bytes()) else {
             return preparation;
         };
         Some(Box::pin(async move {
@@ -421,7 +421,7 @@ impl SharedBatches {
 
     /// Replaces the batches with those in `state`, when a snapshot takes the place of the log so far.
     pub(crate) fn take_state(&self, state: &State) {
-        self.lock().take_state(state);
+        self.lock().continue_from_state(state);
         self.note_change();
     }
 

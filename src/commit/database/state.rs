@@ -178,8 +178,7 @@ impl State {
     ///
     /// If the commit has switched this node to WAL mode, its writer still reads the file without a WAL until it
     /// unlocks. So the WAL is suspended for that writer. After any other commit, there is no WAL to suspend.
-    // RENAME read_on_without_wal -> update_wal_suspension
-    pub fn read_on_without_wal(&mut self, storage: &Storage) -> Result<(), StoreError> {
+    pub fn update_wal_suspension(&mut self, storage: &Storage) -> Result<(), StoreError> {
         // `is_wal_left` means that this node has chosen a rollback journal, whatever the replicated header says.
         let is_wal_mode = !storage.store().journal_choice().is_wal_left()
             && storage.store().handles().mode_in_file()? == JournalMode::Wal;

@@ -85,7 +85,7 @@ impl Database {
         }
         // A COMMIT from before a restart of the daemon is ended here, if the log has decided it and nobody waits for
         // it.
-        self.settle_unless_awaited(state, deferred);
+        self.end_inherited_unless_writer_waits(state, deferred);
         self.state.notify_stepped();
     }
 
@@ -120,7 +120,7 @@ impl Database {
             }
             Effect::SendTail => {
                 // The call alone sends the pending commits now, so its future is not needed.
-                drop(self.shared.pending.commit_before(self.name.as_str().as_bytes()));
+                drop(self.shared.pending.flush_commits_before(self.name.as_str().as_bytes()));
             }
             Effect::UndoTail => deferred.task(self, Self::undo_tail),
             Effect::Apply => deferred.apply = true,
@@ -203,9 +203,9 @@ impl Database {
         // The daemon may have begun to restart while the request waited for the cluster's lock. A transaction with a
         // rollback journal must not begin then. Its request stays unanswered, and the kernel sends it to the next
         // daemon.
-        if self.shared.admission.leaves(request) {
+        if self.shared.admission.is_for_next_daemon(request) {
             self.step_locked(state, Event::WriteFailed(request), deferred);
-            return self.shared.admission.leave(reply);
+            return self.shared.admission.leave_unanswered(reply);
         }
         // A fenced handle belongs to an earlier run of its application, and must not commit.
         self.is_writer_fenced.store(state.handles.is_fenced(request), Ordering::SeqCst);
@@ -295,7 +295,7 @@ impl Database {
             LockRequest::unlock(handle, owner, file, ByteRange { start: 0, end: u64::MAX });
         self.with_state(|state, deferred| {
             // The owner's cached locks (see `recall`) are released first.
-            self.update_hold_for(state, request, deferred);
+            self.reconcile_cached_write_lock(state, request, deferred);
             self.recall(state, lock_caches::affected_by(request), deferred);
             self.step_locked(state, Event::Unlock(request), deferred);
         });

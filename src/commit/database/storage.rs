@@ -102,8 +102,7 @@ impl Storage {
 
     /// Makes the mount's `-wal` file appear or disappear to match the journal mode. Call it when the header or this
     /// node's choice of the mode may have changed.
-    // RENAME mode_may_have_changed -> refresh_journal_mode
-    pub(super) fn mode_may_have_changed(&self) -> Result<(), store::StoreError> {
+    pub(super) fn refresh_journal_mode(&self) -> Result<(), store::StoreError> {
         self.store.journal_choice().show_wal(self.store.journal_mode()? == JournalMode::Wal);
         Ok(())
     }
@@ -151,7 +150,7 @@ impl Storage {
         let is_checkpointed =
             || self.store.wal().backfill().is_ok_and(|(frames, backfilled)| frames <= backfilled);
         // The store closes the files of an unused database only when the WAL is empty.
-        self.is_wal() && !self.store.handles().has_closed_files() && !is_checkpointed()
+        self.is_wal() && !self.store.handles().has_nothing_to_close() && !is_checkpointed()
     }
 
     /// The page size and the number of pages of the committed database.

@@ -72,7 +72,7 @@ fn wait_for_tail(
     }
     let shared = &database.shared;
     // This sends the pending commits at once. It returns `None` if none waits any more, although the WAL has a tail.
-    let committed = shared.pending.commit_before(database.name.as_str().as_bytes());
+    let committed = shared.pending.flush_commits_before(database.name.as_str().as_bytes());
     let committed = match committed {
         Some(committed) if !state.gate.tail.is_refused() => committed,
         _ => return deferred.answer(reply, Err(Errno(libc::EIO))),

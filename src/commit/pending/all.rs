@@ -185,8 +185,7 @@ impl AllPending {
     ///
     /// Returns `None` if there are none, and otherwise a future that says whether they were committed. They are sent
     /// even if the future is dropped.
-    // RENAME commit_before -> flush_commits_before
-    pub fn commit_before(&self, path: &[u8]) -> Option<BoxFuture<'static, bool>> {
+    pub fn flush_commits_before(&self, path: &[u8]) -> Option<BoxFuture<'static, bool>> {
         let mut queues = self.all();
         if queues.is_empty() {
             return None;

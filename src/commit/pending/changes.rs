@@ -309,7 +309,12 @@ impl PendingChanges {
         // The bundle is not proposed again. The proposer's `settle` only asks the log what has become of this id.
         let on_event = self.on_bundle_event(Arc::new(parts), NO_RECORD);
         let no_single_database = None;
-        self.context.proposer.settle(id, no_single_database, WaitLimit::NONE, on_event);
+        self.context.proposer.ask_for_old_verdict(
+            id,
+            no_single_database,
+            WaitLimit::NONE,
+            on_event,
+        );
     }
 
     /// Sends what is due now, or sets the timer for it.

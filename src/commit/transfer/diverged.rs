@@ -119,8 +119,10 @@ fn describe(group: &AsideGroup) -> Diverged {
 
 /// Sets a database aside to make room for a snapshot, in such a way that it can be taken back if the snapshot is
 /// interrupted. A *lost* database, which only waits to be fetched from another node, has no data and is just removed.
-// RENAME give_way -> make_room_for_snapshot
-pub fn give_way(catalog: &Catalog, database: &Arc<Database>) -> Result<(), StoreError> {
+pub fn make_room_for_snapshot(
+    catalog: &Catalog,
+    database: &Arc<Database>,
+) -> Result<(), StoreError> {
     if database.state().is_lost() {
         catalog.remove(&database.name);
         return Ok(());
@@ -135,15 +137,21 @@ pub fn give_way(catalog: &Catalog, database: &Arc<Database>) -> Result<(), Store
 
 /// Withdraws a database from the catalog, so that it is no longer served and its name is free, and sets its files
 /// aside.
-// RENAME put_aside -> withdraw_and_set_aside
-pub fn put_aside(catalog: &Catalog, database: &Arc<Database>, why: &str) -> Result<(), StoreError> {
+pub fn withdraw_and_set_aside(
+    catalog: &Catalog,
+    database: &Arc<Database>,
+    why: &str,
+) -> Result<(), StoreError> {
     catalog.withdraw(&database.name);
-    keep_aside(catalog, database, why)
+    set_files_aside(catalog, database, why)
 }
 
 /// Sets aside the files of a database that is no longer served. `why` is shown to the operator.
-// RENAME keep_aside -> set_files_aside
-pub fn keep_aside(catalog: &Catalog, database: &Database, why: &str) -> Result<(), StoreError> {
+pub fn set_files_aside(
+    catalog: &Catalog,
+    database: &Database,
+    why: &str,
+) -> Result<(), StoreError> {
     let aside = catalog.store().set_aside(database.store(), SystemTime::now(), why)?;
     report(catalog, database, &aside, why);
     database.release_files();
@@ -169,7 +177,7 @@ mod tests {
         let (node, database) = TestNode::with_database();
         let applied = *node.databases.applied().borrow();
         database.make_durable(applied).unwrap();
-        put_aside(node.databases.catalog(), &database, "a test").unwrap();
+        withdraw_and_set_aside(node.databases.catalog(), &database, "a test").unwrap();
         assert!(node.databases.find(&database.name).is_none());
         let data = node.databases.diverged_data();
         let [kept] = &data.list().unwrap()[..] else { panic!("not one group") };

@@ -24,7 +24,7 @@ use std::time::Duration;
 
 use tokio::time::timeout;
 
-use super::diverged::{keep_aside, put_aside};
+use super::diverged::{set_files_aside, withdraw_and_set_aside};
 use super::snapshots::install_one;
 use crate::catalog::{Catalog, serve_when_ready};
 use crate::database::Database;
@@ -75,8 +75,7 @@ impl<'a> LostDatabases<'a> {
     /// Compares the files with `state`, the state machine on which the log is about to be replayed. A database that is
     /// missing or older than `state` is lost, because the log lacks the entries that would update it. Its files are set
     /// aside, and it gets a placeholder.
-    // RENAME replay_begins -> check_before_replay
-    pub(crate) fn replay_begins(self, state: &cluster::State) -> Result<(), StoreError> {
+    pub(crate) fn check_before_replay(self, state: &cluster::State) -> Result<(), StoreError> {
         for (name, expected) in state.databases() {
             // An interrupted snapshot may have set the database aside.
             let local = match self.catalog.find(name) {
@@ -99,7 +98,11 @@ impl<'a> LostDatabases<'a> {
             }
             if let Some(outdated) = local {
                 tracing::error!(database = %name, "the database's files are damaged, or older than the log expects");
-                put_aside(self.catalog, &outdated, "its files were of another time than the log")?;
+                withdraw_and_set_aside(
+                    self.catalog,
+                    &outdated,
+                    "its files were of another time than the log",
+                )?;
             }
             self.catalog.last_entries().note(name, expected.index);
             // `log_lost` is not called yet, because the replay may still delete the database. `serve_or_set_aside`
@@ -166,7 +169,7 @@ impl<'a> LostDatabases<'a> {
         self.add_placeholder(&database.name, incarnation, bytes)?;
         database.delete();
         self.log_lost(&database.name, "its files are not what the log says");
-        keep_aside(self.catalog, database, why)
+        set_files_aside(self.catalog, database, why)
     }
 
     /// Puts the placeholder of a lost database under this name. Programs see it with a size of `bytes`.
@@ -318,7 +321,7 @@ mod tests {
         let (source, original) = TestNode::with_database();
         let node = TestNode::replaying();
         let lost = node.databases.lost_databases();
-        lost.replay_begins(&source.group.state.lock()).unwrap();
+        lost.check_before_replay(&source.group.state.lock()).unwrap();
         lost.serve_or_set_aside().unwrap();
         let [database] = &lost.list()[..] else { panic!("not one lost database") };
         let open = || database.open(FileKind::Database, Handle(1), Access::Read);

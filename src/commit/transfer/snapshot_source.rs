@@ -148,7 +148,7 @@ impl Pages for LivePages {
     }
 
     /// Begins a new read transaction, at the database's present state.
-    fn hold(&mut self) -> io::Result<()> {
+    fn hold_position(&mut self) -> io::Result<()> {
         self.held = None;
         let begin = || {
             if self.reading == ReadMode::BesideWriter {
@@ -168,7 +168,7 @@ impl Pages for LivePages {
     }
 
     /// Ends the read transaction, so that the WAL can be reset meanwhile.
-    fn let_go(&mut self) {
+    fn release_position(&mut self) {
         self.held = None;
     }
 }
@@ -191,11 +191,11 @@ impl Pages for SetAsidePages {
         self.0.read(pgno, page)
     }
 
-    fn hold(&mut self) -> io::Result<()> {
+    fn hold_position(&mut self) -> io::Result<()> {
         Ok(())
     }
 
-    fn let_go(&mut self) {}
+    fn release_position(&mut self) {}
 }
 
 #[cfg(test)]

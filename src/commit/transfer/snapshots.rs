@@ -24,7 +24,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::diverged::give_way;
+use super::diverged::make_room_for_snapshot;
 use super::durability::durable;
 use crate::catalog::{Catalog, serve_when_ready};
 use crate::counters::count;
@@ -80,13 +80,13 @@ impl<'a> SnapshotInstall<'a> {
             if is_in_snapshot {
                 continue;
             }
-            let has_commits = database.state().ends_before(state.applied());
+            let has_commits = database.state().drop_queue_for_snapshot(state.applied());
             if has_commits {
-                give_way(self.catalog, &database).map_err(io::Error::other)?;
+                make_room_for_snapshot(self.catalog, &database).map_err(io::Error::other)?;
             }
         }
         // From here on, the node counts the snapshot's last entry as applied.
-        self.catalog.last_entries().take_state(state, &shared.applied);
+        self.catalog.last_entries().replace_from_snapshot(state, &shared.applied);
         // Sync each database, and wait until its readers see that entry. A local writer can delay both: it may hold a
         // lock, or not have made its accepted commit visible in the wal-index yet (`Unpublished`).
         for database in self.catalog.all() {
@@ -166,7 +166,7 @@ impl<'a> SnapshotInstall<'a> {
             match database.state().incarnation() {
                 Some(incarnation) if incarnation.conflicts_with(incoming.incarnation) => {
                     // Another incarnation is set aside as a whole, so that no data is overwritten.
-                    give_way(self.catalog, &database)?;
+                    make_room_for_snapshot(self.catalog, &database)?;
                     database = self.catalog.find_or_create(&incoming.name)?;
                 }
                 // `litefs-py convert` has made these files from an earlier installation's data. They are overwritten.
@@ -238,7 +238,7 @@ pub fn install_one(
 /// COMMIT on such a copy may hold the lock until the log goes on, so the snapshot must not wait for that lock.
 fn needs_install(database: &Database, state: &State, incoming: &IncomingDatabase) -> bool {
     // `Here` means that no pages were sent, because this node had that position already.
-    if let Content::Here(position) = incoming.content
+    if let Content::AlreadyPresent(position) = incoming.content
         && database.local_copy().is_at(position, incoming.incarnation)
     {
         return false;

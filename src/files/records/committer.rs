@@ -56,8 +56,7 @@ impl Committer {
     }
 
     /// Asks the send queues to send all uncommitted records. At the start, those are the ones of the previous daemon.
-    // RENAME send_inherited -> send_all_soon
-    pub fn send_inherited(&self) {
+    pub fn send_all_soon(&self) {
         for records in self.uncommitted() {
             self.commit_soon(&records.writer);
         }
@@ -73,13 +72,12 @@ impl Committer {
         let has_released_any =
             self.tree.own_records.release_stranded(|epoch| pending.has_ended(epoch));
         if has_released_any {
-            self.send_inherited();
+            self.send_all_soon();
         }
     }
 
     /// Syncs the records to this node's disk, so that they survive a power loss while they cannot be committed.
-    // RENAME keep -> sync_journal
-    pub fn keep(&self) -> io::Result<()> {
+    pub fn sync_journal(&self) -> io::Result<()> {
         self.tree.own_records.sync().inspect_err(|error| {
             tracing::warn!(%error, "changes of files that only this node has cannot be synced to its disk");
         })
@@ -94,7 +92,7 @@ impl Committer {
     /// Returns this node's records that the Raft log does not have, grouped by directory and epoch.
     pub fn uncommitted(&self) -> Vec<Uncommitted> {
         let cluster = self.tree.databases.cluster();
-        self.tree.own_records.after(|directory| cluster.logged_number(directory))
+        self.tree.own_records.records_after(|directory| cluster.logged_number(directory))
     }
 
     pub fn uncommitted_of(&self, writer: &SoleWriter) -> Option<Uncommitted> {
@@ -184,7 +182,7 @@ impl RecordStore for Committer {
         let generation = Some(self.tree.own_records.generation());
         // A failure is logged, and the next call tries again.
         if *synced != generation {
-            let has_synced = Committer::keep(self).is_ok();
+            let has_synced = Committer::sync_journal(self).is_ok();
             if has_synced {
                 *synced = generation;
             }

@@ -75,8 +75,7 @@ impl Overlay {
     ///
     /// The caller must read `applications` before the connection begins. That guarantees that this node has received
     /// all batches of each grant that has ended according to `applications`.
-    // RENAME show -> update_and_attach
-    pub fn show(
+    pub fn update_and_attach(
         &mut self,
         connection: &mut OwnConnection,
         applications: &Arc<Applications>,
@@ -136,7 +135,7 @@ impl Overlay {
         own_records: &OwnRecords,
     ) -> Result<()> {
         let own_id = cluster.own_id();
-        for missing in own_records.after(|directory| self.marks.get(own_id, directory)) {
+        for missing in own_records.records_after(|directory| self.marks.get(own_id, directory)) {
             let directory = &missing.writer.directory;
             let is_granted = applications.has_grant(own_id, directory, missing.writer.epoch);
             let last_logged = cluster.logged_number(directory);
@@ -175,8 +174,7 @@ impl Overlay {
     }
 
     /// Returns a counter that changes whenever the overlay does, except by [`Self::add`].
-    // RENAME stamp -> generation
-    pub fn stamp(&self) -> u64 {
+    pub fn generation(&self) -> u64 {
         self.generation
     }
 
@@ -200,15 +198,14 @@ impl Overlay {
     }
 
     /// Describes the overlay for a fold. Call it right after [`Self::update_and_attach`], with the same `applications`.
-    // RENAME shown -> fold_input
-    pub fn shown(
+    pub fn fold_input(
         &self,
         applications: Arc<Applications>,
         cluster: ClusterView<'_>,
         own_records: &OwnRecords,
     ) -> FoldInput {
         let own_id = cluster.own_id();
-        let unlogged = own_records.after(|directory| cluster.logged_number(directory));
+        let unlogged = own_records.records_after(|directory| cluster.logged_number(directory));
         let (uncommitted, lost) = unlogged.into_iter().partition(|records| {
             applications.has_grant(own_id, &records.writer.directory, records.writer.epoch)
         });

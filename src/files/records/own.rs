@@ -186,8 +186,7 @@ impl OwnRecords {
 
     /// Returns the records after the number that `last_number` gives for their directory, without stranded ones.
     /// Earlier epochs of a directory come first.
-    // RENAME after -> records_after
-    pub fn after(&self, last_number: impl Fn(&str) -> i64) -> Vec<Uncommitted> {
+    pub fn records_after(&self, last_number: impl Fn(&str) -> i64) -> Vec<Uncommitted> {
         let state = self.state.lock();
         let of_writer = |(writer, records): (&SoleWriter, &VecDeque<Arc<OwnRecord>>)| {
             let last = last_number(&writer.directory);

@@ -60,7 +60,7 @@ fn tables(sql: &Connection) -> Tables<'_> {
 }
 
 fn numbers(records: &OwnRecords) -> Vec<i64> {
-    records.after(|_| 0).iter().flat_map(|it| &it.records).map(|it| it.number).collect()
+    records.records_after(|_| 0).iter().flat_map(|it| &it.records).map(|it| it.number).collect()
 }
 
 fn load(directory: &tempfile::TempDir) -> OwnRecords {
@@ -115,7 +115,7 @@ fn a_batch_has_all_records_that_the_log_may_lack() {
     let directory = tempfile::tempdir().unwrap();
     let records = load(&directory);
     (1..=3).for_each(|number| records.add(own(number, make(number, "f"))).unwrap());
-    let batch = records.after(|_| 1)[0].batch();
+    let batch = records.records_after(|_| 1)[0].batch();
     let sent: Vec<_> =
         Record::decode_all(&batch.records).unwrap().iter().map(|it| it.number).collect();
     assert_eq!((sent, batch.last_number), (vec![2, 3], 3));

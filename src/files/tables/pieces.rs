@@ -221,8 +221,12 @@ impl<'a> Pieces<'a> {
     /// Moves a piece from `base` onto `new_base`, which has the same content in another place. Returns `new_base` if
     /// `id` is `base` itself. If `id` is a chain of patches on `base`, it stores a copy of that chain on `new_base`,
     /// and returns the copy's id. Otherwise it returns `None`.
-    // RENAME moved -> move_onto
-    pub fn moved(&self, id: PieceId, base: PieceId, new_base: PieceId) -> Result<Option<PieceId>> {
+    pub fn move_onto(
+        &self,
+        id: PieceId,
+        base: PieceId,
+        new_base: PieceId,
+    ) -> Result<Option<PieceId>> {
         let (bottom, patches) = self.patches_above(id, base)?;
         if bottom != base {
             return Ok(None);

@@ -19,7 +19,7 @@ use super::model::Model;
 use crate::error::GuardError;
 use crate::gaps::is_database;
 use crate::places::{
-    Choices, ContainerPath, Place, belongs_to_the_machine, normalize, outermost, undecided,
+    Choices, ContainerPath, Place, belongs_to_the_machine, normalize, outermost, refuse_undecided,
 };
 use litefs_py_base::hex;
 
@@ -162,7 +162,7 @@ impl Layout {
         planner.layout.notes.extend(model.unset_variables.iter().map(unset));
         planner.check_choices()?;
         // This fails if any path is undecided, and lists those for the user.
-        undecided("the project", planner.undecided)?;
+        refuse_undecided("the project", planner.undecided)?;
         Ok(planner.layout)
     }
 

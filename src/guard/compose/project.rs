@@ -439,8 +439,7 @@ impl Project {
     }
 
     /// Lets the containers of the active-only services start too. This call blocks.
-    // RENAME permit_once -> permit_active_only_services
-    pub fn permit_once(&self) -> io::Result<()> {
+    pub fn permit_active_only_services(&self) -> io::Result<()> {
         fs::write(self.guard_directory.join(ONCE_PERMIT_FILE), "")
     }
 
@@ -460,14 +459,13 @@ impl Project {
     }
 
     /// Inspects the image of each service. Fails if one is missing.
-    // RENAME images -> inspect_images
-    pub async fn images(&self) -> Result<Images, GuardError> {
+    pub async fn inspect_images(&self) -> Result<Images, GuardError> {
         images::find_all(&self.docker, &self.images).await
     }
 
     /// Fails unless this machine can make a container of each image.
     pub async fn check_usable(&self) -> Result<(), GuardError> {
-        for (service, image) in &self.images().await? {
+        for (service, image) in &self.inspect_images().await? {
             image.check_usable(&self.docker, service).await?;
         }
         Ok(())
@@ -475,7 +473,7 @@ impl Project {
 
     /// Removes the stopped containers whose network `docker network prune` has taken, so that Compose makes both anew.
     pub async fn remove_stranded(&self) -> Result<(), GuardError> {
-        let ProjectContainers(all) = self.started().await?;
+        let ProjectContainers(all) = self.all_containers().await?;
         for container in all.iter().filter(|one| one.is_guarded() && !one.is_running()) {
             if container.is_stranded(&self.docker).await? {
                 tracing::info!(
@@ -570,8 +568,7 @@ impl Project {
     }
 
     /// All containers of the project: guarded and unguarded, running and stopped.
-    // RENAME started -> all_containers
-    pub async fn started(&self) -> Result<ProjectContainers, GuardError> {
+    pub async fn all_containers(&self) -> Result<ProjectContainers, GuardError> {
         ProjectContainers::find(&self.docker, &self.name).await
     }
 }

@@ -205,12 +205,11 @@ impl Confinement {
     pub fn note(&self) -> Option<String> {
         self.writable()?;
         let why = kernel::check().err()?;
-        Some(Self::unnamed(&why))
+        Some(Self::unwatched_note(&why))
     }
 
     /// The note that litefs-py cannot name the paths of refused writes, for the reason `why`.
-    // RENAME unnamed -> unwatched_note
-    pub(crate) fn unnamed(why: &std::io::Error) -> String {
+    pub(crate) fn unwatched_note(why: &std::io::Error) -> String {
         format!("only its own errors will name a write that is refused, because {why}")
     }
 

@@ -191,8 +191,7 @@ impl Refusals {
     }
 
     /// Reports the refused writes that are still queued. Returns when that is done, or after [`FLUSH_TIMEOUT`].
-    // RENAME settle -> flush
-    pub async fn settle(&self) {
+    pub async fn flush(&self) {
         let (confirm, confirmed) = oneshot::channel();
         let classifier = Arc::clone(&self.0);
         // A disk may be stuck, so neither this function nor the end of the process waits for the thread.

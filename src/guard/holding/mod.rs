@@ -168,8 +168,7 @@ impl ClosedPorts {
 
     /// Fails if the application may get work from outside. It also adapts the firewall to the parts of the application
     /// that have started meanwhile. `probe_sources` are the addresses from which the guard's health check has connected.
-    // RENAME renew -> check_and_update
-    pub async fn renew(&mut self, probe_sources: &[SocketAddr]) -> io::Result<()> {
+    pub async fn check_and_update(&mut self, probe_sources: &[SocketAddr]) -> io::Result<()> {
         match &mut self.mechanism {
             Mechanism::Firewall(firewall) => {
                 // The check comes first. An update replaces the tables, which resets their counters, and would hide that
@@ -203,8 +202,7 @@ impl ClosedPorts {
     }
 
     /// Fails if the ports have not been closed all the time. Call it when the application has ended.
-    // RENAME confirm -> check_stayed_closed
-    pub async fn confirm(&mut self, probe_sources: &[SocketAddr]) -> io::Result<()> {
+    pub async fn check_stayed_closed(&mut self, probe_sources: &[SocketAddr]) -> io::Result<()> {
         match &mut self.mechanism {
             // Only the error counts, which says that the tables are gone. An answer that was dropped has brought the
             // application no work.

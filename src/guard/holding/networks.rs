@@ -115,7 +115,7 @@ impl Addresses {
 
         // The project's containers are listed after the networks. In the other order, one that starts in between would
         // be a member of a network, and would be taken for another project's.
-        let containers = project.started().await.map_err(io::Error::other)?;
+        let containers = project.all_containers().await.map_err(io::Error::other)?;
         let is_of_project = |id: &String| containers.0.iter().any(|container| container.id == *id);
         for (network, is_external) in networks {
             if network.driver != "bridge" {

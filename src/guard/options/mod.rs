@@ -192,12 +192,10 @@ pub enum Arity {
 
 impl Options {
     /// The options that only `litefs-py run` takes.
-    // RENAME OF_RUN -> ONLY_FOR_RUN
-    pub const OF_RUN: [&str; 1] = ["data-at"];
+    pub const ONLY_FOR_RUN: [&str; 1] = ["data-at"];
 
     /// The options that only an application of `litefs-py app add` takes, because only that is updated in releases.
-    // RENAME OF_DEFINITION -> ONLY_FOR_ADDED
-    pub const OF_DEFINITION: [&str; 2] = ["release-command", "release-service"];
+    pub const ONLY_FOR_ADDED: [&str; 2] = ["release-command", "release-service"];
 
     /// The long names of all options, each with the number of values that it takes.
     pub fn arities() -> BTreeMap<String, Arity> {

@@ -69,8 +69,7 @@ pub struct Survey<'a> {
     identity: Identity,
     /// What needs no decision, and is not searched: the mount, the places, the `--local` paths, the caches that the units
     /// declare, and other FUSE mounts and automounts.
-    // RENAME settled -> skipped
-    settled: Vec<PathBuf>,
+    skipped: Vec<PathBuf>,
     /// The places that follow from the units' settings, such as `StateDirectory`, and that the user has not named. The user
     /// is never asked about a directory that contains such a place, because the answer `--local` would cover the place too.
     derived: Vec<PathBuf>,
@@ -138,12 +137,11 @@ impl<'a> Survey<'a> {
         let canonical: Vec<_> =
             skipped.iter().filter(is_safe).filter_map(|path| path.canonicalize().ok()).collect();
         skipped.extend(canonical.into_iter().chain(risky_mounts));
-        Self::within(processes, users, skipped)
+        Self::skipping(processes, users, skipped)
     }
 
     /// Prepares a survey that leaves out the `skipped` paths.
-    // RENAME within -> skipping
-    fn within(processes: &'a [Process], users: &[User], skipped: Vec<PathBuf>) -> Self {
+    fn skipping(processes: &'a [Process], users: &[User], skipped: Vec<PathBuf>) -> Self {
         let identity = Identity::new(processes, users);
         let accounts = Accounts::users();
         let persons = identity.uids.range(FIRST_PERSON..).filter_map(|uid| accounts.numbered(*uid));
@@ -152,7 +150,7 @@ impl<'a> Survey<'a> {
             processes,
             homes: persons.map(|person| person.home.clone()).collect(),
             identity,
-            settled: skipped,
+            skipped,
             derived: Vec::new(),
             started: started.unwrap_or_else(SystemTime::now),
         }
@@ -234,7 +232,7 @@ impl<'a> Survey<'a> {
     /// that of the old copy which litefs-py keeps of a replicated directory.
     fn is_undecided(&self, path: &Path) -> bool {
         !is_transient(path)
-            && !self.settled.iter().any(|top| path.starts_with(top))
+            && !self.skipped.iter().any(|top| path.starts_with(top))
             && !path.to_string_lossy().contains(ASIDE_SUFFIX)
     }
 

@@ -53,7 +53,7 @@ fn each_directory_that_its_user_can_write_is_found() {
     ]);
     let top = top.path();
     let processes = [process(OWN)];
-    let survey = Survey::within(&processes, &[], vec![top.join("local")]);
+    let survey = Survey::skipping(&processes, &[], vec![top.join("local")]);
     let found = survey.search(&[top], &[], &|_| true);
     assert_eq!(names(top, &found.with_data), ["of-group", "owned", "sessions"]);
     assert_eq!(names(top, &found.empty), ["logs", "public"]);
@@ -77,7 +77,7 @@ fn an_access_control_list_counts() {
     let flags = rustix::fs::XattrFlags::empty();
     rustix::fs::setxattr(top.join("shared"), "system.posix_acl_access", &list, flags).unwrap();
     let found =
-        |uid| Survey::within(&[process(uid)], &[], Vec::new()).search(&[top], &[], &|_| true);
+        |uid| Survey::skipping(&[process(uid)], &[], Vec::new()).search(&[top], &[], &|_| true);
     assert_eq!(names(top, &found(OWN).with_data), ["shared"]);
     assert_eq!(found(OTHER), Undecided::default());
 }
@@ -94,7 +94,7 @@ fn the_working_directory_of_root_needs_a_decision_unless_it_has_only_the_program
         started: Some(started),
         ..process(0)
     }];
-    let look = || Survey::within(&processes, &[], Vec::new()).search(&[top], &[], &|_| true);
+    let look = || Survey::skipping(&processes, &[], Vec::new()).search(&[top], &[], &|_| true);
     assert_eq!(look(), Undecided { unneeded: [top.join("app")].into(), ..Undecided::default() });
     let upload = fs::File::create(top.join("app/upload")).unwrap();
     upload.set_modified(started + Duration::from_secs(1)).unwrap();
@@ -113,8 +113,8 @@ fn no_directory_above_a_derived_place_is_offered() {
     ]);
     let top = top.path();
     let processes = [process(OWN)];
-    let mut survey = Survey::within(&processes, &[], vec![top.join("wiki/state")]);
-    survey.derived.clone_from(&survey.settled);
+    let mut survey = Survey::skipping(&processes, &[], vec![top.join("wiki/state")]);
+    survey.derived.clone_from(&survey.skipped);
     let found = survey.search(&[top], &[], &|_| true);
     assert_eq!(names(top, &found.with_data), ["wiki/key", "wiki/uploads"]);
 }
@@ -123,7 +123,7 @@ fn no_directory_above_a_derived_place_is_offered() {
 fn a_directory_with_the_name_of_the_application_counts_although_only_others_write_there() {
     let top = tree(&[("player/", 0, 0, 0o755), ("player/song", 0, 0, 0o644)]);
     let (top, processes) = (top.path(), [process(OWN)]);
-    let survey = Survey::within(&processes, &[], Vec::new());
+    let survey = Survey::skipping(&processes, &[], Vec::new());
     assert_eq!(survey.search(&[top], &[], &|_| true), Undecided::default());
     let found = survey.search(&[top], &[top.join("player")], &|_| true);
     assert_eq!(names(top, &found.with_data), ["player"]);
@@ -141,7 +141,7 @@ fn a_home_is_a_place_if_a_process_works_there_and_has_saved_a_file() {
         let started = Some(SystemTime::UNIX_EPOCH);
         let processes =
             [Process { working_directory: working_directory.into(), started, ..process(OWN) }];
-        let mut survey = Survey::within(&processes, &[], Vec::new());
+        let mut survey = Survey::skipping(&processes, &[], Vec::new());
         survey.homes = vec![home.clone()];
         names(top, &survey.search(&[top], &[], &|_| true).with_data)
     };

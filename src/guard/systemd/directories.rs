@@ -10,7 +10,7 @@ use super::unit::{Properties, path_in, words};
 use super::units::Units;
 use crate::accounts::User;
 use crate::error::GuardError;
-use crate::places::{Choices, Place, belongs_to_the_machine, normalize, undecided};
+use crate::places::{Choices, Place, belongs_to_the_machine, normalize, refuse_undecided};
 use crate::tool;
 
 /// The properties that say where a service can write.
@@ -73,7 +73,7 @@ pub fn derive_places(
     state.retain(is_undecided);
     let is_covered = |path: &Path| state.iter().any(|it| path.starts_with(it));
     writable.retain(|path| is_undecided(path) && !is_covered(path) && !choices.is_replicated(path));
-    undecided(&units.main.0, writable.into_iter().collect())?;
+    refuse_undecided(&units.main.0, writable.into_iter().collect())?;
     Ok(state.iter().map(|path| Place::from_host_path(path)).collect())
 }
 

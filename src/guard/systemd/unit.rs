@@ -290,8 +290,7 @@ impl Unit {
     }
 
     /// Writes the permit, which lets the unit start until this time of [`since_boot`].
-    // RENAME permit -> write_permit
-    pub fn permit(&self, until: Duration) -> io::Result<()> {
+    pub fn write_permit(&self, until: Duration) -> io::Result<()> {
         // The rename keeps a start from reading a half-written permit.
         let temporary = Path::new(PERMITS).join(format!("{}.new", self.0));
         fs::write(&temporary, until.as_millis().to_string())?;

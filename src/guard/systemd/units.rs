@@ -166,7 +166,7 @@ impl Units {
 
     /// Writes the permits, which let all units start until this time since boot.
     pub fn permit(&self, until: Duration) -> io::Result<()> {
-        self.all().try_for_each(|unit| unit.permit(until))
+        self.all().try_for_each(|unit| unit.write_permit(until))
     }
 
     /// The names of the units that have to be started: all except those that a timer or a socket among them triggers.
@@ -355,8 +355,7 @@ impl Units {
     /// Changes the owner of `directory` on the replicated mount, which the units see at `path`, to their user.
     /// Distributions number their system users in the order of installation, so the user's id can differ from that on the
     /// previous machine. This is for an application without [`Observed`], which would list the owners of its files.
-    // RENAME give -> chown_to_service_user
-    pub fn give(&self, directory: &Path, path: &Path) -> io::Result<()> {
+    pub fn chown_to_service_user(&self, directory: &Path, path: &Path) -> io::Result<()> {
         let Some(User { uid, gid, .. }) = self.owner_of(path)? else { return Ok(()) };
         let metadata = directory.metadata()?;
         // A directory of root gets a new owner only while it is empty, because the files in it may be meant to be root's.

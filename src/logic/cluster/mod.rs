@@ -52,6 +52,6 @@ pub use settings::{Cursors, Imported, Setting, Settings, WitnessRegistration};
 pub use state::{DatabaseState, Effect, State};
 pub use verdicts::KEPT_VERDICTS;
 pub use write_locks::{
-    Action, CRASH_RETURN_TIME, RESERVATION, RETURN_TIME, Reclaimed, Ticket, WriteLocks,
+    Action, CRASH_RETURN_TIME, LockReportAnswer, RESERVATION, RETURN_TIME, Ticket, WriteLocks,
     WriteLocksStatus,
 };

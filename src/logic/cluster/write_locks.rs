@@ -89,8 +89,7 @@ pub enum Action {
 
 /// The answer to a node that has reported its locks.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-// RENAME Reclaimed -> LockReportAnswer
-pub struct Reclaimed {
+pub struct LockReportAnswer {
     /// The reported locks that the node may not keep. It fails the transactions under them, and requests them again.
     pub lost: Vec<DatabaseName>,
     pub actions: Vec<Action>,
@@ -286,15 +285,13 @@ impl WriteLocks {
 
     /// Returns the node that holds the lock, with the ticket by which it does.
     #[must_use]
-    // RENAME hold -> holder_with_ticket
-    pub fn hold(&self, database: &DatabaseName) -> Option<(NodeId, Ticket)> {
+    pub fn holder_with_ticket(&self, database: &DatabaseName) -> Option<(NodeId, Ticket)> {
         self.locks.get(database)?.holder.map(|holder| (holder.node, holder.ticket))
     }
 
     /// Records that this leader has applied the first entry of its term, and with it all that earlier leaders
     /// committed.
-    // RENAME first_entry_applied -> note_first_entry_applied
-    pub fn first_entry_applied(&mut self, now: Duration) -> Vec<Action> {
+    pub fn note_first_entry_applied(&mut self, now: Duration) -> Vec<Action> {
         self.first_entry_applied = true;
         self.advance_all(now)
     }
@@ -303,13 +300,12 @@ impl WriteLocks {
     /// and repeats the report if it is not sure that it was answered.
     ///
     /// The first node that reports a lock gets it. Once the reporting period is over, reports no longer win locks.
-    // RENAME reclaim -> handle_report
-    pub fn reclaim(
+    pub fn handle_report(
         &mut self,
         now: Duration,
         node: NodeId,
         reported: &[(DatabaseName, Ticket)],
-    ) -> Reclaimed {
+    ) -> LockReportAnswer {
         let is_reporting_period = !self.unreported.is_empty();
         let mut lost = Vec::new();
         for (database, ticket) in reported {
@@ -328,7 +324,7 @@ impl WriteLocks {
             }
         }
         self.unreported.remove(&node);
-        Reclaimed { lost, actions: self.advance_all(now) }
+        LockReportAnswer { lost, actions: self.advance_all(now) }
     }
 
     /// Handles a request for the lock, which is granted now or by a later call. Repeating a request with the same
@@ -377,8 +373,7 @@ impl WriteLocks {
 
     /// Handles a node that has died or is unreachable. It loses its locks and its places in the queues, and the leader
     /// stops waiting for its report. If it is still running, it requests the locks again.
-    // RENAME node_lost -> handle_unreachable_node
-    pub fn node_lost(&mut self, now: Duration, node: NodeId) -> Vec<Action> {
+    pub fn handle_unreachable_node(&mut self, now: Duration, node: NodeId) -> Vec<Action> {
         self.unreported.remove(&node);
         self.returning.remove(&node);
         for lock in self.locks.values_mut() {
@@ -389,8 +384,12 @@ impl WriteLocks {
 
     /// Handles a node whose daemon has ended and may restart soon. The node keeps its locks for `wait`, but has to
     /// repeat the requests that were waiting.
-    // RENAME node_left -> handle_daemon_exit
-    pub fn node_left(&mut self, now: Duration, node: NodeId, wait: Duration) -> Vec<Action> {
+    pub fn handle_daemon_exit(
+        &mut self,
+        now: Duration,
+        node: NodeId,
+        wait: Duration,
+    ) -> Vec<Action> {
         let deadline = now.saturating_add(wait);
         if self.unreported.remove(&node) {
             self.returning.insert(node, deadline);
@@ -409,8 +408,12 @@ impl WriteLocks {
     /// Call this when a node says that it was queuing for the lock when that daemon ended. So somebody held the lock.
     /// If no other node reports it, the previous leader had granted it to itself, and an application there may be in
     /// the middle of a transaction.
-    // RENAME was_waited_for -> keep_for_previous_leader
-    pub fn was_waited_for(&mut self, now: Duration, database: &DatabaseName, leader: NodeId) {
+    pub fn keep_for_previous_leader(
+        &mut self,
+        now: Duration,
+        database: &DatabaseName,
+        leader: NodeId,
+    ) {
         if let Some(&deadline) = self.returning.get(&leader)
             && deadline > now
         {
@@ -433,13 +436,12 @@ impl WriteLocks {
 
     /// Handles the report of a restarted daemon, which lists the locks that the applications on its node still hold.
     /// The node's other locks are freed.
-    // RENAME node_returned -> handle_report_after_restart
-    pub fn node_returned(
+    pub fn handle_report_after_restart(
         &mut self,
         now: Duration,
         node: NodeId,
         reported: &[(DatabaseName, Ticket)],
-    ) -> Reclaimed {
+    ) -> LockReportAnswer {
         // If this is the node's first report to this leader, it gets the reported locks that nobody else has taken.
         if self.returning.remove(&node).is_some() {
             for (database, ticket) in reported {
@@ -472,7 +474,7 @@ impl WriteLocks {
                 lost.push(database.clone());
             }
         }
-        Reclaimed { lost, actions: self.advance_all(now) }
+        LockReportAnswer { lost, actions: self.advance_all(now) }
     }
 
     /// Stops waiting for the report of a node that has not answered the question for it. The node keeps the requests

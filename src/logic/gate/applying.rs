@@ -66,8 +66,7 @@ impl Gate {
 
     /// Sets the end of the replay to the last entry that is queued now, unless it is set already, so that a steady
     /// stream of commits cannot keep applications out for ever. Returns whether the replay has reached its end.
-    // RENAME fix_replay_end -> freeze_replay_end
-    pub fn fix_replay_end(&mut self) -> bool {
+    pub fn freeze_replay_end(&mut self) -> bool {
         if let LifeStage::Replaying { until } = &mut self.life {
             until.get_or_insert(self.queue.back().map_or(0, |last| last.entry.index));
         }

@@ -110,7 +110,7 @@ impl Call<'_> {
         let local_use = database.files.database_use();
         let step = if is_empty_database {
             // This also looks up in the tree whether programs have used the file beneath meanwhile.
-            self.files.to_database.step_of_empty(&database.name, local_use, event).await?
+            self.files.to_database.prepare_call_on_empty(&database.name, local_use, event).await?
         } else {
             Form::Database(local_use).step(event)
         };

@@ -198,7 +198,7 @@ impl Call<'_> {
         if is_change(operation) {
             // A node that is cut off for too long loses its locks to other nodes. `unless_lost` makes the change fail
             // if the caller held one of those.
-            return Box::pin(self.files.locks.unless_lost(*thread, self.run(node))).await;
+            return Box::pin(self.files.locks.with_lost_lock_check(*thread, self.run(node))).await;
         }
         self.run(node).await
     }

@@ -174,7 +174,7 @@ impl KernelCache for DatabaseCache {
     ///
     /// The notification needs the directory's lock, and could block while a request that changes a name is unanswered.
     /// So it is not sent then, and the caller tries again later.
-    fn deleted(&self) -> bool {
+    fn invalidate_names(&self) -> bool {
         if self.name_changes.is_any_unanswered() {
             return false;
         }

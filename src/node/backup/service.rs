@@ -287,7 +287,7 @@ impl Backups {
                 stored_ms,
                 restorable_from_ms,
                 claim,
-                confirmed,
+                committed_round_began: confirmed,
                 drill,
                 proven_ms,
                 ..
@@ -389,10 +389,10 @@ impl Backups {
                 // `confirmed` is the start of the last round that reached the target, and `settled` that of the last
                 // round that has ended, whether or not it succeeded.
                 let has_succeeded = |progress: &UploadProgress| {
-                    is_new_round(progress.confirmed) && progress.index >= commit_index
+                    is_new_round(progress.committed_round_began) && progress.index >= commit_index
                 };
                 let has_failed = |progress: &UploadProgress| {
-                    is_new_round(progress.settled) && progress.failure.is_some()
+                    is_new_round(progress.ended_round_began) && progress.failure.is_some()
                 };
                 let ended =
                     progress.wait_for(|progress| has_succeeded(progress) || has_failed(progress));

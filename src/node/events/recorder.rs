@@ -132,15 +132,15 @@ impl Replica for Recorder {
         self.databases.offer(name, incarnation, at_least)
     }
 
-    fn pages_here(&self, name: &DatabaseName) -> Option<Box<dyn Pages>> {
-        self.databases.pages_here(name)
+    fn open_local_pages(&self, name: &DatabaseName) -> Option<Box<dyn Pages>> {
+        self.databases.open_local_pages(name)
     }
 
     fn is_at(&self, name: &DatabaseName, incarnation: Incarnation, position: Position) -> bool {
         self.databases.is_at(name, incarnation, position)
     }
 
-    fn sends_snapshot(&self) {
-        self.databases.sends_snapshot();
+    fn note_snapshot_sent(&self) {
+        self.databases.note_snapshot_sent();
     }
 }

@@ -200,7 +200,7 @@ impl HealthExchange {
         if is_stalled && !self.view.disk.condition().is_slow() {
             // The member still answers, but it can finish no transaction, and so would never return its write locks. If
             // this node's own disk is slow too, they are left alone.
-            self.context.arbiter.node_lost(node);
+            self.context.arbiter.handle_unreachable_node(node);
         }
         self.update_return_time(node, &sample.message);
         if let Some(data) = sample.data {

@@ -51,7 +51,8 @@ pub fn complete(mut status: Status, conditions: &Conditions, history: &History) 
         let proven = application.machines.iter().filter(|(_, findings)| findings.is_proven);
         application.proven_on = proven.map(|(node, _)| node.clone()).collect();
     }
-    status.safety = Safety::new(history.explain(&status, assess(&status, conditions).problems));
+    status.safety =
+        Safety::new(history.mark_planned_problems(&status, assess(&status, conditions).problems));
     status.blocks = count_copies(&status, conditions);
     status
 }

@@ -275,7 +275,7 @@ where
         stream: &mut Stream,
         request: AppendEntriesRequest<Types>,
     ) -> Result<(), LinkError> {
-        let Some(request) = self.pace.pass(request, Instant::now()) else { return Ok(()) };
+        let Some(request) = self.pace.pace_request(request, Instant::now()) else { return Ok(()) };
         // A request without entries is quiet if the follower has already acknowledged its previous entry. So the first
         // request of a session never is, and its answer tells openraft what the follower has.
         let has_previous =

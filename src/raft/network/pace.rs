@@ -246,8 +246,7 @@ impl FollowerPace {
     ///    the result is `None`.
     /// 3. It is held back, and the request has entries. The request is returned with the commit index that the follower
     ///    already knows, and a notice with the new one is kept.
-    // RENAME pass -> pace_request
-    pub fn pass(&mut self, mut request: Request, now: Instant) -> Option<Request> {
+    pub fn pace_request(&mut self, mut request: Request, now: Instant) -> Option<Request> {
         let last_entry = request.entries.last().map(|entry| entry.log_id);
         if let Some(last_entry) = last_entry {
             let newest_index = self.pacer.note_sent(last_entry.index, now);

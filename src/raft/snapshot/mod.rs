@@ -113,7 +113,7 @@ pub async fn send_snapshot(
         _ => return Err(LinkError::new("the other node sent an unexpected answer")),
     }
     tracing::info!(to, applied = ?data.state.applied(), "sending a snapshot");
-    replica.sends_snapshot();
+    replica.note_snapshot_sent();
 
     // Send the state. `read_parts` cuts it into chunks on another thread, and `send_parts` sends those.
     let state = data.state.encode();
@@ -155,7 +155,7 @@ where
     F: Future<Output = Result<Vote, LinkError>>,
 {
     // Only one transfer at a time may write the files of incoming databases, and the `permit` is the right to do so.
-    let installed = inbox.permits.supersede(|permit| async {
+    let installed = inbox.permits.run_until_superseded(|permit| async {
         let Stream { sender, receiver } = &mut stream;
         sender.send(encode(&Reply::Ready)).await?;
         let data = receive_contents(inbox, from, permit, &mut **sender, &mut **receiver).await?;

@@ -116,7 +116,7 @@ impl WitnessLink {
     /// The witness to ask. That is normally the one in the replicated state. A registration that was found by
     /// [`Self::find_unapplied_registration`] takes precedence, until its entry is applied or has left the log.
     pub fn registration(&self) -> Result<WitnessRegistration, NoAnswer> {
-        let state = self.machine.now().state;
+        let state = self.machine.current_state().state;
         let unapplied = self.unapplied.lock().clone();
         if let Some((entry, registration)) = unapplied
             && entry.index > state.applied().index

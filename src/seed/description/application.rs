@@ -23,8 +23,9 @@ use litefs_py_guard::{Arity, OptionTexts, Options};
 /// `Options` also has those that only `litefs-py run` takes (`OF_RUN`), which are left out. The names are leaked once,
 /// because serde wants them as `&'static str`.
 static KEYS: LazyLock<Vec<&'static str>> = LazyLock::new(|| {
-    let names =
-        Options::arities().into_keys().filter(|name| !Options::OF_RUN.contains(&name.as_str()));
+    let names = Options::arities()
+        .into_keys()
+        .filter(|name| !Options::ONLY_FOR_RUN.contains(&name.as_str()));
     names.map(|name| &*name.replace('-', "_").leak()).chain(["command"]).collect()
 });
 
@@ -65,8 +66,11 @@ impl<'de> Visitor<'de> for DescribedApplication {
         while let Some(key) = map.next_key::<String>()? {
             let name = key.replace('_', "-");
             // An option that only `litefs-py run` takes counts as an unknown key.
-            let arity =
-                if Options::OF_RUN.contains(&name.as_str()) { None } else { arities.get(&name) };
+            let arity = if Options::ONLY_FOR_RUN.contains(&name.as_str()) {
+                None
+            } else {
+                arities.get(&name)
+            };
 
             // Read the value with the type that its option calls for. A text such as 1.10 then stays as it was typed,
             // and does not become a number. `values` is what would follow the option on a command line: an empty list

@@ -29,10 +29,10 @@ fn a_database_that_nobody_uses_has_no_file_open() {
         let reader = database.readers().snapshot(1, 0).unwrap();
         assert!(database.close_files().unwrap().is_none(), "somebody reads");
         drop(reader);
-        assert!(open_in(dir.path()) > 0 && !database.handles().has_closed_files());
+        assert!(open_in(dir.path()) > 0 && !database.handles().has_nothing_to_close());
 
         database.close_files().unwrap().expect("nobody uses it").remove_index().unwrap();
-        assert!(database.handles().has_closed_files());
+        assert!(database.handles().has_nothing_to_close());
         assert_eq!(open_in(dir.path()), 0);
         assert_eq!(database.journal_mode().unwrap(), JournalMode::Wal);
         let sizes = database.sizes().unwrap();

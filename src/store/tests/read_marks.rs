@@ -16,7 +16,7 @@ fn a_reader_finds_its_mark() {
     for value in 1..20 {
         node.append(&origin.run(&format!("INSERT INTO t VALUES({value})"))).unwrap();
         node.lock_write();
-        node.database.wal().offer_read_mark(None, |_| true).unwrap();
+        node.database.wal().preset_read_mark(None, |_| true).unwrap();
         let end = node.database.wal_tip().unwrap().unwrap().frame;
         node.unlock_write();
         let offered = marks(&node);
@@ -33,18 +33,18 @@ fn a_mark_that_is_used_stays() {
     let mut node = Node::from(&origin.run("CREATE TABLE t(v)"));
     node.append(&origin.run("INSERT INTO t VALUES(1)")).unwrap();
     let before = marks(&node);
-    node.database.wal().offer_read_mark(None, |_| false).unwrap();
+    node.database.wal().preset_read_mark(None, |_| false).unwrap();
     assert_eq!(marks(&node), before);
-    node.database.wal().offer_read_mark(None, |mark| mark == 3).unwrap();
+    node.database.wal().preset_read_mark(None, |mark| mark == 3).unwrap();
     let end = node.database.wal_tip().unwrap().unwrap().frame;
     assert_eq!(marks(&node)[3], end);
     // Nothing changes if a mark is already at the end of the WAL, or if the file has all frames.
     let named = marks(&node);
-    node.database.wal().offer_read_mark(None, |_| true).unwrap();
+    node.database.wal().preset_read_mark(None, |_| true).unwrap();
     assert_eq!(marks(&node), named);
     let done = node.database.checkpoints().run(CheckpointMode::Passive).unwrap();
     assert_eq!(done.frames, done.backfilled);
     let backfilled = marks(&node);
-    node.database.wal().offer_read_mark(None, |_| true).unwrap();
+    node.database.wal().preset_read_mark(None, |_| true).unwrap();
     assert_eq!(marks(&node), backfilled);
 }

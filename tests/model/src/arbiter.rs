@@ -158,7 +158,7 @@ impl World {
         let Some(term) = self.nodes[leader].reign.as_ref().map(|reign| reign.term) else { return };
         self.lose(term, node);
         self.taken_back(leader, node, |_| true);
-        self.with(leader, term, |table, now| table.node_lost(now, id_of(node)));
+        self.with(leader, term, |table, now| table.handle_unreachable_node(now, id_of(node)));
         self.forget_turns(leader);
     }
 
@@ -184,7 +184,7 @@ impl World {
             ticket.map(|ticket| (NAME.clone(), ticket)).into_iter().collect();
         let mut lost = false;
         self.with(leader, term, |table, now| {
-            let reclaimed = table.reclaim(now, id_of(node), &claims);
+            let reclaimed = table.handle_report(now, id_of(node), &claims);
             lost = !reclaimed.lost.is_empty();
             reclaimed.actions
         });

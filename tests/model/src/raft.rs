@@ -148,7 +148,7 @@ impl World {
                 table.proposal_started(&NAME);
             }
         }
-        let actions = table.first_entry_applied(Duration::ZERO);
+        let actions = table.note_first_entry_applied(Duration::ZERO);
         self.nodes[node].reign = Some(Reign { proposals, ..Reign::of(term, table) });
         self.perform(node, term, actions);
         let own = self.held_from(node, term);

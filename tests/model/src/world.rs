@@ -349,7 +349,7 @@ impl World {
         };
         world.nodes[0].raft.matched = vec![world.agreed.len(); bounds.nodes];
         let mut table = WriteLocks::new(1, BTreeSet::new(), Duration::ZERO);
-        table.first_entry_applied(Duration::ZERO);
+        table.note_first_entry_applied(Duration::ZERO);
         world.nodes[0].reign = Some(Reign::of(1, table));
         world
     }

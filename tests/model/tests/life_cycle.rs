@@ -81,7 +81,7 @@ impl World {
         let file_use = if self.any(|it| it.phase == Phase::HoldsFile && counts(it)) {
             FileUse::Used
         } else if self.is_converted(broken) {
-            FileUse::Converted
+            FileUse::BeingConverted
         } else {
             FileUse::Unused
         };

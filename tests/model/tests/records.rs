@@ -187,7 +187,7 @@ impl Records {
     fn view(&self, world: &World) -> Vec<u8> {
         let mut tree = world.trees[world.shown_txid as usize].clone();
         let txid = if self.0 == Some(Break::ShowsOnAnyTree) { u64::MAX } else { world.shown_txid };
-        for logged in world.received.shown_on(txid, 0).unwrap() {
+        for logged in world.received.on_top_of(txid, 0).unwrap() {
             tree.apply(logged.batch.records.clone());
         }
         tree.records
@@ -290,7 +290,7 @@ impl Model for Records {
             Action::CutOff => next.cut_off_at = Some(world.newest_txid()),
             Action::TakeSnapshot => {
                 next.cut_off_at = None;
-                next.received.take_state(&world.state);
+                next.received.continue_from_state(&world.state);
             }
         }
         next.received.drop_folded(next.shown_txid);

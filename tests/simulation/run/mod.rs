@@ -389,7 +389,7 @@ impl World {
                     let raft = Arc::clone(&up.raft);
                     let arbiter = Arc::clone(&up.arbiter);
                     up.runtime.spawn(async move {
-                        arbiter.node_left(NodeId(b as u64));
+                        arbiter.handle_daemon_exit(NodeId(b as u64));
                         raft.peer_died(NodeId(b as u64));
                     });
                 }
@@ -491,7 +491,8 @@ impl World {
                 if let Some(up) = self.up(a) {
                     self.sim.ledger.lock().unwrap().gives_up(b);
                     let arbiter = Arc::clone(&up.arbiter);
-                    up.runtime.spawn(async move { arbiter.node_lost(NodeId(b as u64)) });
+                    up.runtime
+                        .spawn(async move { arbiter.handle_unreachable_node(NodeId(b as u64)) });
                 }
             }
             if let Some(up) = self.up(a) {

@@ -155,9 +155,9 @@ async fn the_proposals_of_a_dead_node_are_settled_at_once() {
     let Leading { group, arbiter, running, .. } = &leading().await;
     let command = transaction(&DatabaseName::new("app.db").unwrap());
     arbiter.propose(7, command.clone()).await.unwrap();
-    arbiter.node_lost(OTHER);
+    arbiter.handle_unreachable_node(OTHER);
     assert_eq!(arbiter.orphaned_proposals(7), Some(vec![]), "somebody else's");
-    arbiter.node_lost(ME);
+    arbiter.handle_unreachable_node(ME);
     let settled = async {
         while abandoned(group).is_empty() {
             tokio::task::yield_now().await;

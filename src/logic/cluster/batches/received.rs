@@ -81,8 +81,7 @@ impl ReceivedBatches {
 
     /// Continues from a state, as after a Raft snapshot, in place of the entries before it. The state's batches count
     /// as building on the state's own tree, because this node may have missed earlier batches.
-    // RENAME take_state -> continue_from_state
-    pub fn take_state(&mut self, state: &State) {
+    pub fn continue_from_state(&mut self, state: &State) {
         let tree = state.database(&DatabaseName::tree());
         let tree_txid = tree.map_or(0, |tree| tree.position.txid.0);
         // The tree's TXID goes back only if the snapshot comes from another history, in which nothing here is valid.
@@ -121,8 +120,7 @@ impl ReceivedBatches {
 
     /// Returns the batches after the entry `index` that go on top of the tree with this TXID. `None` means that this
     /// tree is too old by now, so the caller has to begin again with the newest one.
-    // RENAME shown_on -> on_top_of
-    pub fn shown_on(&self, txid: u64, index: u64) -> Option<Vec<Arc<LoggedBatch>>> {
+    pub fn on_top_of(&self, txid: u64, index: u64) -> Option<Vec<Arc<LoggedBatch>>> {
         if txid < self.needed_txid {
             return None;
         }

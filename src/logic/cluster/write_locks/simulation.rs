@@ -215,7 +215,7 @@ impl World {
             Move::Die(node) => {
                 let boot = self.nodes[node].boot + 1;
                 self.nodes[node] = Node { boot, heard: true, ..Node::default() };
-                self.call(None, |locks, now| locks.node_lost(now, id(node)));
+                self.call(None, |locks, now| locks.handle_unreachable_node(now, id(node)));
             }
             Move::Restart { node, ms } => self.restart(node, ms),
             Move::Propose(database) => {
@@ -247,7 +247,7 @@ impl World {
             }
             Move::FirstEntry => {
                 self.first_entry = true;
-                self.call(None, WriteLocks::first_entry_applied);
+                self.call(None, WriteLocks::note_first_entry_applied);
             }
         }
         self.check_beliefs();
@@ -267,10 +267,12 @@ impl World {
                 Local::Idle => {}
             }
         }
-        self.call(None, |locks, now| locks.node_left(now, id(node), Duration::from_secs(1)));
+        self.call(None, |locks, now| {
+            locks.handle_daemon_exit(now, id(node), Duration::from_secs(1))
+        });
         if !was_heard {
             // Somebody was waiting for a lock that this node, the previous leader, had granted to itself.
-            self.locks.was_waited_for(self.now, &name(0), id(node));
+            self.locks.keep_for_previous_leader(self.now, &name(0), id(node));
         }
         // While it is away, time passes for the others.
         let back_at = self.now + Duration::from_millis(ms);
@@ -281,7 +283,7 @@ impl World {
         self.recalls.retain(|(_, recalled_node, _)| *recalled_node != id(node));
         let mut lost = Vec::new();
         self.call(None, |locks, now| {
-            let answer = locks.node_returned(now, id(node), &reported);
+            let answer = locks.handle_report_after_restart(now, id(node), &reported);
             lost = answer.lost;
             answer.actions
         });
@@ -311,7 +313,7 @@ impl World {
                 let is_in_time = !actor.heard;
                 actor.heard = true;
                 self.call(None, |locks, now| {
-                    let answer = locks.reclaim(now, node, &held);
+                    let answer = locks.handle_report(now, node, &held);
                     lost = answer.lost;
                     answer.actions
                 });

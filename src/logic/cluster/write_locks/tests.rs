@@ -27,7 +27,7 @@ fn recall(node: u64, number: u64) -> Action {
 /// An empty table that is ready to grant.
 fn open() -> WriteLocks {
     let mut locks = WriteLocks::new(2, BTreeSet::new(), OPEN);
-    assert_eq!(locks.first_entry_applied(ms(0)), []);
+    assert_eq!(locks.note_first_entry_applied(ms(0)), []);
     assert!(locks.is_open());
     locks
 }
@@ -79,23 +79,27 @@ fn nothing_is_granted_before_all_were_heard_and_the_first_entry_was_applied() {
     let mut locks = WriteLocks::new(2, nodes, ms(500));
     assert_eq!(locks.next_tick(), Some(ms(500)));
     assert_eq!(ask(&mut locks, 0, 1, 5), []);
-    assert_eq!(locks.reclaim(ms(1), NodeId(1), &[]), Reclaimed::default());
+    assert_eq!(locks.handle_report(ms(1), NodeId(1), &[]), LockReportAnswer::default());
     let held = [(db(0), ticket(4))];
-    assert_eq!(locks.reclaim(ms(2), NodeId(2), &held), Reclaimed::default());
-    assert_eq!(locks.first_entry_applied(ms(3)), []);
-    assert_eq!(locks.node_lost(ms(4), NodeId(3)), [recall(2, 4)], "the last that was not heard");
+    assert_eq!(locks.handle_report(ms(2), NodeId(2), &held), LockReportAnswer::default());
+    assert_eq!(locks.note_first_entry_applied(ms(3)), []);
+    assert_eq!(
+        locks.handle_unreachable_node(ms(4), NodeId(3)),
+        [recall(2, 4)],
+        "the last that was not heard"
+    );
     assert_eq!(release(&mut locks, 5, 2, 4), [grant(1, 5)]);
 }
 
 #[test]
 fn nodes_that_do_not_report_lose_their_locks_at_the_deadline() {
     let mut locks = WriteLocks::new(2, BTreeSet::from([NodeId(2)]), ms(500));
-    locks.first_entry_applied(ms(0));
+    locks.note_first_entry_applied(ms(0));
     ask(&mut locks, 0, 1, 1);
     assert_eq!(locks.tick(ms(499)), []);
     assert_eq!(locks.tick(ms(500)), [grant(1, 1)]);
-    let late = locks.reclaim(ms(501), NodeId(2), &[(db(0), ticket(9)), (db(1), ticket(8))]);
-    assert_eq!(late, Reclaimed { lost: vec![db(0), db(1)], actions: vec![] });
+    let late = locks.handle_report(ms(501), NodeId(2), &[(db(0), ticket(9)), (db(1), ticket(8))]);
+    assert_eq!(late, LockReportAnswer { lost: vec![db(0), db(1)], actions: vec![] });
     assert_eq!(locks.holder(&db(1)), None);
 }
 
@@ -103,9 +107,13 @@ fn nodes_that_do_not_report_lose_their_locks_at_the_deadline() {
 fn the_first_of_two_claims_gets_the_lock() {
     let mut locks = WriteLocks::new(2, BTreeSet::from([NodeId(1), NodeId(2)]), ms(500));
     let held = [(db(0), ticket(1))];
-    assert_eq!(locks.reclaim(ms(0), NodeId(1), &held).lost, []);
-    assert_eq!(locks.reclaim(ms(0), NodeId(1), &held).lost, [], "saying it again is harmless");
-    assert_eq!(locks.reclaim(ms(0), NodeId(2), &held).lost, [db(0)]);
+    assert_eq!(locks.handle_report(ms(0), NodeId(1), &held).lost, []);
+    assert_eq!(
+        locks.handle_report(ms(0), NodeId(1), &held).lost,
+        [],
+        "saying it again is harmless"
+    );
+    assert_eq!(locks.handle_report(ms(0), NodeId(2), &held).lost, [db(0)]);
     assert_eq!(locks.holder(&db(0)), Some(NodeId(1)));
 }
 
@@ -113,23 +121,27 @@ fn the_first_of_two_claims_gets_the_lock() {
 #[test]
 fn a_claim_is_compared_with_what_its_node_asked_for() {
     let mut locks = WriteLocks::new(2, BTreeSet::from([NodeId(1), NodeId(2)]), ms(500));
-    locks.first_entry_applied(ms(0));
+    locks.note_first_entry_applied(ms(0));
     let held = [(db(0), ticket(5))];
     assert_eq!(ask(&mut locks, 0, 1, 4), []);
-    assert_eq!(locks.reclaim(ms(0), NodeId(1), &held).lost, []);
+    assert_eq!(locks.handle_report(ms(0), NodeId(1), &held).lost, []);
     assert_eq!(ask(&mut locks, 0, 1, 5), [], "not said again before the hearing is over");
     assert_eq!(locks.holder(&db(0)), Some(NodeId(1)));
     assert_eq!(ask(&mut locks, 0, 1, 6), []);
     assert_eq!(locks.holder(&db(0)), None);
-    assert_eq!(locks.reclaim(ms(0), NodeId(1), &held).lost, [db(0)], "a late copy of its claim");
-    assert_eq!(locks.node_lost(ms(1), NodeId(2)), [grant(1, 6)]);
+    assert_eq!(
+        locks.handle_report(ms(0), NodeId(1), &held).lost,
+        [db(0)],
+        "a late copy of its claim"
+    );
+    assert_eq!(locks.handle_unreachable_node(ms(1), NodeId(2)), [grant(1, 6)]);
 }
 
 /// A node starts while the leader asks it in vain for its locks, and then requests and gets a lock.
 #[test]
 fn a_node_that_was_not_heard_keeps_what_it_was_given_since() {
     let mut locks = WriteLocks::new(2, BTreeSet::from([NodeId(1)]), OPEN);
-    assert_eq!(locks.first_entry_applied(ms(0)), []);
+    assert_eq!(locks.note_first_entry_applied(ms(0)), []);
     assert_eq!(locks.tick(ms(0)), [], "the hearing is over by time");
     assert_eq!(ask(&mut locks, 0, 1, 1), [grant(1, 1)]);
     assert_eq!(ask(&mut locks, 1, 2, 1), [recall(1, 1)]);
@@ -145,7 +157,7 @@ fn nothing_is_granted_while_a_proposal_is_in_flight() {
     locks.proposal_started(&db(0));
     locks.proposal_started(&db(0));
     assert_eq!(ask(&mut locks, 1, 2, 1), [recall(1, 1)]);
-    assert_eq!(locks.node_lost(ms(2), NodeId(1)), []);
+    assert_eq!(locks.handle_unreachable_node(ms(2), NodeId(1)), []);
     assert_eq!(locks.proposal_finished(ms(3), &db(0)), []);
     assert_eq!(locks.proposal_finished(ms(4), &db(0)), [grant(2, 1)]);
 }
@@ -210,10 +222,10 @@ fn held(number: u64) -> [(DatabaseName, Ticket); 1] {
 fn a_lock_survives_a_restart_of_its_node() {
     let mut locks = open();
     ask(&mut locks, 0, 1, 1);
-    assert_eq!(locks.node_left(ms(1), NodeId(1), Duration::from_secs(1)), []);
+    assert_eq!(locks.handle_daemon_exit(ms(1), NodeId(1), Duration::from_secs(1)), []);
     assert_eq!(ask(&mut locks, 2, 2, 1), [], "nobody is there to be asked for it");
     assert!(locks.awaits_return_of(NodeId(1)));
-    let returned = locks.node_returned(ms(300), NodeId(1), &held(1));
+    let returned = locks.handle_report_after_restart(ms(300), NodeId(1), &held(1));
     assert_eq!((returned.lost, returned.actions), (vec![], vec![recall(1, 1)]));
     assert!(!locks.awaits_return_of(NodeId(1)));
     assert_eq!(release(&mut locks, 301, 1, 1), [grant(2, 1)]);
@@ -223,30 +235,30 @@ fn a_lock_survives_a_restart_of_its_node() {
 fn locks_that_the_next_daemon_does_not_claim_are_freed() {
     let mut locks = open();
     ask(&mut locks, 0, 1, 1);
-    locks.node_left(ms(1), NodeId(1), Duration::from_secs(1));
+    locks.handle_daemon_exit(ms(1), NodeId(1), Duration::from_secs(1));
     ask(&mut locks, 2, 2, 1);
-    assert_eq!(locks.node_returned(ms(3), NodeId(1), &[]).actions, [grant(2, 1)]);
+    assert_eq!(locks.handle_report_after_restart(ms(3), NodeId(1), &[]).actions, [grant(2, 1)]);
 }
 
 #[test]
 fn a_lock_is_freed_if_no_next_daemon_comes() {
     let mut locks = open();
     ask(&mut locks, 0, 1, 1);
-    locks.node_left(ms(0), NodeId(1), Duration::from_secs(1));
-    locks.node_left(ms(400), NodeId(1), Duration::from_secs(1));
+    locks.handle_daemon_exit(ms(0), NodeId(1), Duration::from_secs(1));
+    locks.handle_daemon_exit(ms(400), NodeId(1), Duration::from_secs(1));
     ask(&mut locks, 401, 2, 1);
     assert_eq!(locks.next_tick(), Some(ms(1000)), "from the first time on");
     assert_eq!(locks.tick(ms(999)), []);
     assert_eq!(locks.tick(ms(1000)), [grant(2, 1)]);
-    assert_eq!(locks.node_returned(ms(1001), NodeId(1), &held(1)).lost, [db(0)]);
+    assert_eq!(locks.handle_report_after_restart(ms(1001), NodeId(1), &held(1)).lost, [db(0)]);
 }
 
 /// A new leader's table, in which the previous leader (node 1) can still report its locks.
 fn after_the_death_of_the_leader() -> WriteLocks {
     let mut locks = WriteLocks::new(2, BTreeSet::from([NodeId(1), NodeId(2)]), ms(150));
-    locks.node_left(ms(0), NodeId(1), Duration::from_secs(1));
-    locks.first_entry_applied(ms(0));
-    locks.reclaim(ms(1), NodeId(2), &[]);
+    locks.handle_daemon_exit(ms(0), NodeId(1), Duration::from_secs(1));
+    locks.note_first_entry_applied(ms(0));
+    locks.handle_report(ms(1), NodeId(2), &[]);
     assert!(locks.is_open() && locks.awaits_return_of(NodeId(1)));
     locks
 }
@@ -255,9 +267,9 @@ fn after_the_death_of_the_leader() -> WriteLocks {
 #[test]
 fn a_lock_of_the_previous_leader_survives_its_restart() {
     let mut locks = after_the_death_of_the_leader();
-    locks.was_waited_for(ms(2), &db(0), NodeId(1));
+    locks.keep_for_previous_leader(ms(2), &db(0), NodeId(1));
     assert_eq!(ask(&mut locks, 3, 2, 1), []);
-    let returned = locks.node_returned(ms(300), NodeId(1), &held(7));
+    let returned = locks.handle_report_after_restart(ms(300), NodeId(1), &held(7));
     assert_eq!((returned.lost, returned.actions), (vec![], vec![recall(1, 7)]));
     assert_eq!(release(&mut locks, 301, 1, 7), [grant(2, 1)]);
 }
@@ -265,11 +277,11 @@ fn a_lock_of_the_previous_leader_survives_its_restart() {
 #[test]
 fn a_lock_of_the_last_leader_does_not_stay_for_ever() {
     let mut locks = after_the_death_of_the_leader();
-    locks.was_waited_for(ms(2), &db(0), NodeId(1));
+    locks.keep_for_previous_leader(ms(2), &db(0), NodeId(1));
     ask(&mut locks, 3, 2, 1);
     assert_eq!(locks.next_tick(), Some(ms(1000)));
     assert_eq!(locks.tick(ms(1000)), [grant(2, 1)]);
-    assert_eq!(locks.node_returned(ms(1001), NodeId(1), &held(7)).lost, [db(0)]);
+    assert_eq!(locks.handle_report_after_restart(ms(1001), NodeId(1), &held(7)).lost, [db(0)]);
 }
 
 /// Writes continue immediately after the leader's death, unless they were waiting for one of its applications.
@@ -278,16 +290,16 @@ fn a_lock_that_nobody_waited_for_is_free_after_the_death_of_the_leader() {
     let mut locks = after_the_death_of_the_leader();
     assert_eq!(ask(&mut locks, 3, 2, 1), [grant(2, 1)]);
     let claims = [(db(0), ticket(7)), (db(1), ticket(8))];
-    assert_eq!(locks.node_returned(ms(300), NodeId(1), &claims).lost, [db(0)]);
+    assert_eq!(locks.handle_report_after_restart(ms(300), NodeId(1), &claims).lost, [db(0)]);
     assert_eq!(locks.holder(&db(1)), Some(NodeId(1)), "nobody took it meanwhile");
 }
 
 #[test]
 fn the_claim_of_a_running_node_wins_over_the_previous_leader() {
     let mut locks = WriteLocks::new(2, BTreeSet::from([NodeId(1), NodeId(2)]), ms(150));
-    locks.node_left(ms(0), NodeId(1), Duration::from_secs(1));
-    locks.was_waited_for(ms(1), &db(0), NodeId(1));
-    assert_eq!(locks.reclaim(ms(2), NodeId(2), &held(4)), Reclaimed::default());
+    locks.handle_daemon_exit(ms(0), NodeId(1), Duration::from_secs(1));
+    locks.keep_for_previous_leader(ms(1), &db(0), NodeId(1));
+    assert_eq!(locks.handle_report(ms(2), NodeId(2), &held(4)), LockReportAnswer::default());
     assert_eq!(locks.holder(&db(0)), Some(NodeId(2)));
 }
 
@@ -298,8 +310,8 @@ fn a_lock_waits_only_as_long_as_its_node_has_asked_for() {
     let mut locks = open();
     ask(&mut locks, 0, 1, 1);
     ask(&mut locks, 0, 2, 1);
-    assert_eq!(locks.node_left(ms(1), NodeId(1), Duration::ZERO), [grant(2, 1)]);
+    assert_eq!(locks.handle_daemon_exit(ms(1), NodeId(1), Duration::ZERO), [grant(2, 1)]);
     ask(&mut locks, 2, 3, 1);
-    locks.node_left(ms(10), NodeId(2), crate::cluster::CRASH_RETURN_TIME);
+    locks.handle_daemon_exit(ms(10), NodeId(2), crate::cluster::CRASH_RETURN_TIME);
     assert_eq!(locks.tick(ms(460)), [grant(3, 1)]);
 }

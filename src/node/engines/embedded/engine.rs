@@ -284,7 +284,7 @@ impl EmbeddedEngine {
             },
             bytes: transfer.total,
             done: transfer.done,
-            there_before: transfer.before,
+            there_before: transfer.present_at_start,
             running_ms: u64::try_from(transfer.since.as_millis()).unwrap_or(u64::MAX),
         };
         self.context.raft.transfers().into_iter().map(progress).collect()

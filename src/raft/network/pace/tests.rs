@@ -51,7 +51,8 @@ impl Leader {
         self.now += STEP;
         self.last += 1;
         let told = self.followers.iter_mut().map(|pace| {
-            let sent = pace.pass(request(Some((self.last, proposer)), self.last - 1), self.now);
+            let sent =
+                pace.pace_request(request(Some((self.last, proposer)), self.last - 1), self.now);
             pace.note_acknowledged(self.last);
             committed(&sent.expect("entries are never dropped"))
         });
@@ -81,7 +82,7 @@ fn nothing_is_held_back_outside_a_burst() {
         for index in 1..=entries {
             leader.now += gap;
             assert_eq!(leader.replicate(LEADER), index - 1);
-            assert!(leader.followers[0].pass(request(None, index), leader.now).is_some());
+            assert!(leader.followers[0].pace_request(request(None, index), leader.now).is_some());
             assert_eq!(leader.paused(), [0; 0]);
         }
     }
@@ -100,7 +101,7 @@ fn the_last_commit_of_a_burst_is_told_within_one_interval() {
     for has_note in [false, true] {
         let Leader { mut followers, now, .. } = Leader::new(3, 0).in_a_burst();
         let pace = &mut followers[0];
-        assert!(!has_note || pace.pass(request(None, 10), now).is_none());
+        assert!(!has_note || pace.pace_request(request(None, 10), now).is_none());
         let due = pace.commit_notice_deadline(now).expect("a note is held back");
         assert!(due <= now + BATCH_INTERVAL && pace.take_commit_notice(now).is_none());
         assert_eq!(
@@ -142,7 +143,7 @@ fn a_spare_is_woken_when_the_stream_to_another_follower_ends() {
 fn a_spare_that_is_behind_gets_its_requests_without_a_pause() {
     let mut leader = Leader::new(3, 0).in_a_burst();
     leader.pacer.note_sent(100, leader.now);
-    leader.followers[1].pass(request(Some((11, LEADER)), 10), leader.now);
+    leader.followers[1].pace_request(request(Some((11, LEADER)), 10), leader.now);
     assert_eq!(leader.paused(), [0; 0]);
 }
 
@@ -161,8 +162,8 @@ fn a_follower_is_told_at_once_that_its_own_proposal_is_committed() {
     let mut leader = Leader::new(3, 0).in_a_burst();
     leader.replicate(3);
     assert_eq!(leader.paused(), [0; 0]);
-    assert!(leader.followers[1].pass(request(None, 10), leader.now).is_none());
-    assert!(leader.followers[1].pass(request(None, 11), leader.now).is_some());
+    assert!(leader.followers[1].pace_request(request(None, 10), leader.now).is_none());
+    assert!(leader.followers[1].pace_request(request(None, 11), leader.now).is_some());
     assert_eq!(leader.paused(), [3]);
 }
 
@@ -171,7 +172,7 @@ fn a_follower_that_returns_to_an_idle_leader_catches_up_without_a_pause() {
     let mut leader = Leader::new(3, 0).in_a_burst().in_a_burst();
     leader.followers[1] = FollowerPace::new(Arc::clone(&leader.pacer), 3);
     for index in 1..20 {
-        leader.followers[1].pass(request(Some((index, LEADER)), index), leader.now);
+        leader.followers[1].pace_request(request(Some((index, LEADER)), index), leader.now);
         leader.followers[1].note_acknowledged(index);
         assert_eq!(leader.paused(), [0; 0]);
     }

@@ -68,8 +68,7 @@ impl ReceivePermits {
 
     /// Takes the permit, and runs `work`, which receives a snapshot. If this is called for another snapshot meanwhile,
     /// the earlier `work` is cancelled, and the earlier call fails.
-    // RENAME supersede -> run_until_superseded
-    pub async fn supersede<T, F>(
+    pub async fn run_until_superseded<T, F>(
         &self,
         work: impl FnOnce(ReceivePermit) -> F,
     ) -> Result<T, LinkError>
@@ -135,7 +134,7 @@ pub async fn receive_pages(
             })
             .await
             .map_err(failed)?;
-            return Ok(offer.header.with(Content::Here(offer.position)));
+            return Ok(offer.header.with(Content::AlreadyPresent(offer.position)));
         }
 
         // Find the missing pages, and ask for them.
@@ -154,7 +153,7 @@ pub async fn receive_pages(
                     permit,
                 )?,
             };
-            let mut local_database = replica.pages_here(&offered.header.name);
+            let mut local_database = replica.open_local_pages(&offered.header.name);
             let compared = file.compare(&offered, sums, local_database.as_mut());
             discard_if_full(file, compared)
         });
@@ -188,7 +187,7 @@ pub async fn receive_pages(
             let done = progress.now();
             tracing::info!(
                 database = %done.database, from, bytes = done.total,
-                there_before = done.before, seconds = done.since.as_secs_f32(),
+                there_before = done.present_at_start, seconds = done.since.as_secs_f32(),
                 "a database came from another node"
             );
             return Ok(offer.header.with(Content::Pages(Arc::new(received))));

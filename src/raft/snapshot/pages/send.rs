@@ -65,7 +65,7 @@ pub async fn send_pages(
         // long. So the position is released meanwhile, and that round cannot be a short last one.
         let may_be_last = round > 1 || offer.bytes() <= LAST_ROUND_BYTES;
         if !may_be_last {
-            offered.pages.let_go();
+            offered.pages.release_position();
         }
         send_offer(stream, &offer, &offered.sums).await?;
         let missing = receive_missing(stream, offer.pages).await?;
@@ -158,7 +158,7 @@ fn read_missing(
     let mut page = Vec::new();
     let mut bytes_read_at_position = 0_u64;
     if !is_last_round {
-        offered.pages.hold()?;
+        offered.pages.hold_position()?;
     }
     for pgno in (1..=offer.pages).filter(|pgno| *pgno != lock_byte_page && missing.contains(*pgno))
     {
@@ -182,8 +182,8 @@ fn read_missing(
         if is_frame_full {
             emit_pages(&mut numbers, &mut bytes, progress, emit)?;
             if !is_last_round && bytes_read_at_position >= HELD_BYTES_MAX {
-                offered.pages.let_go();
-                offered.pages.hold()?;
+                offered.pages.release_position();
+                offered.pages.hold_position()?;
                 bytes_read_at_position = 0;
             }
         }

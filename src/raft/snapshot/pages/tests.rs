@@ -68,13 +68,13 @@ impl Pages for Held {
         Ok(true)
     }
 
-    fn hold(&mut self) -> io::Result<()> {
+    fn hold_position(&mut self) -> io::Result<()> {
         self.holds.fetch_add(1, Ordering::SeqCst);
         self.now = Some(self.present().1);
         Ok(())
     }
 
-    fn let_go(&mut self) {
+    fn release_position(&mut self) {
         self.now = None;
     }
 }
@@ -101,7 +101,7 @@ impl Replica for Node {
     fn offer(&self, _: &DatabaseName, _: Incarnation, at_least: u64) -> io::Result<Offered> {
         let mut held =
             Held { images: self.images.clone(), holds: Arc::clone(&self.holds), now: None };
-        held.hold()?;
+        held.hold_position()?;
         let (at, image) = held.present();
         Ok(Offered {
             index: at_least + at as u64,
@@ -112,7 +112,7 @@ impl Replica for Node {
         })
     }
 
-    fn pages_here(&self, _: &DatabaseName) -> Option<Box<dyn Pages>> {
+    fn open_local_pages(&self, _: &DatabaseName) -> Option<Box<dyn Pages>> {
         let now = Some(self.here.clone()?);
         Some(Box::new(Held { images: Vec::new(), holds: Arc::default(), now }))
     }
@@ -153,7 +153,7 @@ async fn once(
     };
     let (given, taken) = tokio::join!(emit, take);
     let (position, bytes) = match taken.ok()?.content {
-        Content::Here(position) => (position, None),
+        Content::AlreadyPresent(position) => (position, None),
         Content::Pages(pages) => {
             let bytes = std::fs::read(&pages.file().path).unwrap();
             // An installation would move the file away.
@@ -163,7 +163,7 @@ async fn once(
     };
     given.unwrap();
     let moved = sent.now();
-    Some((position, bytes, DatabaseTransferred(moved.done - moved.before)))
+    Some((position, bytes, DatabaseTransferred(moved.done - moved.present_at_start)))
 }
 
 /// Bytes of pages that were sent.
@@ -305,10 +305,10 @@ async fn a_later_snapshot_aborts_an_earlier_one() {
             let _permit: ReceivePermit = permit;
             std::future::pending::<Result<(), LinkError>>().await
         };
-        earlier.supersede(work).await
+        earlier.run_until_superseded(work).await
     });
     began.notified().await;
-    let second = permits.supersede(|_permit| async { Ok(5) }).await.unwrap();
+    let second = permits.run_until_superseded(|_permit| async { Ok(5) }).await.unwrap();
     assert_eq!(second, 5);
     assert!(first.await.unwrap().unwrap_err().why.contains("another snapshot"));
 }

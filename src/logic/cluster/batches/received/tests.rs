@@ -32,7 +32,7 @@ fn received(commands: &[Command]) -> ReceivedBatches {
 }
 
 fn shown(batches: &ReceivedBatches, txid: u64) -> Option<Vec<i64>> {
-    Some(batches.shown_on(txid, 0)?.iter().map(|it| it.batch.last_number).collect())
+    Some(batches.on_top_of(txid, 0)?.iter().map(|it| it.batch.last_number).collect())
 }
 
 #[test]
