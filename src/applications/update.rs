@@ -87,7 +87,7 @@ fn inherit_compose_options(
     let names_compose_files = args.common.has_workload();
     if !names_compose_files {
         // The update reads the user's project directory on this machine. If the application was added on another
-        // machine, `offer_project` creates that directory from the installed definition.
+        // machine, `create_editable_project` creates that directory from the installed definition.
         let installation = cluster.installation();
         if installation.approval().is_some() {
             installation.create_editable_project()?;

@@ -120,7 +120,7 @@ impl Writeback {
     async fn write_back_one(self: Arc<Self>, open: Arc<OpenFile>) -> FileInstance {
         let began = Instant::now();
         let was_overdue = open.draft.lock().state.stage.is_overdue();
-        // Only a retry needs a quorum. The first attempt is made even without one, because its failure makes the draft
+        // Without a quorum, a retry is skipped. The first attempt is made all the same, because its failure makes the draft
         // overdue, and an overdue draft is kept on the disk so that it survives a power loss.
         let is_worth_trying =
             !was_overdue || self.context.tree.databases.cluster().has_recent_quorum();

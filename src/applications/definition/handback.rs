@@ -163,8 +163,8 @@ impl Handback {
             let copy = self.destination.join(&place.directory);
             if copy.exists() {
                 copy_all(&place.label, &copy, usual_path, progress)?;
-                // Without recorded owners, the files go to the units' user. `give` takes where the files are, and where
-                // the units see them, which is the same here.
+                // Without recorded owners, the files go to the units' user. The call takes where the files are, and
+                // where the units see them, which is the same here.
                 if let Some(units) = self.payload.units()
                     && self.payload.observation_with_owners().is_none()
                 {

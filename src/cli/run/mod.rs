@@ -50,7 +50,7 @@ pub struct Args {
     command: Vec<OsString>,
 }
 
-/// Hides the options that only `app add` takes, which `OF_DEFINITION` lists. They are still parsed, so that the error can
+/// Hides the options that only `app add` takes, which `ONLY_FOR_ADDED` lists. They are still parsed, so that the error can
 /// say what to use instead.
 fn hide_options_of_app_add(argument: clap::Arg) -> clap::Arg {
     let is_hidden = argument.get_long().is_some_and(|name| Options::ONLY_FOR_ADDED.contains(&name));

@@ -237,7 +237,7 @@ pub fn install_one(
 /// Whether the received database has to be installed. A local copy that is not behind gets the rest from the log. A
 /// COMMIT on such a copy may hold the lock until the log goes on, so the snapshot must not wait for that lock.
 fn needs_install(database: &Database, state: &State, incoming: &IncomingDatabase) -> bool {
-    // `Here` means that no pages were sent, because this node had that position already.
+    // `AlreadyPresent` means that no pages were sent, because this node had that position already.
     if let Content::AlreadyPresent(position) = incoming.content
         && database.local_copy().is_at(position, incoming.incarnation)
     {

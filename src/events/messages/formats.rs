@@ -2,7 +2,7 @@
 //! plain JSON) receives a notification. `delivery` sends it. This module does no I/O.
 //!
 //! A message can quote text that users control, such as the name of a file. So each format escapes or switches off the
-//! service's markup and mentions, and keeps to its size limit.
+//! service's markup and mentions, and shortens the text for those services that have a low limit.
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;

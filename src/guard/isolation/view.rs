@@ -11,7 +11,7 @@
 //! Unix socket works. A command [enters](View::enter) the view in a mount namespace, and a service gets the binds in
 //! its unit file.
 //!
-//! There is one exception. In a `litefs-py dev` cluster, all nodes share one machine, and they and the user's programs
+//! The view differs in a `litefs-py dev` cluster. All its nodes share one machine, and they and the user's programs
 //! may well be in `/tmp`. So the directories of the last item are not private there.
 
 use std::collections::BTreeMap;

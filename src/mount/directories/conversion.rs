@@ -115,7 +115,7 @@ impl Call<'_> {
             Form::Database(local_use).step(event)
         };
         match step {
-            // `step_of_empty` has already prepared a step towards a database, and the first commit completes it.
+            // `prepare_call_on_empty` has already prepared a step towards a database, and the first commit completes it.
             Step::Stay | Step::ToDatabase | Step::ToEmptyDatabase => Ok(Answer::PassToDatabase),
             Step::Wait | Step::Refuse => Err(FileError::refused(libc::EAGAIN, SHARED_USE)),
             Step::ToFile if is_empty_database => {

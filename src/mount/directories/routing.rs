@@ -196,7 +196,7 @@ impl Call<'_> {
             Box::pin(directory_locks.acquire_for(self.request)).await?;
         }
         if is_change(operation) {
-            // A node that is cut off for too long loses its locks to other nodes. `unless_lost` makes the change fail
+            // A node that is cut off for too long loses its locks to other nodes. `with_lost_lock_check` makes the change fail
             // if the caller held one of those.
             return Box::pin(self.files.locks.with_lost_lock_check(*thread, self.run(node))).await;
         }

@@ -20,7 +20,7 @@ use litefs_py_guard::{Arity, OptionTexts, Options};
 
 /// The valid keys, for the error about an unknown one: the options of `litefs-py app add`, and `command`.
 ///
-/// `Options` also has those that only `litefs-py run` takes (`OF_RUN`), which are left out. The names are leaked once,
+/// `Options` also has those that only `litefs-py run` takes (`ONLY_FOR_RUN`), which are left out. The names are leaked once,
 /// because serde wants them as `&'static str`.
 static KEYS: LazyLock<Vec<&'static str>> = LazyLock::new(|| {
     let names = Options::arities()
