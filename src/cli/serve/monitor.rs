@@ -155,8 +155,13 @@ impl<'a> Monitor<'a> {
             };
         };
         // The other fields serve kinds of checks that `serve` does not have. A URL needs none of them.
-        let check =
-            Check { checks: None, health, to: &[], proxy_protocol: false, environment: &[] };
+        let check = Check {
+            sources: None,
+            health,
+            app_addresses: &[],
+            proxy_protocol: false,
+            environment: &[],
+        };
         let Err(error) = check.run().await else {
             self.failures = 0;
             return ApplicationHealth::Working;

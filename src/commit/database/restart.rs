@@ -182,7 +182,7 @@ fn deliver_verdict(database: &Arc<Database>, verdict: Verdict) {
             let _ = applied.wait_for(|entry| entry.index >= index).await;
         }
         let work = move || {
-            this.with_state(|state, deferred| this.on_inherited_verdict(state, verdict, deferred))
+            this.with_state(|state, deferred| this.on_inherited_verdict(state, verdict, deferred));
         };
         let _ = tokio::task::spawn_blocking(work).await;
     });
