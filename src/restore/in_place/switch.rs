@@ -143,7 +143,10 @@ impl Switch<'_> {
                 .map_err(cannot("write", &self.mount.absolute_path(file.path)))?;
         }
         staging.finish()?;
-        self.write_databases(outcome)?;
+        // The step stays on the user's display until the attributes are set too.
+        let progress =
+            Progress::new(self.observer, "writing databases", self.changes.database_bytes);
+        self.write_databases(&progress, outcome)?;
         outcome.written = files.len() + self.changes.databases.len();
         if self.contents.is_directory() {
             let action =
@@ -155,11 +158,9 @@ impl Switch<'_> {
 
     /// Writes the changed databases. It also records in `outcome` the position that each restored database had before,
     /// if the backup has that position.
-    fn write_databases(&self, outcome: &mut Outcome) -> Result<()> {
+    fn write_databases(&self, progress: &Progress<'_>, outcome: &mut Outcome) -> Result<()> {
         // Without an undo point, the path is new, or the backup has failed and the restore goes on without it.
         let keeps_undo = self.is_one_database() || outcome.undo.is_some();
-        let progress =
-            Progress::new(self.observer, "writing databases", self.changes.database_bytes);
         for (path, item) in self.contents.items.iter().filter(|(path, _)| self.is_restored(path)) {
             let undo_position = match (self.changes.databases.get(path.as_path()), item) {
                 (Some(copy), _) => {
