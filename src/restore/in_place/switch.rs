@@ -158,7 +158,7 @@ impl Switch<'_> {
 
     /// Writes the changed databases. It also records in `outcome` the position that each restored database had before,
     /// if the backup has that position.
-    fn write_databases(&self, progress: &Progress<'_>, outcome: &mut Outcome) -> Result<()> {
+    fn write_databases(&self, progress: &Progress, outcome: &mut Outcome) -> Result<()> {
         // Without an undo point, the path is new, or the backup has failed and the restore goes on without it.
         let keeps_undo = self.is_one_database() || outcome.undo.is_some();
         for (path, item) in self.contents.items.iter().filter(|(path, _)| self.is_restored(path)) {

@@ -65,8 +65,7 @@ class Mount:
     ) -> None:
         self.path = Path(path)
         self.enabled = enabled
-        # The device number of the mount when its daemon last answered, and the time of that answer.
-        self._last_answer: tuple[int, float] = (0, 0.0)
+        self._last_liveness_check = 0.0
         # The device number of the mount that was last examined, and whether its engine is LiteFS.
         self._engine_cache: tuple[int, bool] = (0, False)
         # The path without symbolic links, as of the last connection that uses the native library.
@@ -310,25 +309,18 @@ class Mount:
         """Returns whether a connection with this device number belongs to a mount that is gone.
 
         The kernel caches a directory's attributes even after the daemon has died, but it always passes `statvfs` on.
+        That costs a round trip to the daemon, so it is rate-limited.
         """
-        asked = time.monotonic()
         try:
-            os.statvfs(self.path)
-            live_device = self.device()
-            self._last_answer = (live_device, asked)
-            return live_device != device
+            now = time.monotonic()
+            if now - self._last_liveness_check > _LIVENESS_CHECK_SECONDS:
+                os.statvfs(self.path)
+                self._last_liveness_check = now
+            return self.device() != device
         except (AccessDenied, PermissionError):
             return False
         except (NodeDown, OSError):
             return True
-
-    def has_just_answered(self, device: int) -> bool:
-        """Returns whether `stale` has found this mount alive a moment ago, so that a statement need not ask again.
-
-        Asking costs a round trip to the daemon, and each system call lets another thread take the interpreter.
-        """
-        live_device, asked = self._last_answer
-        return device == live_device and time.monotonic() - asked <= _LIVENESS_CHECK_SECONDS
 
     def explain(
         self,

@@ -31,7 +31,7 @@ def reason_to_reopen(mount: Mount, device: int, replica: bool) -> ReopenReason |
 
     `device` is 0 if it is unknown. `replica` says whether the connection was made read-only for a replica.
     """
-    if mount.enabled and device and not mount.has_just_answered(device) and mount.stale(device):
+    if mount.enabled and device and mount.stale(device):
         return ReopenReason.RESTARTED
     if replica and not mount.is_replica():
         return ReopenReason.PROMOTED
