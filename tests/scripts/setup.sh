@@ -531,11 +531,12 @@ install_gitea() {
 setup_real() {
     install_gitea
     cached_venv wagtail tests/bench/requirements.txt
-    cached pocketbase "$POCKETBASE" build_pocketbase || say "missing: PocketBase, which needs a recent Go."
+    cached pocketbase "$POCKETBASE-json1" build_pocketbase || say "missing: PocketBase, which needs a recent Go."
 }
 
+# With the JSON decoder of Go 1.27, this release overflows its stack in `Collection.UnmarshalJSON`.
 build_pocketbase() {
-    GOBIN=$1 go install "github.com/pocketbase/pocketbase/examples/base@v$POCKETBASE"
+    GOEXPERIMENT=nojsonv2 GOBIN=$1 go install "github.com/pocketbase/pocketbase/examples/base@v$POCKETBASE"
 }
 
 setup_applications() {
