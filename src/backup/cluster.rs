@@ -91,6 +91,13 @@ pub trait Cluster: Send + Sync {
     /// The states of the databases as of that entry.
     fn committed(&self) -> Committed;
 
+    /// The states that the databases had when this node began to lead. The leader of the earlier `term` has read no
+    /// later ones.
+    ///
+    /// Returns `None` unless this process has been in contact with a leader since that term. A cluster that was started
+    /// from copied disks has not, and must not add its own history to the files of the original.
+    fn inherited_from(&self, term: u64) -> Option<BTreeMap<DatabaseName, DatabaseVersion>>;
+
     /// Milliseconds since 1970, by the clocks of the quorum as [`Cluster::compare_clocks`] last found them.
     fn now_ms(&self) -> i64;
 
@@ -128,7 +135,7 @@ pub trait Cluster: Send + Sync {
     fn blocks_of(&self, tree: &Path) -> std::io::Result<Vec<(i64, Block)>>;
 }
 
-/// Tracks which pages of one database change.
+/// Tracks which pages of one database change. It never shows a state that was committed after this leader's term.
 pub trait ChangeTracker: Send {
     /// Begins a read transaction. Adds to `changed` the pages that have changed since the last call, even if it fails.
     /// `sums` gets the checksum of every page. Returns `None` if the database's files were replaced, so that it needs a

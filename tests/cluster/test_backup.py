@@ -84,9 +84,34 @@ def test_a_new_leader_sends_only_what_has_changed(cluster, db, tmp_path, file):
             cluster.heal()
     target.restore(db, file)
     assert rows(file) == 400
-    whole = list((target.directory / db).glob("*/ltx/9/*"))
-    assert len(whole) >= 3 and all(copy.samefile(whole[0]) for copy in whole)
+    assert len(list((target.directory / db).glob("*/ltx/9/*"))) == 1
     assert len(target.lines(idle)) == 1
+
+
+@pytest.mark.parametrize("version", [LITESTREAMS[0], *map(slow, LITESTREAMS[1:])])
+def test_a_late_upload_of_a_lost_leader_spoils_no_restore(cluster, db, tmp_path, file, version):
+    """The late file changes a page that the next leader finds unchanged, because it has been changed back."""
+    target, by_litestream = Target.in_directory(tmp_path / "backup"), tmp_path / "litestream.db"
+    flag = ["CREATE TABLE flag(v)", "INSERT INTO flag VALUES ('a')"]
+    cluster.create(db, "PRAGMA journal_mode = wal", TABLE, *[ROWS] * 8, *flag)
+    with backing_up(cluster.nodes, target, interval="1h"):
+        back_up(cluster.leader())
+        cluster.leader().sql(db, "UPDATE flag SET v = 'b'")
+        back_up(cluster.leader())
+        late = max((target.directory / db).glob("*/ltx/0/*"))
+        under_way = late.rename(tmp_path / "under-way")
+        cluster.leader().sql(db, "UPDATE flag SET v = 'a'", ROWS)
+        cluster.kill(cluster.leader())
+        back_up(cluster.leader())
+        under_way.rename(late)
+        cluster.leader().sql(db, ROWS)
+        back_up(cluster.leader())
+        cluster.heal()
+    (line,) = target.lines(db)
+    assert target.restore(db, file)["position"] == cluster.settle(db)
+    run(litestream(version), "restore", "-o", by_litestream, line["url"])
+    assert shell(by_litestream, "SELECT v FROM flag").stdout == "a\n"
+    assert by_litestream.read_bytes() == file.read_bytes()
 
 
 def test_a_planned_change_of_the_leader_and_a_restore_store_only_what_has_changed(

@@ -53,6 +53,10 @@ pub struct LineInfo {
     /// Whether some of those blocks could not be sent, because the cluster had lost them. Each leader tries them again.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub lacks_blocks: bool,
+    /// Whether a leader has taken the line over from one that was lost, and has yet to store its bridge
+    /// ([`BRIDGE_LEVEL`]). A further leader does not continue such a line, because that bridge may still arrive.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub needs_bridge: bool,
 }
 
 impl LineInfo {
@@ -103,8 +107,16 @@ impl History {
 
 pub(super) const CATALOG_DIRECTORY: &str = ".catalog";
 
-/// The number of levels that have changes.
+/// The number of levels that get files at regular intervals.
 pub const LEVELS: u8 = 4;
+
+/// The level above those. Its files are *bridges*, with which a new leader continues the line of a leader that was lost.
+///
+/// A lost leader's last uploads may arrive at any later time, and would overlap those of its successor. A bridge has all
+/// changes since the full copy or the last bridge, up to a state that is at least as new as any that the lost leader has
+/// read. A restore takes the highest level first, and so skips the late files. Litestream does that too, with all levels
+/// from 8 down (`CalcRestorePlan` in its replica.go).
+pub const BRIDGE_LEVEL: u8 = LEVELS;
 
 /// The level of full copies.
 const WHOLE: u8 = 9;
@@ -171,7 +183,10 @@ pub fn files_of(
     let names = target
         .storage
         .list(&format!("{directory}/{}", target.level_names.directory(level)), &after)?;
-    Ok(names.iter().filter_map(|name| FileName::parse(level, name)).collect())
+    let mut files: Vec<_> = names.iter().filter_map(|name| FileName::parse(level, name)).collect();
+    // The names sort by the first transaction, but the last one tells when a file was made.
+    files.sort_unstable();
+    Ok(files)
 }
 
 /// Downloads only the header of an LTX file.

@@ -35,8 +35,8 @@ pub use kept::{
     CopyContent, KeptCopy, KeptState, Stage, find_unneeded, kept_directory, mark_damaged,
 };
 pub use lines::{
-    FileName, History, LEVELS, LineInfo, began_ms_of, differing_pages, files_of, header_of,
-    new_line_name, position_after, put_sums, read_sums,
+    BRIDGE_LEVEL, FileName, History, LEVELS, LineInfo, began_ms_of, differing_pages, files_of,
+    header_of, new_line_name, position_after, put_sums, read_sums,
 };
 pub use moments::{
     HEAD_PERIOD_MS, HOUR_MS, Head, Moment, MomentSearch, MomentWriter, Positions, SkipReason,

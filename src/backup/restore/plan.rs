@@ -13,7 +13,7 @@
 use super::pages::PageReader;
 use crate::error::BackupError;
 use crate::layout::{
-    Catalog, FileName, KeptState, LEVELS, LineInfo, files_of, header_of, position_after,
+    BRIDGE_LEVEL, Catalog, FileName, KeptState, LineInfo, files_of, header_of, position_after,
 };
 use crate::storage::Target;
 use litefs_py_base::date::utc;
@@ -218,9 +218,14 @@ pub fn chain(
     // Whether the first file that is too late for the wanted state connects to the chain. Only the value from the last
     // pass counts, which is for level 0, because that level has every upload.
     let mut next_file_connects = false;
-    for level in (0..LEVELS).rev() {
+    for level in (0..=BRIDGE_LEVEL).rev() {
         let files = files_of(target, directory, level, reached)?;
-        line_end = line_end.max(files.last().map_or(line_end, |file| file.last));
+        // A bridge is uploaded before its file of level 0, so it does not prove that the lower levels reach as far.
+        if let Some(last_file) = files.last()
+            && level != BRIDGE_LEVEL
+        {
+            line_end = line_end.max(last_file.last);
+        }
         let (early_enough, too_late) = files.split_at(partition_point(&files, is_wanted)?);
         // An upload that seemed to fail may have arrived, and was repeated from the same transaction to a later one. So
         // several files can begin alike, and the longest of them is taken.

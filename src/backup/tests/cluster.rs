@@ -56,6 +56,8 @@ pub struct View {
     pub lacks_records: bool,
     pub claims: BackupClaims,
     pub is_replaced: bool,
+    /// What the cluster had when this leader was elected, unless it was started from copied disks.
+    pub at_election: Option<Committed>,
     /// The blocks of each state that the tree has had, by its checksum.
     pub blocks_by_tree: BTreeMap<Checksum, Vec<Block>>,
     /// How wrong this leader's clock is, and those of the two other nodes.
@@ -134,6 +136,11 @@ impl Cluster for Node {
             databases: databases.collect(),
             lacks_records: view.lacks_records,
         }
+    }
+
+    fn inherited_from(&self, term: u64) -> Option<BTreeMap<DatabaseName, DatabaseVersion>> {
+        let at_election = self.view.lock().at_election.clone()?;
+        (term < at_election.index).then_some(at_election.databases)
     }
 
     fn now_ms(&self) -> i64 {

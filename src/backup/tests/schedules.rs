@@ -324,33 +324,92 @@ fn leaders_that_hand_over_continue_one_line() {
     );
 }
 
-/// A request that has failed may still arrive, and would meet the next leader's files in the line.
-#[test]
-fn a_line_with_a_failed_upload_is_not_handed_over() {
-    let (world, mut leader) = begin(8);
-    world.write(&leader, "a", 8);
-    inject(&world, requests(&world), Fault::Late);
-    let _ = world.round(&mut leader);
-    let mut next = hand_over(&world, leader);
-    for database in ["a", "idle"] {
-        world.write(&next, database, 8);
-    }
-    world.settle(&mut next);
-    world.storage.deliver();
-    world.settle(&mut next);
-    assert_eq!((lines_of(&world, "a"), lines_of(&world, "idle")), (2, 1));
+fn bridges(world: &World) -> usize {
+    files(world).keys().filter(|file| file.contains("/ltx/4/")).count()
 }
 
-/// The leader between the two has died, and its last files may still arrive.
+/// Sets the first page of the database `a`, which has 8 pages.
+fn set_first_page(leader: &Leader, content: i64) {
+    leader.node.view.lock().write_pages(&name("a"), (8, 512), &[0], content);
+}
+
+/// The late file changes a page that the next leader finds unchanged, because it has been changed back.
 #[test]
-fn only_the_next_leader_may_use_a_handover() {
-    let (world, first) = begin(8);
-    let mut second = hand_over(&world, first);
-    world.write(&second, "a", 8);
-    world.settle(&mut second);
-    let mut third = world.next_leader(&second.node);
-    world.write(&third, "a", 8);
-    world.settle(&mut third);
+fn a_late_file_of_the_last_leader_is_bridged() {
+    cov_mark::check_count!(late_files_are_bridged, 2);
+    for hands_over in [false, true] {
+        let (world, mut leader) = begin(8);
+        set_first_page(&leader, 1);
+        world.settle(&mut leader);
+        set_first_page(&leader, 2);
+        inject(&world, requests(&world), Fault::Late);
+        let _ = world.round(&mut leader);
+        set_first_page(&leader, 1);
+        let mut next =
+            if hands_over { hand_over(&world, leader) } else { world.next_leader(&leader.node) };
+        world.write(&next, "idle", 8);
+        world.settle(&mut next);
+        world.storage.deliver();
+        world.settle(&mut next);
+        assert_eq!((lines_of(&world, "a"), lines_of(&world, "idle"), bridges(&world)), (1, 1, 1));
+    }
+}
+
+/// A line that has all of a lost leader's commits needs no bridge. A handover counts only for the very next leader.
+#[test]
+fn leaders_that_are_lost_continue_one_line() {
+    let (world, first) = begin(100);
+    let mut leader = hand_over(&world, first);
+    world.settle(&mut leader);
+    for round in 0..24_u32 {
+        world.pass([0, 40_000, 400_000, HOUR_MS][round as usize % 4]);
+        // The leader is lost before it has uploaded these.
+        for _ in 0..round % 3 {
+            world.write(&leader, "a", 100 + round % 7);
+        }
+        leader = world.next_leader(&leader.node);
+        for _ in 0..2 {
+            world.write(&leader, "a", 100 + round % 5);
+            assert!(world.round(&mut leader).unwrap());
+        }
+    }
+    world.settle(&mut leader);
+    assert_eq!((lines_of(&world, "a"), bridges(&world)), (1, 16));
+}
+
+/// The leader with the fault goes on, or is lost too. A late bridge must not meet a second one.
+#[test]
+fn a_leader_that_bridges_has_a_fault_at_every_request() {
+    for (fault, is_lost) in [|| Fault::LostAnswer, || Fault::Late, || Fault::Outage]
+        .into_iter()
+        .flat_map(|fault| [(fault, false), (fault, true)])
+    {
+        for request in 0..50 {
+            let (world, first) = begin(8);
+            set_first_page(&first, 2);
+            let mut leader = world.next_leader(&first.node);
+            inject(&world, requests(&world) + request, fault());
+            let _ = world.round(&mut leader);
+            world.storage.state.lock().fault = None;
+            world.storage.state.lock().is_down = false;
+            set_first_page(&leader, 0);
+            if is_lost {
+                leader = world.next_leader(&leader.node);
+            }
+            world.settle(&mut leader);
+            world.storage.deliver();
+            world.settle(&mut leader);
+        }
+    }
+}
+
+/// The original may still add its own history to the line.
+#[test]
+fn a_clone_continues_no_line() {
+    let (world, original) = begin(8);
+    let mut clone = world.clone_of(&original.node);
+    world.write(&clone, "a", 8);
+    world.settle(&mut clone);
     assert_eq!(lines_of(&world, "a"), 2);
 }
 

@@ -3,18 +3,22 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
+use std::time::Instant;
 
 use parking_lot::Mutex;
 use tempfile::TempDir;
 
 use super::cluster::{Node, View};
 use super::storage::Memory;
+use crate::layout::{files_of, position_after};
+use crate::restore::PageReader;
 use crate::upload::claim::ClaimState;
 use crate::upload::job::UploadContext;
 use crate::upload::session::UploadSession;
 use crate::{BackupError, Catalog, Cluster, JointPlan, Plan, Target, Wanted, download};
-use litefs_py_base::{DatabaseName, Position};
+use litefs_py_base::{Checksum, DatabaseName, Position, Txid};
 use litefs_py_config::BackupSettings;
+use litefs_py_logic::ltx::page_checksum;
 
 const DOWNLOADS: bool = true;
 const ONLY_PLANS: bool = false;
@@ -89,13 +93,15 @@ impl World {
 
     /// A cluster that is made of copies of this one's disks.
     pub fn clone_of(&self, node: &Node) -> Leader {
-        self.leader(node.view.lock().clone())
+        self.leader(View { at_election: None, ..node.view.lock().clone() })
     }
 
     pub fn next_leader(&self, node: &Node) -> Leader {
         let next = self.clone_of(node);
         node.view.lock().is_replaced = true;
         next.node.view.lock().index += 1;
+        let at_election = next.node.committed();
+        next.node.view.lock().at_election = Some(at_election);
         next
     }
 
@@ -138,7 +144,7 @@ impl World {
         };
         if leader.session.is_none() {
             let mut session = UploadSession::begin(context, &mut leader.claim_state)?;
-            session.accept_handover()?;
+            session.inherit_lines(Instant::now())?;
             leader.session = Some(session);
         }
         Ok(())
@@ -169,6 +175,36 @@ impl World {
         {
             self.check(Wanted::At(*at_ms), std::slice::from_ref(positions), DOWNLOADS);
             assert_eq!(self.joint_positions(Some(*at_ms)), *positions);
+        }
+        self.check_as_litestream();
+    }
+
+    /// Restores the end of each line as Litestream 0.5.5 does, which applies overlapping files and checks nothing.
+    fn check_as_litestream(&self) {
+        let (target, catalog) = self.backup();
+        let database = name("a");
+        for line in catalog.databases().get(&database).iter().flat_map(|history| &history.lines) {
+            let directory = line.directory(&database);
+            let (mut reached, mut sums, mut page) = (Position::EMPTY, Vec::new(), Vec::new());
+            for level in (0..=9).rev() {
+                let mut files = files_of(&target, &directory, level, Txid(0)).unwrap();
+                files.sort_by_key(|file| (file.first, file.last));
+                for file in files {
+                    if file.last <= reached.txid {
+                        continue;
+                    }
+                    assert!(file.first.0 <= reached.txid.0 + 1, "{directory} has a gap");
+                    let path = file.path(&target, &directory);
+                    let mut pages = PageReader::open(&target, &path).unwrap();
+                    sums.resize(pages.header.commit as usize, Checksum(0));
+                    while let Some(pgno) = pages.next(&mut page).unwrap() {
+                        sums[pgno as usize - 1] = page_checksum(pgno, &page);
+                    }
+                    reached = position_after(&pages.header);
+                }
+            }
+            let total = sums.into_iter().fold(Checksum(0), Checksum::toggle);
+            assert_eq!(total, reached.checksum, "Litestream restores {directory} wrongly");
         }
     }
 

@@ -24,6 +24,8 @@
 //!   that is not ahead of it. Without this, a clone, or a cluster with a copied configuration, would let the real
 //!   backup expire.
 
+use std::collections::BTreeSet;
+
 use super::job::UploadContext;
 use crate::cluster::{Committed, SKEW_MAX_MS};
 use crate::error::BackupError;
@@ -55,9 +57,15 @@ pub struct ClaimState {
 /// A catalog that this leader has claimed.
 pub struct Claimed {
     pub catalog: Catalog,
-    /// The claim of the last leader, if that belongs to this cluster's history and may still hand its lines over to
-    /// this one.
-    pub predecessor: Option<BackupClaim>,
+    /// The last leader, if that belongs to this cluster's history and has left lines that this one may continue.
+    pub predecessor: Option<Predecessor>,
+}
+
+/// The leader that had claimed the catalog before this one.
+pub struct Predecessor {
+    pub claim: BackupClaim,
+    /// The databases whose lines it was extending, and for which it owed no bridge.
+    pub open_lines: BTreeSet<DatabaseName>,
 }
 
 /// Claims the catalog, or creates one. It changes nothing in the target unless the claim is allowed.
@@ -87,9 +95,13 @@ pub fn claim(
     }
     // This is set if the present cluster was made by restoring this backup.
     let restored_ms = claims.restored_ms(previous.claim);
-    // A line is open if the last leader was still adding to it. That leader may yet hand it over to this one.
-    let may_get_handover =
-        !by_force && restored_ms.is_none() && catalog.live().any(|(_, line)| line.is_open);
+    // A line is open if the last leader was still adding to it. This leader may be able to continue it.
+    let mut predecessor = None;
+    if !by_force && restored_ms.is_none() && catalog.live().any(|(_, line)| line.is_open) {
+        let open = catalog.live().filter(|(_, line)| line.is_open && !line.needs_bridge);
+        let open_lines = open.map(|(name, _)| name.clone()).collect();
+        predecessor = Some(Predecessor { claim: previous.claim, open_lines });
+    }
 
     // Find out how far the backup really reaches, and check that this cluster's history continues it.
     close_lines(target, &mut catalog)?;
@@ -135,7 +147,7 @@ pub fn claim(
             "a clone of this cluster had claimed the backup, and is refused from now on; give it a target of its own"
         );
     }
-    Ok(Claimed { catalog, predecessor: may_get_handover.then_some(previous.claim) })
+    Ok(Claimed { catalog, predecessor })
 }
 
 /// Fails unless a leader could use this target: it is read, and a small file is created, read and removed. Whose backup

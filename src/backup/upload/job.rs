@@ -65,8 +65,9 @@ pub struct Upload {
     pub writer: Option<LineWriter>,
     /// The database's newest line in the catalog, if a new line may reuse its full copy.
     pub previous_line: Option<LineInfo>,
-    /// Whether the last leader has handed `previous_line` over, so that the job may continue that line itself.
-    pub is_handed_over: bool,
+    /// Whether this leader has taken `previous_line` over from the last one, and has not tried to continue it yet. The
+    /// job clears this when it has tried.
+    pub is_inherited: bool,
     /// The latest time in the catalog. New files get a later one.
     pub latest_catalog_ms: i64,
     /// The blocks (pieces of large files) that are damaged in the target, and have to be sent again.
@@ -118,11 +119,19 @@ impl Upload {
             pause = None;
         }
         if let Some(previous_line) = &self.previous_line
-            && self.is_handed_over
+            && self.is_inherited
         {
-            self.writer =
-                LineWriter::resume(context, &self.database, previous_line, self.latest_catalog_ms)?;
+            self.writer = LineWriter::resume(
+                context,
+                &self.database,
+                &self.wanted,
+                previous_line,
+                self.latest_catalog_ms,
+            )?;
         }
+        self.is_inherited = false;
+        // A bridge whose upload has failed may still arrive, and a second one would overlap it. So that line is given up.
+        self.writer.take_if(|writer| writer.needs_bridge() && writer.has_unconfirmed_file);
         if let Some(writer) = &mut self.writer {
             let has_extended = writer.extend(context, pause)?;
             if has_extended {

@@ -20,8 +20,11 @@
 //! # Rules
 //!
 //! - **A line has one history.** It has one writer at a time, one full copy, and one *incarnation* of the database,
-//!   which ends when that is deleted. The next leader continues it only if the last one has handed it over. Without
+//!   which ends when that is deleted. Only a later leader of the same running cluster continues it. Without
 //!   this, two histories would meet in one directory, and be restored as a state that never existed.
+//! - **Late files are bridged.** If uploads of the last leader may still arrive, the next leader's first file is a
+//!   *bridge*, which a restore takes in place of all of them ([`BRIDGE_LEVEL`]). Without this, Litestream would apply a
+//!   late file and then an overlapping one, and keep a wrong page that was changed in the first and changed back later.
 //! - **Files are made from the pages that differ.** They are read from the database as it is, never from the Raft log
 //!   or from other files, so after hours without the target one file has all that was missed. Without this, an outage
 //!   or a new leader would cost a full copy of every database.
@@ -34,8 +37,8 @@ use super::job::{LocalFile, UploadContext};
 use crate::cluster::{BlockList, ChangeTracker, DatabaseVersion, Pause, ReadTransaction};
 use crate::error::BackupError;
 use crate::layout::{
-    FileName, LEVELS, LineInfo, differing_pages, header_of, new_line_name, position_after,
-    put_sums, read_sums,
+    BRIDGE_LEVEL, FileName, LEVELS, LineInfo, differing_pages, header_of, new_line_name,
+    position_after, put_sums, read_sums,
 };
 use crate::restore::{PageReader, Wanted, chain};
 use crate::storage::Target;
@@ -102,12 +105,15 @@ struct LineEnd {
     version: DatabaseVersion,
     /// The checksum of each page.
     sums: Vec<u64>,
+    /// The regular levels, and then that of the bridges.
     levels: Vec<Level>,
+    /// The time of the last file.
+    time_ms: i64,
 }
 
 impl LineEnd {
     /// Reconstructs the checksums and the levels at the end of a line, by reading the changes since its full copy.
-    /// Returns `None` if they are too large to download, or do not lead to the position in the catalog.
+    /// Returns `None` if they are too large to download, or do not add up to the last file's checksum.
     fn read(
         target: &Target,
         database: &DatabaseName,
@@ -118,7 +124,8 @@ impl LineEnd {
             return Ok(None);
         };
         let directory = info.directory(database);
-        let mut levels = vec![Level::new(info.whole, header.timestamp_ms); PERIODS_MS.len()];
+        let mut levels =
+            vec![Level::new(info.whole, header.timestamp_ms); usize::from(BRIDGE_LEVEL) + 1];
         let mut bytes_left =
             (u64::from(header.commit) * u64::from(header.page_size)).max(RESUMING_BYTES_MIN);
         let mut page = Vec::new();
@@ -150,16 +157,19 @@ impl LineEnd {
         }
         // A database's checksum is the XOR of those of its pages.
         let total = sums.iter().fold(Checksum(0), |total, sum| total.toggle(Checksum(*sum)));
-        if position_after(&header) != info.position || total != info.position.checksum {
+        let position = position_after(&header);
+        // A line that needs a bridge may have received late files, of which the catalog does not know.
+        let is_expected = position == info.position || info.needs_bridge;
+        if !is_expected || total != position.checksum {
             return Ok(None);
         }
         let version = DatabaseVersion {
             incarnation: info.incarnation,
-            position: info.position,
+            position,
             page_size: header.page_size,
             pages: header.commit,
         };
-        Ok(Some(Self { version, sums, levels }))
+        Ok(Some(Self { version, sums, levels, time_ms: header.timestamp_ms }))
     }
 }
 
@@ -173,12 +183,13 @@ pub struct LineWriter {
     skipped: Skipped,
     /// Whether the last attempt to send blocks has failed, perhaps after many of them.
     has_failed_blocks: bool,
-    /// Whether the upload of a file has failed. That file may still arrive at any time, so no other leader may continue
-    /// the line.
+    /// Whether the upload of a file has failed. That file may still arrive at any time, so the line is not handed over.
     pub has_unconfirmed_file: bool,
     /// Reports the pages that change.
     tracker: Box<dyn ChangeTracker>,
     levels: Vec<Level>,
+    /// What goes into the bridge, if the next upload has to begin with one.
+    bridge: Option<Level>,
     /// The newest state that the target has.
     pub stored: DatabaseVersion,
     /// The time of the last file, whether it arrived or not.
@@ -239,6 +250,7 @@ impl LineWriter {
             ended_ms: None,
             has_blocks: block_list.is_some(),
             lacks_blocks: false,
+            needs_bridge: false,
         };
         let directory = info.directory(database);
 
@@ -296,6 +308,7 @@ impl LineWriter {
                 has_unconfirmed_file: false,
                 tracker,
                 levels,
+                bridge: None,
                 stored,
                 time_ms,
             },
@@ -303,11 +316,12 @@ impl LineWriter {
         ))
     }
 
-    /// Takes over a line that the last leader has handed over, without adding a file to it. Its next files get times
-    /// after `after_ms`. Returns `None` if the database needs a new line.
+    /// Takes over a line of the last leader, without adding a file to it. Its next files have at least the state
+    /// `wanted`, and times after `after_ms`. Returns `None` if the database needs a new line.
     pub fn resume(
         context: &UploadContext,
         database: &DatabaseName,
+        wanted: &DatabaseVersion,
         info: &LineInfo,
         after_ms: i64,
     ) -> Result<Option<Self>, BackupError> {
@@ -315,7 +329,7 @@ impl LineWriter {
             Err(error) if error.is_damage() => None,
             end => end?,
         };
-        let Some(LineEnd { version: stored, sums: stored_sums, mut levels }) = end else {
+        let Some(LineEnd { version: stored, sums: stored_sums, mut levels, time_ms }) = end else {
             return Ok(None);
         };
         // Check that the database, as this node has it, continues from the end of the line.
@@ -326,8 +340,8 @@ impl LineWriter {
             .read(&mut PageSet::default(), Some(&mut sums))?
             .map(|transaction| transaction.version());
         let present = present.ok_or_else(|| BackupError::Busy(database.clone()))?;
-        if present.incarnation == stored.incarnation && !present.covers(&stored) {
-            // A new leader may not have applied yet all that the last leader has uploaded.
+        if !present.covers(wanted) {
+            // A new leader's files may not show yet all that the last leader has read.
             return Err(BackupError::Busy(database.clone()));
         }
         let block_list = all_blocks(context, database, read_at)?;
@@ -344,6 +358,9 @@ impl LineWriter {
         for level in &mut levels {
             level.changed.add(&changed);
         }
+        let bridge_level = levels.pop();
+        // No late file can go beyond a line that already ends at the present state.
+        let needs_bridge = info.needs_bridge && present.position != stored.position;
         let skipped = match &block_list {
             Some(list) => blocks::send_missing(context, list, &BTreeSet::new())?,
             None => Skipped::new(),
@@ -357,9 +374,14 @@ impl LineWriter {
             has_unconfirmed_file: false,
             tracker,
             levels,
+            bridge: if needs_bridge { bridge_level } else { None },
             stored,
-            time_ms: after_ms,
+            time_ms: after_ms.max(time_ms),
         }))
+    }
+
+    pub fn needs_bridge(&self) -> bool {
+        self.bridge.is_some()
     }
 
     pub fn lacks_blocks(&self) -> bool {
@@ -388,7 +410,7 @@ impl LineWriter {
         let read_at = since_boot();
         let transaction = self.tracker.read(&mut changed, None);
         drop(pause);
-        for level in &mut self.levels {
+        for level in self.levels.iter_mut().chain(&mut self.bridge) {
             level.changed.add(&changed);
         }
         let Some(transaction) = transaction? else { return Ok(false) };
@@ -418,7 +440,7 @@ impl LineWriter {
                 level.replaced_bytes += new_bytes;
             }
         }
-        let files = self.make_due_files(context, &*transaction, &present)?;
+        let files = self.make_files(context, &*transaction, &present)?;
         drop(transaction);
 
         // Upload the blocks, and then the files.
@@ -435,28 +457,62 @@ impl LineWriter {
             self.blocks_sent = Some(list.last_number);
             self.has_failed_blocks = false;
         }
-        for (file, level) in files.into_iter().zip(&mut self.levels) {
+        for (number, file) in files {
             file.send(&context.target).inspect_err(|_| self.has_unconfirmed_file = true)?;
-            *level = Level::new(txid, self.time_ms);
+            if number == BRIDGE_LEVEL {
+                // The state counts as stored with the file of level 0, which comes next.
+                continue;
+            }
+            let up_to_date = Level::new(txid, self.time_ms);
+            if self.bridge.take().is_some() {
+                cov_mark::hit!(late_files_are_bridged);
+                // A restore takes no lower file that begins before the end of the bridge, so all levels start there.
+                self.levels.fill(up_to_date);
+            } else {
+                self.levels[usize::from(number)] = up_to_date;
+            }
             self.stored = present;
         }
         Ok(true)
     }
 
-    /// Writes a local file for each level, from 0 up to the first level that needs none. So the index of a file in the
-    /// result is its level. `present` is the state that `transaction` reads.
-    fn make_due_files(
+    /// Writes the files of one upload to the local disk, and returns them with their levels, in the order in which they
+    /// have to be sent. `present` is the state that `transaction` reads.
+    fn make_files(
         &self,
         context: &UploadContext,
         transaction: &dyn ReadTransaction,
         present: &DatabaseVersion,
-    ) -> Result<Vec<LocalFile>, BackupError> {
-        let txid = present.position.txid;
+    ) -> Result<Vec<(u8, LocalFile)>, BackupError> {
+        let levels = match &self.bridge {
+            // Level 0 gets its file too, so that it has no gap, which a restore would take for a lost file.
+            Some(bridge) => vec![(BRIDGE_LEVEL, bridge), (0, &self.levels[0])],
+            None => self.due_levels(present),
+        };
+        let mut files = Vec::new();
+        for (number, level) in levels {
+            let name = FileName::changes(number, level.after, present.position.txid);
+            let changed = Some(&level.changed);
+            let file = LocalFile::make(
+                context,
+                transaction,
+                &self.directory,
+                name,
+                changed,
+                self.time_ms,
+            )?;
+            files.push((number, file));
+        }
+        Ok(files)
+    }
+
+    /// The levels that get a file for the state `present`, with their numbers, from 0 up to the first that needs none.
+    fn due_levels(&self, present: &DatabaseVersion) -> Vec<(u8, &Level)> {
         let top = PERIODS_MS.len() - 1;
         let is_hour_over = self.levels[top].is_due(PERIODS_MS[top], self.time_ms);
-        let mut files = Vec::new();
+        let mut due = Vec::new();
         // The files so far have the transactions after this one.
-        let mut covered_after = txid;
+        let mut covered_after = present.position.txid;
         for ((number, level), period_ms) in (0..).zip(&self.levels).zip(PERIODS_MS) {
             // Such a file would be empty, or the same as that of the level below.
             let adds_nothing = level.after == covered_after;
@@ -467,17 +523,9 @@ impl LineWriter {
                 break;
             }
             covered_after = level.after;
-            let name = FileName::changes(number, level.after, txid);
-            files.push(LocalFile::make(
-                context,
-                transaction,
-                &self.directory,
-                name,
-                Some(&level.changed),
-                self.time_ms,
-            )?);
+            due.push((number, level));
         }
-        Ok(files)
+        due
     }
 }
 

@@ -17,8 +17,8 @@
 //!
 //! # The life of a line
 //!
-//! 1. It is *open* while a leader may add files to it. A leader that stops in order passes its open lines to the next
-//!    leader ([`UploadSession::hand_over`]).
+//! 1. It is *open* while a leader may add files to it. The next leader continues the open lines
+//!    ([`UploadSession::inherit_lines`]).
 //! 2. It is *closed* when its full copy is a day old, or when a test restore (a *drill*) has found it damaged. The
 //!    database's next upload then begins a new line. The newest line, open or closed, is the *live* one, unless the
 //!    database was deleted.
@@ -36,7 +36,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::mem::{Discriminant, discriminant};
 use std::time::{Duration, Instant};
 
-use super::claim::{ClaimState, Claimed, check_clock, claim};
+use super::claim::{ClaimState, Claimed, Predecessor, check_clock, claim};
 use super::job::{Job, Upload, UploadContext};
 use super::line::LineWriter;
 use super::pending_moments::PendingMoments;
@@ -44,12 +44,13 @@ use super::retention::Retention;
 use crate::cluster::{Committed, DatabaseVersion, Pause};
 use crate::drill::DrillFindings;
 use crate::error::BackupError;
-use crate::layout::{Catalog, DrillResult, HOUR_MS, Handover, History, Moment, mark_damaged};
+use crate::layout::{
+    Catalog, DrillResult, HOUR_MS, Handover, History, LineInfo, Moment, mark_damaged,
+};
 use litefs_py_base::DatabaseName;
 use litefs_py_base::engine::Naming;
 use litefs_py_blocks::BlockId;
 use litefs_py_config::BackupSettings;
-use litefs_py_logic::cluster::BackupClaim;
 use litefs_py_supervision as supervision;
 
 /// A database that changes gets a new full copy, and so a new line, when its last one is this old.
@@ -64,6 +65,9 @@ const REMOVAL_DELAY_MS: i64 = 10 * 60_000;
 
 /// If no node could provide a block for its upload, the block is *lost*. Lost blocks are looked for again this often.
 const BLOCK_RETRY_PERIOD_MS: i64 = 60_000;
+
+/// How often a new leader looks for the last leader's handover.
+const HANDOVER_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A database that cannot be read is reported as a failure after this long.
 const BUSY_REPORTED_MS: i64 = 10_000;
@@ -117,11 +121,10 @@ pub struct UploadSession {
     /// The upload state of each line that this leader extends. A running upload takes its writer out of this map, and
     /// returns it at its end.
     writers: BTreeMap<DatabaseName, LineWriter>,
-    /// The last leader's *claim*, the token by which it had marked the catalog as its own. This becomes `None` once
-    /// that leader's handover has been read.
-    predecessor: Option<BackupClaim>,
-    /// The databases whose lines the last leader has handed over, and for which this leader has no writer yet.
-    handed_over: BTreeSet<DatabaseName>,
+    /// The last leader, until this one has taken over its lines.
+    predecessor: Option<Predecessor>,
+    /// The databases whose lines this leader has taken over from the last one, and for which it has no writer yet.
+    inherited: BTreeSet<DatabaseName>,
     /// The states that the target should have: the cluster's committed ones, as [`Self::find_pending`] last read them.
     wanted: Committed,
     /// When `wanted` was read.
@@ -170,7 +173,7 @@ impl UploadSession {
         Ok(Self {
             writers: BTreeMap::new(),
             predecessor,
-            handed_over: BTreeSet::new(),
+            inherited: BTreeSet::new(),
             removal_statuses: HashMap::new(),
             wanted: Committed::default(),
             wanted_at: Instant::now(),
@@ -194,43 +197,71 @@ impl UploadSession {
         })
     }
 
-    /// Looks in the target for the last leader's handover, and reopens the lines that it names. Returns false if the
-    /// handover is not there yet, so that the caller may try again. Call this only before the first round.
-    pub fn accept_handover(&mut self) -> Result<bool, BackupError> {
-        let Some(claim) = self.predecessor else { return Ok(true) };
-        let Some(handover) = Handover::read(&self.context.target, claim)? else { return Ok(false) };
-        self.predecessor = None;
-        if let Some(until_ms) = handover.unchanged_until_ms {
-            self.moments.note_unchanged(until_ms);
+    /// Takes over the last leader's open lines, so that they need no new full copy. Call this before the first round.
+    ///
+    /// A leader that stops in order writes a handover, which names the lines in which none of its uploads can still
+    /// arrive. This waits for that until `deadline`. Any other line first needs a bridge over such late uploads
+    /// ([`crate::layout::BRIDGE_LEVEL`]), unless it already has all that was committed in the last leader's time.
+    pub fn inherit_lines(&mut self, deadline: Instant) -> Result<(), BackupError> {
+        let Some(Predecessor { claim, open_lines }) = self.predecessor.take() else {
+            return Ok(());
+        };
+        let mut handover = Handover::read(&self.context.target, claim)?;
+        while handover.is_none() && Instant::now() < deadline {
+            std::thread::sleep(HANDOVER_POLL_INTERVAL);
+            handover = Handover::read(&self.context.target, claim)?;
         }
+        let mut handed_over = BTreeMap::new();
+        if let Some(handover) = handover {
+            if let Some(until_ms) = handover.unchanged_until_ms {
+                self.moments.note_unchanged(until_ms);
+            }
+            self.catalog.summary.time_ms = self.catalog.summary.time_ms.max(handover.time_ms);
+            handed_over = handover.lines;
+        }
+
+        let at_election = self.context.cluster.inherited_from(claim.term);
+        let mut reopened = Vec::new();
         // A line is stale if it may hold the history of another cluster, from which this one has taken the backup.
-        let usable = self.catalog.live().filter(|(_, line)| !line.is_stale && !line.is_damaged);
-        let end_positions: BTreeMap<_, _> = usable
-            .filter_map(|(name, line)| {
-                Some((name.clone(), *handover.lines.get(&line.directory(name))?))
-            })
-            .collect();
-        for (name, position) in &end_positions {
-            self.catalog
-                .change_line(name, |line| (line.is_open, line.position) = (true, *position));
+        for (name, line) in
+            self.catalog.live().filter(|(_, line)| !line.is_stale && !line.is_damaged)
+        {
+            let mut line = LineInfo { is_open: true, needs_bridge: false, ..line.clone() };
+            if let Some(position) = handed_over.get(&line.directory(name)) {
+                line.position = *position;
+            } else if open_lines.contains(name)
+                && let Some(version) = at_election.as_ref().and_then(|all| all.get(name))
+                && version.incarnation == line.incarnation
+            {
+                line.needs_bridge = version.position != line.position;
+            } else {
+                continue;
+            }
+            reopened.push((name.clone(), line));
         }
-        self.catalog.summary.time_ms = self.catalog.summary.time_ms.max(handover.time_ms);
+        if reopened.is_empty() {
+            return Ok(());
+        }
+        for (name, reopened_line) in reopened {
+            self.catalog.change_line(&name, |line| *line = reopened_line);
+            self.inherited.insert(name);
+        }
         // The next leader looks for further files only in open lines, so the catalog is written before any is added.
-        self.catalog.write(&self.context.target)?;
-        self.handed_over = end_positions.into_keys().collect();
-        Ok(true)
+        self.catalog.write(&self.context.target)
     }
 
     /// Ends the session, and tells the next leader which lines it may continue. A line with a running or a failed
-    /// upload is not among them, because a file of this leader could still arrive there.
+    /// upload is not among them, because a file of this leader could still arrive there. Nor is one that needs a bridge
+    /// over the files of the leader before.
     pub fn hand_over(self) -> Result<(), BackupError> {
         let has_no_file_in_flight = |name: &DatabaseName| match self.writers.get(name) {
             Some(writer) => !writer.has_unconfirmed_file,
             // Either an upload has the writer, or this leader has not touched a line that it has inherited.
-            None => self.handed_over.contains(name) && !self.is_uploading(name),
+            None => self.inherited.contains(name) && !self.is_uploading(name),
         };
-        let open =
-            self.catalog.live().filter(|(name, line)| line.is_open && has_no_file_in_flight(name));
+        let open = self.catalog.live().filter(|(name, line)| {
+            line.is_open && !line.needs_bridge && has_no_file_in_flight(name)
+        });
         let lines: BTreeMap<_, _> =
             open.map(|(name, line)| (line.directory(name), line.position)).collect();
         let summary = &self.catalog.summary;
@@ -398,7 +429,7 @@ impl UploadSession {
         let ended_ms = self.context.cluster.now_ms().max(self.catalog.summary.time_ms + 1);
         for (name, is_gone) in closing {
             self.writers.remove(&name);
-            self.handed_over.remove(&name);
+            self.inherited.remove(&name);
             self.catalog.change_line(&name, |line| {
                 line.is_open = false;
                 line.ended_ms = is_gone.then_some(ended_ms);
@@ -474,7 +505,7 @@ impl UploadSession {
             if database.is_tree() { self.damaged_blocks.clone() } else { BTreeSet::new() };
         Some(Job::Upload(Box::new(Upload {
             damaged_blocks,
-            is_handed_over: self.handed_over.contains(&database),
+            is_inherited: self.inherited.contains(&database),
             block_retry: self.must_retry_blocks(&database).then_some(self.block_retries.requested),
             database,
             wanted,
@@ -534,7 +565,12 @@ impl UploadSession {
 
     /// Records how far an upload has come, which may be part of the way even if it has failed.
     fn finish_upload(&mut self, upload: Upload, outcome: Result<(), BackupError>, now_ms: i64) {
-        let Upload { database, writer, new_line, damaged_blocks, block_retry, .. } = upload;
+        let Upload {
+            database, writer, is_inherited, new_line, damaged_blocks, block_retry, ..
+        } = upload;
+        if !is_inherited {
+            self.inherited.remove(&database);
+        }
         if let Some(request) = block_retry
             && outcome.is_ok()
         {
@@ -549,9 +585,10 @@ impl UploadSession {
         }
         // Take the writer back, and copy its progress into the catalog.
         if let Some(writer) = writer {
-            self.handed_over.remove(&database);
             self.catalog.change_line(&database, |line| {
                 self.must_write_catalog |= line.lacks_blocks != writer.lacks_blocks();
+                self.must_write_catalog |= line.needs_bridge != writer.needs_bridge();
+                line.needs_bridge = writer.needs_bridge();
                 line.position = writer.stored.position;
                 line.lacks_blocks = writer.lacks_blocks();
             });

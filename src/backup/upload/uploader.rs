@@ -298,7 +298,7 @@ impl Worker {
         }
         if let Some(Err(error)) = self.session.map(UploadSession::hand_over) {
             let url = self.target.url;
-            tracing::debug!(url, %error, "cannot hand the backup over, so the next leader begins new lines");
+            tracing::debug!(url, %error, "cannot hand the backup over to the next leader");
         }
     }
 
@@ -396,11 +396,7 @@ impl Worker {
         let scratch = self.scratch.clone();
         let context = UploadContext { cluster, scratch, target: Target::open(&self.target)? };
         let mut session = UploadSession::begin(context, &mut self.claim_state)?;
-        // A leader that has died writes no handover.
-        let deadline = Instant::now() + HANDOVER_TIMEOUT;
-        while !session.accept_handover()? && Instant::now() < deadline {
-            std::thread::sleep(SHORT_PERIOD);
-        }
+        session.inherit_lines(Instant::now() + HANDOVER_TIMEOUT)?;
         Ok(session)
     }
 

@@ -14,8 +14,9 @@
 //!   deleted, until [`Cluster::list_blocks`] has pinned them for the upload. Otherwise a file could be removed during a
 //!   long upload, and the stored tree would name a block that never arrives.
 
+use std::collections::BTreeMap;
 use std::path::Path;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
@@ -34,7 +35,7 @@ use litefs_py_backup::{
     DatabaseVersion, Pause, ReadTransaction, agreed_offset_ms,
 };
 use litefs_py_base::clock::{signed_unix_ms, since_boot};
-use litefs_py_base::{DatabaseName, QuorumSet};
+use litefs_py_base::{DatabaseName, QuorumSet, Txid};
 use litefs_py_blocks::{Block, Content};
 use litefs_py_commit::AllDatabases;
 use litefs_py_commit::peers::Group;
@@ -56,6 +57,7 @@ const READ_TIMEOUT: Duration = Duration::from_millis(30);
 const FOLD_TIMEOUT: Duration = Duration::from_millis(200);
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+const CONTACT_RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// The node as the source of a backup, for one term of its leadership.
 #[derive(Clone)]
@@ -66,6 +68,10 @@ pub struct BackupCluster {
     leader_metadata: LeaderMetadata,
     /// The term that this node leads, or 0 in the template from which [`Self::in_term`] makes copies.
     term: u64,
+    /// The replicated state at the time when this node began to lead that term.
+    state_at_election: Arc<State>,
+    /// The term in which a leader first answered this process.
+    first_contact_term: Arc<OnceLock<u64>>,
     runtime: Handle,
     time: Arc<Mutex<AgreedTime>>,
 }
@@ -96,15 +102,30 @@ impl BackupCluster {
             health: Arc::clone(health),
             leader_metadata: leader_metadata.clone(),
             term: 0,
+            state_at_election: Arc::default(),
+            first_contact_term: Arc::default(),
             runtime: Handle::current(),
             time: Arc::new(Mutex::new(AgreedTime::new(0))),
         }
     }
 
-    /// Returns a copy for a term that this node leads.
+    /// Returns a copy for a term that this node leads, and whose first entry it has applied.
     pub fn in_term(&self, term: u64) -> Arc<Self> {
         let time = Arc::new(Mutex::new(AgreedTime::new(signed_unix_ms())));
-        Arc::new(Self { term, time, ..self.clone() })
+        Arc::new(Self { term, time, state_at_election: self.context.raft.state(), ..self.clone() })
+    }
+
+    /// Waits until a leader has answered this process once, and notes the term for [`Cluster::inherited_from`]. The
+    /// leader that Raft names after a start proves no contact, because it comes from the stored vote.
+    pub async fn note_first_contact(&self) {
+        while self.first_contact_term.get().is_none() {
+            if self.context.databases.visibility().until_applied(ANSWER_TIMEOUT).await.is_ok() {
+                self.first_contact_term
+                    .get_or_init(|| self.context.group.leadership().borrow().term);
+            } else {
+                tokio::time::sleep(CONTACT_RETRY_DELAY).await;
+            }
+        }
     }
 
     /// Returns the ordinary files. Until the node has mounted, there are none, and the backup is told to retry the tree.
@@ -217,13 +238,13 @@ impl Cluster for BackupCluster {
     /// While records are not folded, that is the index before the first of them.
     fn committed(&self) -> Committed {
         let (state, unfolded_index) = self.state_and_first_unfolded();
-        let with_pages = state.databases().filter(|(_, database)| database.pages > 0);
-        let databases = with_pages.map(|(name, database)| {
-            let DatabaseState { incarnation, position, page_size, pages, .. } = *database;
-            (name.clone(), DatabaseVersion { incarnation, position, page_size, pages })
-        });
         let index = unfolded_index.map_or(state.applied().index, |index| index - 1);
-        Committed { index, databases: databases.collect(), lacks_records: unfolded_index.is_some() }
+        Committed { index, databases: versions_in(&state), lacks_records: unfolded_index.is_some() }
+    }
+
+    fn inherited_from(&self, term: u64) -> Option<BTreeMap<DatabaseName, DatabaseVersion>> {
+        let terms_with_contact = *self.first_contact_term.get()?..self.term;
+        terms_with_contact.contains(&term).then(|| versions_in(&self.state_at_election))
     }
 
     fn now_ms(&self) -> i64 {
@@ -280,7 +301,7 @@ impl Cluster for BackupCluster {
 
     fn watch(&self, name: &DatabaseName) -> Result<Box<dyn ChangeTracker>, BackupError> {
         let files = if name.is_tree() { Some(Arc::clone(self.files()?)) } else { None };
-        Ok(Box::new(DatabaseReader::open(&self.context.databases, name, files)?))
+        Ok(Box::new(DatabaseReader::open(&self.context, self.term, name, files)?))
     }
 
     /// Lists the tree's blocks, and pins them so that this node does not delete them while the list lives. Returns
@@ -330,6 +351,16 @@ impl Cluster for BackupCluster {
     }
 }
 
+/// Returns the version of each database that has pages.
+fn versions_in(state: &State) -> BTreeMap<DatabaseName, DatabaseVersion> {
+    let with_pages = state.databases().filter(|(_, database)| database.pages > 0);
+    let versions = with_pages.map(|(name, database)| {
+        let DatabaseState { incarnation, position, page_size, pages, .. } = *database;
+        (name.clone(), DatabaseVersion { incarnation, position, page_size, pages })
+    });
+    versions.collect()
+}
+
 /// Returns the error after which the backup tries the tree again later.
 fn tree_is_busy() -> BackupError {
     BackupError::Busy(DatabaseName::tree())
@@ -356,8 +387,10 @@ const ATTEMPTS: u32 = 100;
 const RETRY_DELAY: Duration = Duration::from_millis(1);
 
 /// Reads one database for the backup, and tracks which of its pages change between two reads.
-pub struct DatabaseReader {
-    databases: Arc<AllDatabases>,
+struct DatabaseReader {
+    context: Arc<NodeContext>,
+    /// The term whose leader reads.
+    term: u64,
     store: Arc<Database>,
     pages: PageWatch,
     /// The ordinary files, if this database is the tree. They are needed to hold its blocks.
@@ -365,18 +398,25 @@ pub struct DatabaseReader {
 }
 
 impl DatabaseReader {
-    pub fn open(
-        databases: &Arc<AllDatabases>,
+    fn open(
+        context: &Arc<NodeContext>,
+        term: u64,
         name: &DatabaseName,
         files: Option<Arc<Files>>,
     ) -> Result<Self, BackupError> {
-        let store = store_of(databases, name).ok_or_else(|| BackupError::Busy(name.clone()))?;
-        Ok(Self {
-            databases: Arc::clone(databases),
-            pages: store.history().watch_pages(),
-            store,
-            files,
-        })
+        let store =
+            store_of(&context.databases, name).ok_or_else(|| BackupError::Busy(name.clone()))?;
+        let pages = store.history().watch_pages();
+        Ok(Self { context: Arc::clone(context), term, pages, store, files })
+    }
+
+    /// Whether this transaction of the database was committed in this leader's term or earlier. A deposed leader goes on
+    /// applying the log, but its successor relies on it that no upload of it has a later state.
+    fn is_from_own_term(&self, txid: Txid) -> bool {
+        let state = self.context.raft.state();
+        let committed = state.database(self.store.name());
+        state.applied().term <= self.term
+            && committed.is_some_and(|database| txid <= database.position.txid)
     }
 }
 
@@ -400,15 +440,18 @@ impl ChangeTracker for DatabaseReader {
         let name = self.store.name();
         let hold = self.files.as_ref().map(|files| files.retention.hold());
         for _ in 0..ATTEMPTS {
-            let is_same_store = store_of(&self.databases, name)
+            let is_same_store = store_of(&self.context.databases, name)
                 .is_some_and(|current| Arc::ptr_eq(&current, &self.store));
             if !is_same_store {
                 return Ok(None);
             }
             match self.store.readers().read_changed(&self.pages, changed, sums.as_deref_mut()) {
                 // `Unpublished` means that the last commit is not visible to readers yet.
-                Err(StoreError::Busy { .. } | StoreError::Unpublished { .. }) => {
-                    std::thread::sleep(RETRY_DELAY);
+                Err(StoreError::Busy { .. } | StoreError::Unpublished { .. }) => {}
+                Ok(reading) if !self.is_from_own_term(reading.position().txid) => {
+                    if let Some(sums) = &mut sums {
+                        sums.clear();
+                    }
                 }
                 reading => {
                     return Ok(Some(Box::new(Transaction {
@@ -418,6 +461,7 @@ impl ChangeTracker for DatabaseReader {
                     })));
                 }
             }
+            std::thread::sleep(RETRY_DELAY);
         }
         Err(BackupError::Busy(name.clone()))
     }
@@ -449,12 +493,12 @@ impl ReadTransaction for Transaction<'_> {
             return Ok(());
         }
         // Either the page is corrupt on the disk, or a transaction has changed it during the read, which takes no lock.
-        let DatabaseReader { databases, store, .. } = self.reader;
+        let DatabaseReader { context, store, .. } = self.reader;
         let name = store.name().clone();
         if !store.scrubber().is_corrupt(pgno).unwrap_or(false) {
             return Err(BackupError::Busy(name));
         }
-        databases.shared().corrupt.add((name.clone(), self.version().incarnation, pgno));
+        context.databases.shared().corrupt.add((name.clone(), self.version().incarnation, pgno));
         Err(BackupError::CorruptPage { name, pgno })
     }
 }

@@ -142,7 +142,10 @@ impl Backups {
                 if role.ready {
                     self.lead(&targets, role.term).await;
                 } else {
-                    self.follow(&targets, role.leader).await;
+                    tokio::join!(
+                        self.cluster.note_first_contact(),
+                        self.follow(&targets, role.leader)
+                    );
                 }
                 // Without targets, those calls return at once.
                 std::future::pending().await
@@ -175,7 +178,7 @@ impl Backups {
         let until_closed = stopped
             .into_iter()
             .map(|mut progress| async move { while progress.changed().await.is_ok() {} });
-        // After a timeout, the next leader begins new lines.
+        // After a timeout, the next leader continues as if this one had died.
         let _ = tokio::time::timeout(HANDOVER_TIMEOUT, join_all(until_closed)).await;
     }
 
