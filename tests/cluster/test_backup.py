@@ -95,7 +95,9 @@ def test_a_late_upload_of_a_lost_leader_spoils_no_restore(cluster, db, tmp_path,
     flag = ["CREATE TABLE flag(v)", "INSERT INTO flag VALUES ('a')"]
     cluster.create(db, "PRAGMA journal_mode = wal", TABLE, *[ROWS] * 8, *flag)
     with backing_up(cluster.nodes, target, interval="1h"):
-        back_up(cluster.leader())
+        # The first two rounds write the catalog, which must not name the file that is hidden below.
+        for _ in range(2):
+            back_up(cluster.leader())
         cluster.leader().sql(db, "UPDATE flag SET v = 'b'")
         back_up(cluster.leader())
         late = max((target.directory / db).glob("*/ltx/0/*"))
@@ -112,6 +114,7 @@ def test_a_late_upload_of_a_lost_leader_spoils_no_restore(cluster, db, tmp_path,
     run(litestream(version), "restore", "-o", by_litestream, line["url"])
     assert shell(by_litestream, "SELECT v FROM flag").stdout == "a\n"
     assert by_litestream.read_bytes() == file.read_bytes()
+    assert len(list((target.directory / db).glob("*/ltx/4/*"))) == 1
 
 
 def test_a_planned_change_of_the_leader_and_a_restore_store_only_what_has_changed(
