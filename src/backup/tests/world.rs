@@ -93,7 +93,9 @@ impl World {
 
     /// A cluster that is made of copies of this one's disks.
     pub fn clone_of(&self, node: &Node) -> Leader {
-        self.leader(View { at_election: None, ..node.view.lock().clone() })
+        let mut view = node.view.lock().clone();
+        view.at_election = None;
+        self.leader(view)
     }
 
     pub fn next_leader(&self, node: &Node) -> Leader {
