@@ -14,6 +14,9 @@ use crate::stop::stop_to_recover;
 use litefs_py_base::DatabaseName;
 use litefs_py_store::StoreError;
 
+/// Stands for a process that is not known, or that is outside the daemon's PID namespace.
+pub const UNKNOWN_PID: u32 = 0;
+
 /// Writes the log messages about one database.
 pub struct ErrorLog {
     name: DatabaseName,
@@ -26,20 +29,19 @@ impl ErrorLog {
     }
 
     /// Whether this kind of warning may be logged now. If so, its interval starts again.
-    pub fn is_due(&self, kind: &'static str) -> bool {
+    pub fn may_warn(&self, kind: &'static str) -> bool {
         self.notices.is_due(kind)
     }
 
     /// Logs why an operation of the process `pid` is refused, at most once in [`REPEAT_INTERVAL`] for each `kind`.
-    /// `pid` is 0 if the process is unknown.
-    pub fn refuse(&self, kind: &'static str, pid: u32, why: &str) {
+    pub fn refusal(&self, kind: &'static str, pid: u32, why: &str) {
         self.notices.refuse(self.name.as_str(), kind, pid, why);
     }
 
     /// Logs the refusal of a connection that sees the database file without its directory, and would use a WAL of its
     /// own.
-    pub fn refuse_foreign_index(&self, pid: u32) {
-        self.refuse(
+    pub fn missing_directory(&self, pid: u32) {
+        self.refusal(
             "a database file without its directory",
             pid,
             "a program reads this database, which is in WAL mode, but not its WAL: perhaps the \
@@ -78,7 +80,7 @@ impl ErrorLog {
 
     /// Logs a failure that came after a quorum had committed, and stops the process. Such a failure can be neither
     /// undone nor reported to the application, and the next start recovers from the Raft log.
-    pub fn stop_after_quorum(&self, what: &str, error: &dyn fmt::Display) -> ! {
+    pub fn exit_to_recover(&self, what: &str, error: &dyn fmt::Display) -> ! {
         tracing::error!(
             database = %self.name, %error,
             "{what} failed after the cluster committed it; stopping to recover from the log"
@@ -139,8 +141,8 @@ mod tests {
     #[test]
     fn each_kind_of_refusal_is_limited_by_itself() {
         let log = ErrorLog::new(name("app.db"));
-        log.refuse("truncate", 7, "not here");
-        assert!(!log.is_due("truncate"));
-        assert!(log.is_due("unlink"));
+        log.refusal("truncate", 7, "not here");
+        assert!(!log.may_warn("truncate"));
+        assert!(log.may_warn("unlink"));
     }
 }

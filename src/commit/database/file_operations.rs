@@ -1,19 +1,11 @@
 //! The entry point for the FUSE mount: implements [`DatabaseFiles`] for one database.
 //!
 //! Each method is one operation of a program on the database file, its journal, its WAL or its wal-index (`-shm`), or a
-//! question that the mount asks about them. Simple ones are answered here, and the others go to [`locking`],
-//! [`file_writes`] and [`syncs`]. The locks are kept by the *gate*, the state machine that decides who may use the files
-//! next. Each change of the open files is recorded, so that a restarted daemon can continue with them. A method that
+//! question that the mount asks about them. Most pass the operation on to the module for its subject.
+//!
+//! The locks are kept by the *gate*, the state machine that decides who may use the files next. A *lock cache* is shared
+//! memory in which a program with this project's native library keeps its locks between transactions. A method that
 //! needs an `Arc` of the database upgrades `weak_self`, which fails only while the database is being dropped.
-//!
-//! Programs can load this project's library into SQLite. It keeps their locks between transactions to save requests,
-//! and notes in shared memory, the *lock cache*, which of them are really in use.
-//!
-//! # Rules
-//! - **A connection must see the directory.** If only the database file is bound into a container, SQLite there makes a
-//!   WAL of its own, and its commits reach no node. To detect that, the daemon uses the fact that SQLite looks for a
-//!   journal or a WAL beside the file after each SHARED lock. In WAL mode, a process is *unproven* from that lock until
-//!   the mount has seen such a lookup. An unproven process can neither begin to read nor write the database.
 
 use std::fs::File;
 use std::sync::Arc;
@@ -23,7 +15,7 @@ use tokio::time::Instant;
 
 use super::lifecycle::Database;
 use super::monitor::StateMonitor;
-use super::{file_writes, lock_caches, locking, syncs};
+use super::{directory_check, file_writes, lock_caches, locking, syncs};
 use crate::file_api::{
     Access, Conflict, DatabaseFiles, Errno, FileKind, Handle, LockRequest, Owner, Reply,
     ShmBacking, WalRead, Writer,
@@ -39,107 +31,14 @@ use litefs_py_store::{JournalMode, StoreError};
 /// How long the first application that opens a wal-index waits for a transaction that is being applied.
 const SHM_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How often [`await_proof`] checks whether a process has looked beside the database file.
-const PROOF_POLL_INTERVAL: Duration = Duration::from_millis(1);
-
 /// The content that an empty WAL shows. SQLite treats a WAL of zero bytes as missing (`unixAccess`, `os_unix.c`). It
 /// would then read the first page before it opens the wal-index, while a checkpoint may be writing that page. This is
 /// shorter than a header, because Litestream would find a header of zeros invalid.
 const EMPTY_WAL: [u8; wal::HEADER_SIZE / 2] = [0; _];
 
-/// Pads the result of a read of `len` bytes at `offset` with zeros, as far as [`EMPTY_WAL`] reaches.
-fn fill_empty_wal(mut bytes: Vec<u8>, offset: u64, len: u32) -> Vec<u8> {
-    let min_len = (EMPTY_WAL.len() as u64).min(offset + u64::from(len)).saturating_sub(offset);
-    if (bytes.len() as u64) < min_len {
-        bytes.resize(min_len as usize, 0);
-    }
-    bytes
-}
-
-/// Returns `None` for the files that SQLite does not lock.
-fn lock_file_of(kind: FileKind) -> Option<LockFile> {
-    match kind {
-        FileKind::Database => Some(LockFile::Database),
-        FileKind::Shm => Some(LockFile::Shm),
-        FileKind::Journal | FileKind::Wal => None,
-    }
-}
-
-/// The lock owner that has the database to itself, as with `locking_mode=EXCLUSIVE`, if it belongs to this process.
-fn exclusive_user_in(state: &StateMonitor, pid: u32) -> Option<Owner> {
-    let user = state.lock().gate.locks().exclusive_user();
-    let (owner, owner_pid) = user?;
-    (owner_pid == pid).then_some(owner)
-}
-
-/// The id of the process that reads through this handle, if it is unproven. The id is 0 for a process in another PID
-/// namespace.
-fn unproven_process(database: &Database, handle: Handle) -> Option<u32> {
-    if !database.is_wal() {
-        return None;
-    }
-    let state = database.state.lock();
-    state.handles.unproven_reader(state.gate.locks(), handle)
-}
-
-/// Logs a refusal and fails if `process` is `Some`, which is the result of [`unproven_process`] for an unproven one.
-/// Writes need this check too, because such a connection writes if it finds a journal of its own to roll back
-/// (`hasHotJournal`, pager.c).
-fn refuse_unproven(database: &Database, process: Option<u32>) -> Result<(), Errno> {
-    let Some(pid) = process else { return Ok(()) };
-    database.storage.log().refuse_foreign_index(pid);
-    // After EIO, SQLite would report a malformed database (`unixRead`, `os_unix.c`).
-    Err(Errno(libc::EPERM))
-}
-
-/// Answers when the process is no longer unproven, or with `EIO` at the deadline.
-fn await_proof(database: &Database, pid: u32, deadline: Instant, reply: Reply<()>) {
-    if !database.unproven_processes().contains(&pid) {
-        reply(Ok(()));
-    } else if Instant::now() >= deadline {
-        database.storage.log().refuse_foreign_index(pid);
-        reply(Err(Errno(libc::EIO)));
-    } else {
-        database.after(PROOF_POLL_INTERVAL, move |this| await_proof(this, pid, deadline, reply));
-    }
-}
-
-/// Reads the WAL as it is now, even frames whose commit the Raft log has not decided yet. Reads of the WAL are slower than
-/// cached reads of the database file, so many of them start a checkpoint.
-pub(super) fn read_wal_bytes(database: &Database, offset: u64, len: u32) -> Result<Vec<u8>, Errno> {
-    if database.checkpointer.count_wal_read()
-        && let Some(this) = database.weak_self.upgrade()
-    {
-        database.shared.runtime.spawn_blocking(move || this.checkpoint_now());
-    }
-    Ok(fill_empty_wal(database.storage.read_bytes(FileKind::Wal, offset, len)?, offset, len))
-}
-
-/// Runs `work` while the daemon does not write to the wal-index: it applies no transaction and runs no checkpoint.
-/// Applications are not kept out, so call this only before the first one has opened the wal-index.
-///
-/// # Errors
-/// `Busy` if the transaction that is being applied does not end within `timeout`, or the error of `work`.
-fn while_quiescent(
-    database: &Arc<Database>,
-    timeout: Duration,
-    work: impl FnOnce() -> Result<(), StoreError>,
-) -> Result<(), StoreError> {
-    let _no_checkpoint = database.checkpointer.lock();
-    let deadline = Instant::now() + timeout;
-    while !database.state.lock().gate.lock_for_work(database.storage.gate_mode()) {
-        if Instant::now() >= deadline {
-            let what = "a transaction that is being applied did not finish in time";
-            return Err(StoreError::Busy { name: database.name.clone(), what });
-        }
-        std::thread::sleep(Duration::from_millis(1));
-    }
-    let outcome = work();
-    database.step(Event::WorkDone);
-    outcome
-}
-
 impl DatabaseFiles for Database {
+    // ---- Names and sizes
+
     fn name(&self) -> DatabaseName {
         self.name.clone()
     }
@@ -156,7 +55,7 @@ impl DatabaseFiles for Database {
 
     fn exists(&self, kind: FileKind) -> bool {
         match kind {
-            FileKind::Database => !self.state.is_deleted(),
+            FileKind::Database => !self.monitor.is_deleted(),
             FileKind::Journal => self.storage.journal_exists(),
             FileKind::Wal | FileKind::Shm => self.storage.mode() == JournalMode::Wal,
         }
@@ -166,7 +65,8 @@ impl DatabaseFiles for Database {
         // While the damaged files of a database are fetched again from another node, it keeps its former size, so that it
         // does not look empty. That check takes the database's mutex, and must not be made for the wal-index: the daemon
         // itself may ask for that size, through the mount, while it holds the mutex.
-        let former_len = if kind == FileKind::Database { self.state.lost_bytes() } else { None };
+        let former_len =
+            if kind == FileKind::Database { self.monitor.size_before_loss() } else { None };
         let len = match former_len {
             Some(len) => len,
             None => self.storage.len_of(kind)?,
@@ -174,11 +74,16 @@ impl DatabaseFiles for Database {
         Ok(if kind == FileKind::Wal { len.max(EMPTY_WAL.len() as u64) } else { len })
     }
 
+    fn committed_ms(&self) -> Option<i64> {
+        self.commit_time().map(|time| time.unix_ms)
+    }
+
+    // ---- Creating, opening, closing and removing
+
     /// Handles a program's creation of the journal, the WAL or the wal-index.
     fn create_file(&self, kind: FileKind, pid: u32) -> Result<(), Errno> {
-        // A database is "closed" while its files are damaged, or have not caught up with the Raft log.
-        self.state.lock().refuse_if_closed(&self.storage)?;
-        self.plain_writes().create_companion(kind, pid)
+        self.monitor.lock().refuse_if_unavailable(&self.storage)?;
+        self.immediate_writes().create_companion(kind, pid)
     }
 
     fn open(&self, kind: FileKind, handle: Handle, access: Access) -> Result<(), Errno> {
@@ -189,11 +94,11 @@ impl DatabaseFiles for Database {
         {
             return Err(Errno(libc::EROFS));
         }
-        let mut state = self.state.lock();
+        let mut state = self.monitor.lock();
         if state.gate.life == LifeStage::Deleted {
             return Err(Errno(libc::ENOENT));
         }
-        state.refuse_if_closed(&self.storage)?;
+        state.refuse_if_unavailable(&self.storage)?;
         let is_first = state.handles.is_empty();
         state.handles.add(handle, kind);
         if is_first {
@@ -204,31 +109,11 @@ impl DatabaseFiles for Database {
         Ok(())
     }
 
-    fn unproven_processes(&self) -> Vec<u32> {
-        let state = self.state.lock();
-        state.handles.unproven_readers(state.gate.locks()).into_iter().map(|(_, pid)| pid).collect()
-    }
-
-    /// Records that this process has looked for a file beside the database, and so is no longer unproven.
-    fn prove_reach(&self, pid: u32) {
-        let mut state = self.state.lock();
-        for (handle, reader_pid) in state.handles.unproven_readers(state.gate.locks()) {
-            if reader_pid == pid {
-                state.handles.note_evidence(handle, Evidence::LooksBeside);
-            }
-        }
-        state.record_for_restart(&self.storage);
-    }
-
-    fn await_proof(&self, pid: u32, timeout: Duration, reply: Reply<()>) {
-        await_proof(self, pid, Instant::now() + timeout, reply);
-    }
-
     /// Handles the last close of a handle, and releases all locks that were taken through it. The kernel names an `owner`
     /// only for flock(2). Returns false if the handle was closed before.
     fn release(&self, kind: FileKind, handle: Handle, owner: Option<Owner>) -> bool {
         // These are the lock owners that have used the handle.
-        let lockers = self.state.lock().handles.remove(handle);
+        let lockers = self.monitor.lock().handles.remove(handle);
         let was_open = lockers.is_some();
         let lockers = lockers.unwrap_or_default();
         let was_used_for_locks = !lockers.is_empty() || owner.is_some();
@@ -238,11 +123,12 @@ impl DatabaseFiles for Database {
                 this.unlock_all(file, handle, owner);
             }
         }
-        let mut state = self.state.lock();
+        let mut state = self.monitor.lock();
+        // A fenced handle is one that was barred from writing. Its number is free for a new handle now.
         state.handles.forget_fence(handle);
         state.record_for_restart(&self.storage);
         state.close_files_if_gone(&self.storage);
-        // An idle database is closed after a while. A program that took no lock, such as `cp`, does not postpone that.
+        // A program that took no lock, such as `cp`, does not postpone the closing of an idle database.
         if was_used_for_locks {
             self.note_use(&mut state);
         } else {
@@ -256,7 +142,7 @@ impl DatabaseFiles for Database {
         let Some(file) = lock_file_of(kind) else { return };
         let Some(this) = self.weak_self.upgrade() else { return };
         this.end_lock_caches(|cache| (cache.handle, cache.owner) == (handle.0, owner.0));
-        let mut state = self.state.lock();
+        let mut state = self.monitor.lock();
         let mut has_locked = state.gate.locks().has_any(file, owner);
         has_locked |= state.handles.remove_locker(handle, owner);
         drop(state);
@@ -264,6 +150,36 @@ impl DatabaseFiles for Database {
             this.unlock_all(file, handle, owner);
         }
     }
+
+    fn unlink_file(&self, kind: FileKind, pid: u32, reply: Reply<()>) {
+        let Some(this) = self.weak_self.upgrade() else { return reply(Err(Errno(libc::EIO))) };
+        match kind {
+            FileKind::Journal => file_writes::journal_unlink(&this, pid, reply),
+            // SQLite removes these two files only while it has the database to itself. Anybody else is refused below.
+            FileKind::Wal | FileKind::Shm
+                if let Some(owner) = exclusive_user_in(&self.monitor, pid) =>
+            {
+                // The removal of the wal-index is only pretended. The file stays for the next connection.
+                if kind == FileKind::Wal {
+                    file_writes::remove_wal(&this, owner, reply);
+                } else {
+                    reply(Ok(()));
+                }
+            }
+            // The mount deletes a database by another call, so this refusal is meant for the WAL and the wal-index.
+            FileKind::Wal | FileKind::Shm | FileKind::Database => {
+                self.storage.error_log().refusal(
+                    "unlink",
+                    pid,
+                    "the WAL and shm of a database are the daemon's; they are not removed by hand. \
+                     To delete the database, remove its main file",
+                );
+                reply(Err(Errno(libc::EPERM)));
+            }
+        }
+    }
+
+    // ---- Reading and writing
 
     fn read(
         &self,
@@ -273,10 +189,7 @@ impl DatabaseFiles for Database {
         len: u32,
     ) -> Result<Vec<u8>, Errno> {
         if kind == FileKind::Database {
-            // An unproven process that the mount can see gets an error from `fstat` instead, because a failed read of a
-            // mapping would kill it. So only a process in another PID namespace, whose id is 0, is refused here.
-            let invisible_process = unproven_process(self, handle).filter(|pid| *pid == 0);
-            refuse_unproven(self, invisible_process)?;
+            directory_check::check_read(self, handle)?;
         } else if kind == FileKind::Wal {
             return read_wal_bytes(self, offset, len);
         }
@@ -309,7 +222,7 @@ impl DatabaseFiles for Database {
         let Some(this) = self.weak_self.upgrade() else { return reply(Err(Errno(libc::EIO))) };
         match kind {
             FileKind::Wal => file_writes::wal_write(&this, handle, writer, offset, data, reply),
-            FileKind::Database => match refuse_unproven(self, unproven_process(self, handle)) {
+            FileKind::Database => match directory_check::check_write(self, handle) {
                 Ok(()) => file_writes::database_write(&this, handle, offset, &data, reply),
                 Err(errno) => reply(Err(errno)),
             },
@@ -334,64 +247,39 @@ impl DatabaseFiles for Database {
     fn truncate(&self, kind: FileKind, handle: Option<Handle>, len: u64, reply: Reply<()>) {
         let Some(this) = self.weak_self.upgrade() else { return reply(Err(Errno(libc::EIO))) };
         // A truncation by name does not pass the check in `open`.
-        let usable = self.state.lock().refuse_if_closed(&self.storage);
+        let usable = self.monitor.lock().refuse_if_unavailable(&self.storage);
         if let Err(errno) = usable {
             return reply(Err(errno));
         }
         match kind {
-            FileKind::Wal => reply(self.plain_writes().wal_truncate(len)),
+            FileKind::Wal => reply(self.immediate_writes().wal_truncate(len)),
             FileKind::Database => {
-                let proven =
-                    refuse_unproven(self, handle.and_then(|handle| unproven_process(self, handle)));
-                reply(proven.and_then(|()| self.plain_writes().database_truncate(handle, len)));
+                let checked =
+                    handle.map_or(Ok(()), |handle| directory_check::check_write(self, handle));
+                reply(
+                    checked.and_then(|()| self.immediate_writes().database_truncate(handle, len)),
+                );
             }
             FileKind::Journal => file_writes::journal_truncate(&this, len, reply),
-            FileKind::Shm => reply(self.plain_writes().shm_truncate(len)),
+            FileKind::Shm => reply(self.immediate_writes().shm_truncate(len)),
         }
     }
 
-    fn unlink_file(&self, kind: FileKind, pid: u32, reply: Reply<()>) {
-        let Some(this) = self.weak_self.upgrade() else { return reply(Err(Errno(libc::EIO))) };
-        match kind {
-            FileKind::Journal => file_writes::journal_unlink(&this, pid, reply),
-            // SQLite removes these two files only while it has the database to itself. Anybody else is refused below.
-            FileKind::Wal | FileKind::Shm
-                if let Some(owner) = exclusive_user_in(&self.state, pid) =>
-            {
-                // The removal of the wal-index is only pretended. The file stays for the next connection.
-                if kind == FileKind::Wal {
-                    file_writes::end_wal(&this, owner, reply);
-                } else {
-                    reply(Ok(()));
-                }
-            }
-            FileKind::Wal | FileKind::Shm | FileKind::Database => {
-                self.storage.log().refuse(
-                    "unlink",
-                    pid,
-                    "the WAL and shm of a database are the daemon's; they are not removed by hand. \
-                     To delete the database, remove its main file",
-                );
-                reply(Err(Errno(libc::EPERM)));
-            }
-        }
-    }
+    // ---- Locks
 
     /// Handles `F_GETLK`.
     fn get_lock(&self, request: LockRequest) -> Option<Conflict> {
         let this = self.weak_self.upgrade()?;
         this.with_state(|state, deferred| {
-            // First the gate learns of the lock calls that a lock cache has saved. Then the cached locks in the request's
-            // range are taken back, so that a lock that is not really in use is not reported as a conflict.
-            this.reconcile_cached_write_lock(state, request, deferred);
-            this.recall(state, lock_caches::affected_by(request), deferred);
+            // A cached lock that is not really in use must not be reported as a conflict.
+            this.recall_locks_in_the_way(state, request, deferred);
             state.gate.locks().conflict(request)
         })
     }
 
     /// Creates the shared memory of a program's lock cache. Returns `None` if the program gets none.
     fn lock_cache(&self, request: LockRequest) -> Option<File> {
-        locking::begin_lock_cache(&self.weak_self.upgrade()?, request)
+        lock_caches::begin_lock_cache(&self.weak_self.upgrade()?, request)
     }
 
     fn set_lock(&self, request: LockRequest, reply: Reply<()>) {
@@ -403,54 +291,9 @@ impl DatabaseFiles for Database {
         }
     }
 
-    /// The file on disk behind the wal-index, to which the kernel passes accesses directly (FUSE passthrough).
-    fn shm_backing(&self) -> Result<ShmBacking, Errno> {
-        let files = self.storage.files()?;
-        let file = self.storage.log().io(files.shm().try_clone())?;
-        // `keeps` prevents the file from being replaced while it is in use.
-        Ok(ShmBacking { file, keeps: files })
-    }
-
-    /// Records the number by which the kernel knows the file of [`Self::shm_backing`], for the next daemon.
-    fn set_backing_id(&self, id: Option<u32>) {
-        let mut state = self.state.lock();
-        state.handles.set_backing_id(id);
-        state.record_for_restart(&self.storage);
-    }
-
-    /// Whether the WAL has transactions that the database file lacks.
-    fn has_frames(&self) -> bool {
-        self.storage.has_frames()
-    }
-
-    fn is_open(&self) -> bool {
-        !self.state.lock().handles.is_empty()
-    }
-
-    /// Whether SQLite uses the database: a program has locked it, or has one of the files beside it open.
-    fn is_used(&self) -> bool {
-        self.state.lock().handles.is_used()
-    }
-
-    /// Whether no other node can know of the database, because nothing was committed or proposed yet.
-    fn is_only_here(&self) -> bool {
-        self.state.is_only_here()
-    }
-
-    fn database_use(&self) -> DatabaseUse {
-        let state = self.state.lock();
-        if state.gate.locks().application_locks_on_database().next().is_some() {
-            DatabaseUse::Locked
-        } else if state.handles.is_used() {
-            DatabaseUse::Idle
-        } else {
-            DatabaseUse::Unused
-        }
-    }
-
     /// The locks that programs hold on the database file.
     fn main_locks(&self) -> Vec<LockRequest> {
-        let state = self.state.lock();
+        let state = self.monitor.lock();
         let request = |held: Lock<Owner>| {
             let Lock { owner, pid, range, kind } = held;
             let handle = state.handles.database_handle_of(owner)?;
@@ -460,13 +303,72 @@ impl DatabaseFiles for Database {
         state.gate.locks().application_locks_on_database().filter_map(request).collect()
     }
 
-    fn handles_of(&self, kind: FileKind) -> Vec<Handle> {
-        self.state.lock().handles.of_kind(kind)
+    // ---- Who uses the database
+
+    fn is_open(&self) -> bool {
+        !self.monitor.lock().handles.is_empty()
     }
 
-    /// Whether a handle stems from an earlier run of its application, and so must not write.
+    /// Whether SQLite uses the database: a program has locked it, or has one of the files beside it open.
+    fn is_used(&self) -> bool {
+        self.monitor.lock().handles.is_used()
+    }
+    fn database_use(&self) -> DatabaseUse {
+        let state = self.monitor.lock();
+        if state.gate.locks().application_locks_on_database().next().is_some() {
+            DatabaseUse::Locked
+        } else if state.handles.is_used() {
+            DatabaseUse::Idle
+        } else {
+            DatabaseUse::Unused
+        }
+    }
+
+    fn is_used_exclusively_by(&self, pid: u32) -> bool {
+        exclusive_user_in(&self.monitor, pid).is_some()
+    }
+
+    fn handles_of(&self, kind: FileKind) -> Vec<Handle> {
+        self.monitor.lock().handles.of_kind(kind)
+    }
+
+    /// Whether a handle is fenced: it stems from an earlier run of its application, and so must not write.
     fn has_fenced_handle(&self) -> bool {
-        !self.state.lock().handles.fenced().is_empty()
+        !self.monitor.lock().handles.fenced().is_empty()
+    }
+
+    /// Whether no other node can know of the database, because nothing was committed or proposed yet.
+    fn is_only_here(&self) -> bool {
+        self.monitor.is_only_here()
+    }
+
+    // ---- Processes that have yet to prove that they see the database's directory (see `directory_check`)
+
+    fn unproven_processes(&self) -> Vec<u32> {
+        let state = self.monitor.lock();
+        state.handles.unproven_readers(state.gate.locks()).into_iter().map(|(_, pid)| pid).collect()
+    }
+
+    /// Records that this process has looked for a file beside the database, and so is no longer unproven.
+    fn prove_reach(&self, pid: u32) {
+        let mut state = self.monitor.lock();
+        for (handle, reader_pid) in state.handles.unproven_readers(state.gate.locks()) {
+            if reader_pid == pid {
+                state.handles.note_evidence(handle, Evidence::LooksBeside);
+            }
+        }
+        state.record_for_restart(&self.storage);
+    }
+
+    fn await_proof(&self, pid: u32, timeout: Duration, reply: Reply<()>) {
+        directory_check::await_proof(self, pid, Instant::now() + timeout, reply);
+    }
+
+    // ---- Programs that read only the database file, such as `cp`
+
+    /// Whether the WAL has transactions that the database file lacks.
+    fn has_frames(&self) -> bool {
+        self.storage.has_frames()
     }
 
     /// The size that the database file has once the WAL is copied into it, or `None` if the WAL has nothing to copy.
@@ -476,8 +378,8 @@ impl DatabaseFiles for Database {
         self.has_frames().then(|| u64::from(pages) * u64::from(self.store.page_size()))
     }
 
-    /// Whether a program that reads only the database file, such as `cp`, gets all transactions. It does if the WAL has
-    /// nothing to copy, or if the mount lays all frames over the file.
+    /// Whether such a program gets all transactions. It does if the WAL has nothing to copy, or if the mount answers
+    /// reads of the database file with the newer pages from the WAL.
     fn is_main_file_complete(&self) -> bool {
         !self.has_frames() || self.store.wal().is_all_shown().unwrap_or(false)
     }
@@ -489,22 +391,31 @@ impl DatabaseFiles for Database {
         }
         let Some(this) = self.weak_self.upgrade() else { return reply(Err(Errno(libc::EIO))) };
         self.shared.runtime.spawn_blocking(move || {
-            let completed = this.file_upkeep().complete_main_file();
-            reply(completed.map_err(|error| this.storage.log().errno(&error)));
+            let completed = this.overlay_wal_on_reads();
+            reply(completed.map_err(|error| this.storage.error_log().errno(&error)));
         });
     }
 
-    fn is_used_exclusively_by(&self, pid: u32) -> bool {
-        exclusive_user_in(&self.state, pid).is_some()
+    // ---- The wal-index, and the kernel's caches
+
+    /// The file on disk behind the wal-index, to which the kernel passes accesses directly (FUSE passthrough).
+    fn shm_backing(&self) -> Result<ShmBacking, Errno> {
+        let files = self.storage.files()?;
+        let file = self.storage.error_log().io(files.shm().try_clone())?;
+        // `keeps` prevents the file from being replaced while it is in use.
+        Ok(ShmBacking { file, keeps: files })
     }
 
-    fn committed_ms(&self) -> Option<i64> {
-        self.commit_time().map(|time| time.unix_ms)
+    /// Records the number by which the kernel knows the file of [`Self::shm_backing`], for the next daemon.
+    fn set_backing_id(&self, id: Option<u32>) {
+        let mut state = self.monitor.lock();
+        state.handles.set_backing_id(id);
+        state.record_for_restart(&self.storage);
     }
 
     /// The backing id and the number of open handles of the wal-index, which a restarted daemon takes over.
     fn inherited_backing(&self) -> Option<(u32, u64)> {
-        self.state.lock().handles.backing_in_use()
+        self.monitor.lock().handles.backing_in_use()
     }
 
     /// Makes the daemon map the wal-index through the mount. On a kernel without FUSE passthrough, that is the only way to
@@ -515,7 +426,7 @@ impl DatabaseFiles for Database {
         // miss that write, and base their next transaction on older pages than the daemon assumes.
         let remapped =
             while_quiescent(&this, SHM_TIMEOUT, || self.store.handles().use_shm(through_mount));
-        remapped.map_err(|error| self.storage.log().errno(&error))
+        remapped.map_err(|error| self.storage.error_log().errno(&error))
     }
 
     /// Gives the database the means to invalidate the kernel's page cache.
@@ -524,4 +435,64 @@ impl DatabaseFiles for Database {
         // The store needs that too, and a way to take SQLite's locks for the daemon's own connections.
         self.store.ports().connect(self.daemon_locks(), cache);
     }
+}
+
+/// Returns `None` for the files that SQLite does not lock.
+fn lock_file_of(kind: FileKind) -> Option<LockFile> {
+    match kind {
+        FileKind::Database => Some(LockFile::Database),
+        FileKind::Shm => Some(LockFile::Shm),
+        FileKind::Journal | FileKind::Wal => None,
+    }
+}
+
+/// The lock owner that has the database to itself, as with `locking_mode=EXCLUSIVE`, if it belongs to this process.
+fn exclusive_user_in(monitor: &StateMonitor, pid: u32) -> Option<Owner> {
+    let user = monitor.lock().gate.locks().exclusive_user();
+    let (owner, owner_pid) = user?;
+    (owner_pid == pid).then_some(owner)
+}
+
+/// Reads the WAL as it is now, even frames whose commit the Raft log has not decided yet. Reads of the WAL are slower than
+/// cached reads of the database file, so many of them start a checkpoint.
+pub(super) fn read_wal_bytes(database: &Database, offset: u64, len: u32) -> Result<Vec<u8>, Errno> {
+    if database.checkpointer.count_wal_read()
+        && let Some(this) = database.weak_self.upgrade()
+    {
+        database.shared.runtime.spawn_blocking(move || this.checkpoint_now());
+    }
+    Ok(fill_empty_wal(database.storage.read_bytes(FileKind::Wal, offset, len)?, offset, len))
+}
+
+/// Pads the result of a read of `len` bytes at `offset` with zeros, as far as [`EMPTY_WAL`] reaches.
+fn fill_empty_wal(mut bytes: Vec<u8>, offset: u64, len: u32) -> Vec<u8> {
+    let min_len = (EMPTY_WAL.len() as u64).min(offset + u64::from(len)).saturating_sub(offset);
+    if (bytes.len() as u64) < min_len {
+        bytes.resize(min_len as usize, 0);
+    }
+    bytes
+}
+
+/// Runs `work` while the daemon does not write to the wal-index: it applies no transaction and runs no checkpoint.
+/// Applications are not kept out, so call this only before the first one has opened the wal-index.
+///
+/// # Errors
+/// `Busy` if the transaction that is being applied does not end within `timeout`, or the error of `work`.
+fn while_quiescent(
+    database: &Arc<Database>,
+    timeout: Duration,
+    work: impl FnOnce() -> Result<(), StoreError>,
+) -> Result<(), StoreError> {
+    let _no_checkpoint = database.checkpointer.lock();
+    let deadline = Instant::now() + timeout;
+    while !database.monitor.lock().gate.lock_for_work(database.storage.gate_mode()) {
+        if Instant::now() >= deadline {
+            let what = "a transaction that is being applied did not finish in time";
+            return Err(StoreError::Busy { name: database.name.clone(), what });
+        }
+        std::thread::sleep(Duration::from_millis(1));
+    }
+    let outcome = work();
+    database.step(Event::WorkDone);
+    outcome
 }

@@ -7,22 +7,23 @@
 //! changed page, as after a ROLLBACK, is not a transaction.
 //!
 //! In two cases, the commit frame is written at once, and the commit stays *pending* until the log decides. With
-//! write-behind ([`super::tail`]), the COMMIT returns before a quorum has it. In a group commit
+//! write-behind ([`super::write_behind`]), the COMMIT returns before a quorum has it. In a group commit
 //! ([`super::group_commits`]), several transactions share one log entry, and each writer waits for the log later.
 //!
 //! [`super::file_operations`] calls these functions for the FUSE mount, and each answers through its `reply`. Under the
 //! database's mutex (`with_state`), answers go into `deferred`, which sends them when the mutex is released.
-//! `plain_writes()` has the operations that cannot be a commit point.
+//! `immediate_writes()` has the operations that cannot be a commit point.
 
 use std::sync::Arc;
 
+use super::immediate_writes::DatabaseWrite;
 use super::lifecycle::Database;
-use super::plain_writes::DatabaseWrite;
+use super::state::State;
 use super::tail::CommitFrameWrite;
-use super::withheld::{CommitStage, JournalAnswer, JournalEnd, Withheld};
-use super::{exclusive_use, locking, write_checks};
+use super::withheld::{CommitStage, JournalOperation, OperationReply, Withheld};
+use super::{journal_checks, journal_mode, locking, wal_write_checks};
 use crate::file_api::{Errno, FileKind, Handle, LockRequest, Owner, Reply, Writer};
-use litefs_py_logic::capture::{JournalCapture, JournalCommit, JournalEvent, WalEvent};
+use litefs_py_logic::capture::{JournalCommit, JournalEvent, WalEvent};
 use litefs_py_logic::gate::Phase;
 
 /// Handles a write to the WAL.
@@ -38,24 +39,13 @@ pub fn wal_write(
     reply: Reply<u32>,
 ) {
     database.with_state(|state, deferred| {
-        if let Some(Withheld::WalWrite {
-            offset: withheld_offset,
-            data: withheld_data,
-            reply: withheld_reply,
-            ..
-        }) = state.stage().and_then(CommitStage::withheld)
-            && (*withheld_offset, &*withheld_data) == (offset, &data)
-        {
-            // The daemon has answered the withheld write with `EINTR`, so that a killed writer can die. This writer is
-            // alive and repeats the write, so it goes on waiting with the new reply.
-            *withheld_reply = reply;
-            return;
-        }
+        let Some(reply) = keep_reply_if_repeated(state, offset, &data, reply) else { return };
         // A program with this project's SQLite library can keep the write lock between transactions. Its next
         // transaction then begins without a lock request.
         database.notice_next_transaction(state, deferred);
         // Check the write, and find out what it means for the transaction.
-        let event = write_checks::track_wal_write(&database.storage, state, writer, offset, &data);
+        let event =
+            wal_write_checks::track_wal_write(&database.storage, state, writer, offset, &data);
         if event.is_ok()
             && let Some(transaction) = &mut state.transaction
         {
@@ -87,10 +77,33 @@ pub fn wal_write(
     });
 }
 
+/// Makes `reply` the reply of the withheld write, if this write repeats that one. Otherwise it gives `reply` back.
+///
+/// The daemon may answer a withheld write with `EINTR`, so that a killed writer can die. A live one repeats the write.
+fn keep_reply_if_repeated(
+    state: &mut State,
+    offset: u64,
+    data: &[u8],
+    reply: Reply<u32>,
+) -> Option<Reply<u32>> {
+    if let Some(Withheld::WalWrite {
+        offset: withheld_offset,
+        data: withheld_data,
+        reply: withheld_reply,
+        ..
+    }) = state.stage().and_then(CommitStage::withheld)
+        && (*withheld_offset, withheld_data.as_slice()) == (offset, data)
+    {
+        *withheld_reply = reply;
+        return None;
+    }
+    Some(reply)
+}
+
 /// Removes the WAL for an application that has the database to itself, on a thread that may block.
-pub fn end_wal(database: &Arc<Database>, owner: Owner, reply: Reply<()>) {
+pub fn remove_wal(database: &Arc<Database>, owner: Owner, reply: Reply<()>) {
     let this = Arc::clone(database);
-    database.shared.runtime.spawn_blocking(move || reply(this.plain_writes().end_wal(owner)));
+    database.shared.runtime.spawn_blocking(move || reply(this.immediate_writes().end_wal(owner)));
 }
 
 /// Handles a write to the database file, which belongs to a checkpoint or to a transaction with a rollback journal.
@@ -101,18 +114,18 @@ pub fn database_write(
     data: &[u8],
     reply: Reply<u32>,
 ) {
-    match database.plain_writes().database_write(handle, offset, data) {
+    match database.immediate_writes().database_write(handle, offset, data) {
         Ok(DatabaseWrite::Done) => reply(Ok(data.len() as u32)),
-        Ok(DatabaseWrite::NeedsMark) => {
+        Ok(DatabaseWrite::NeedsCommitIndexSync) => {
             sync_commit_index_and_write(database, handle, offset, data.to_vec(), reply);
         }
         Err(errno) => reply(Err(errno)),
     }
 }
 
-/// Handles the first write of an application's checkpoint, for which `database_write` has answered `NeedsMark`.
+/// Handles the first write of an application's checkpoint.
 ///
-/// The Raft log's commit index on disk, its *mark*, is synced first, so that the file does not get ahead of what the log
+/// The Raft log's commit index on disk is synced first, so that the file does not get ahead of what the log
 /// replays after a power loss. One sync covers the whole checkpoint, because by its first write SQLite has decided which
 /// frames it copies.
 fn sync_commit_index_and_write(
@@ -127,34 +140,32 @@ fn sync_commit_index_and_write(
     database.shared.runtime.spawn_blocking(move || match this.store.ports().sync_mark() {
         Ok(()) => {
             // This records the sync, so that the repeated write goes through.
-            this.state.lock().set_marked_at(Some(entry));
+            this.monitor.lock().commit_index_synced_at = Some(entry);
             database_write(&this, handle, offset, &data, reply);
         }
-        Err(error) => reply(Err(this.storage.log().errno(&error))),
+        Err(error) => reply(Err(this.storage.error_log().errno(&error))),
     });
 }
 
 /// Handles a write to the rollback journal. One that zeroes the header is the commit point in the mode PERSIST.
 pub fn journal_write(database: &Arc<Database>, offset: u64, data: Vec<u8>, reply: Reply<u32>) {
     // A write at offset 0 may begin the journal of an application that has not asked for the write lock.
-    let missing_lock =
-        if offset == 0 { exclusive_use::implicit_write_lock(&database.state.lock()) } else { None };
+    let missing_lock = if offset == 0 {
+        journal_mode::implicit_write_lock(&database.monitor.lock())
+    } else {
+        None
+    };
     if let Some(request) = missing_lock {
         return lock_and_write_journal(database, request, data, reply);
     }
     let len = data.len() as u32;
-    // Every write is described as `JournalEnd::Zero`, whatever its bytes are. The capture decides whether it really
-    // zeroes the header.
-    let end = JournalEnd::Zero { offset, data };
-    let answer = JournalAnswer::Written(reply, len);
-    handle_journal_operation(database, end, answer, |capture, end| {
-        let JournalEnd::Zero { offset, data } = end else { return JournalEvent::Pass };
-        capture.journal_write(*offset, data)
-    });
+    let end = JournalOperation::Write { offset, data };
+    let answer = OperationReply::Written(reply, len);
+    handle_journal_operation(database, end, answer);
 }
 
-/// Takes the write lock for an application that will not ask for it ([`exclusive_use::implicit_write_lock`]), and then
-/// writes the first bytes of its journal.
+/// Takes the write lock for a program that is leaving WAL mode and will not ask for the lock
+/// ([`journal_mode::implicit_write_lock`]), and then writes the first bytes of its journal.
 fn lock_and_write_journal(
     database: &Arc<Database>,
     request: LockRequest,
@@ -166,7 +177,7 @@ fn lock_and_write_journal(
         if locked.is_ok() {
             return journal_write(&this, 0, header, reply);
         }
-        this.storage.log().refuse(
+        this.storage.error_log().refusal(
             "leave WAL mode",
             request.pid,
             "the program has the database to itself, but did not get the cluster's write lock; open \
@@ -181,34 +192,24 @@ fn lock_and_write_journal(
 pub fn journal_truncate(database: &Arc<Database>, len: u64, reply: Reply<()>) {
     handle_journal_operation(
         database,
-        JournalEnd::Truncate(len),
-        JournalAnswer::Done(reply),
-        |capture, _| capture.journal_truncate(len),
+        JournalOperation::Truncate(len),
+        OperationReply::Done(reply),
     );
 }
 
 /// Handles the unlink of the rollback journal, which is the commit point in the mode DELETE.
 pub fn journal_unlink(database: &Arc<Database>, pid: u32, reply: Reply<()>) {
-    if let Some(result) = database.plain_writes().unlink_unused_journal(pid) {
+    if let Some(result) = database.immediate_writes().unlink_unused_journal(pid) {
         return reply(result);
     }
-    handle_journal_operation(
-        database,
-        JournalEnd::Unlink,
-        JournalAnswer::Done(reply),
-        |capture, _| capture.journal_unlink(),
-    );
+    handle_journal_operation(database, JournalOperation::Unlink, OperationReply::Done(reply));
 }
 
 /// Performs the operation `end` on the journal, withholds it as the commit point, or refuses it.
-///
-/// The [`JournalCapture`] follows the transaction's writes. `classify` passes the operation to the capture, and returns
-/// what it means for the transaction.
 fn handle_journal_operation(
     database: &Arc<Database>,
-    end: JournalEnd,
-    answer: JournalAnswer,
-    classify: impl FnOnce(&mut JournalCapture, &JournalEnd) -> JournalEvent,
+    end: JournalOperation,
+    answer: OperationReply,
 ) {
     database.with_state(|state, deferred| {
         if let Some(Withheld::Journal { end: withheld_end, answer: withheld_answer, .. }) =
@@ -226,27 +227,25 @@ fn handle_journal_operation(
             let withheld = Withheld::Journal { end, commit: JournalCommit::default(), answer };
             return database.on_resent_operation(state, withheld, deferred);
         }
-        match write_checks::track_journal_operation(&database.storage, state, &end, classify) {
-            Err(errno) => deferred.reply(answer, Err(errno)),
-            Ok((JournalEvent::Pass, _)) => {
+        match journal_checks::track_journal_operation(&database.storage, state, &end) {
+            Err(errno) => deferred.answer_operation(answer, Err(errno)),
+            Ok(JournalEvent::Pass) => {
                 let result = end.perform(&database.storage);
-                deferred.reply(answer, result);
+                deferred.answer_operation(answer, result);
             }
-            Ok((JournalEvent::Empty, _)) => {
+            Ok(JournalEvent::Empty) => {
                 // The journal ends, and the database file was never written.
                 database.discard_and_end_journal(end, answer, deferred);
             }
-            Ok((JournalEvent::CommitPoint(commit), _)) => {
+            Ok(JournalEvent::CommitPoint(commit)) => {
                 // The daemon does not switch a database to WAL mode whose programs keep their journal file.
-                let keeps_journal = !matches!(end, JournalEnd::Unlink);
+                let keeps_journal = !matches!(end, JournalOperation::Unlink);
                 database.storage.note_journal_commit(keeps_journal);
                 database.commit(state, Withheld::Journal { end, commit, answer }, deferred);
             }
-            Ok((JournalEvent::Refuse(reason), pid)) => {
-                deferred.reply(
-                    answer,
-                    Err(write_checks::refuse_writer(&database.storage, state, pid, &reason)),
-                );
+            Ok(JournalEvent::Refuse(reason)) => {
+                let errno = journal_checks::refuse_writer(&database.storage, state, &reason);
+                deferred.answer_operation(answer, Err(errno));
             }
         }
     });

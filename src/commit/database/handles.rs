@@ -6,10 +6,12 @@
 //! - A *fenced* handle belongs to an earlier run of an application, and must never write again (see the rule below).
 //! - An *unproven* handle belongs to a process that may see the database file without its directory, as when only the
 //!   file is bound into a container. SQLite would then create its `-wal` file outside the mount, and those commits
-//!   would reach no other node. A handle becomes unproven with each SHARED lock, and trusted again when its process
-//!   looks for a file beside the database on the mount.
+//!   would reach no other node. SQLite looks for a journal or a WAL after each SHARED lock. So a handle is unproven
+//!   from that lock until the mount sees that lookup, and may not be used meanwhile ([`super::directory_check`]).
 //!
-//! The table lives under the database's mutex. The daemon stores it, so that a restarted daemon can go on serving the
+//! The table also has the id under which the kernel knows the wal-index for FUSE passthrough.
+//!
+//! It lives under the database's mutex. The daemon stores it, so that a restarted daemon can go on serving the
 //! same handles. Only the changed handles are written each time ([`Handles::take_changed`]).
 //!
 //! # Rules
@@ -42,7 +44,7 @@ pub struct OpenHandle {
     reach: Reach,
 }
 
-/// The open handles of all four files of one database.
+/// The open handles of one database's file, journal, WAL and wal-index.
 #[derive(Default)]
 pub struct Handles {
     open: HashMap<Handle, OpenHandle>,
@@ -50,7 +52,7 @@ pub struct Handles {
     fenced: BTreeSet<Handle>,
     /// The id under which the kernel knows the wal-index as a backing file for FUSE passthrough.
     backing_id: Option<u32>,
-    /// The open handles that are [`Reach::Unproven`].
+    /// An index into `open`: the handles that are [`Reach::Unproven`].
     unproven: BTreeSet<Handle>,
     /// The handles that [`Self::take_changed`] will return.
     changed: BTreeSet<Handle>,
@@ -77,7 +79,7 @@ impl Handles {
     }
 
     /// All open handles.
-    pub fn open(&self) -> &HashMap<Handle, OpenHandle> {
+    pub fn all_open(&self) -> &HashMap<Handle, OpenHandle> {
         &self.open
     }
 

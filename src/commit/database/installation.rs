@@ -41,7 +41,7 @@ pub fn lock_for_install(
     while is_needed() {
         let taken = database.with_state(|state, deferred| {
             let resizes = page_size.is_some_and(|size| size != database.store.page_size());
-            database.recall(state, |_| resizes.then_some(READ_LOCKS), deferred);
+            database.recall_read_locks(state, |_| resizes.then_some(READ_LOCKS), deferred);
             state.gate.lock_for_snapshot(incarnation, database.storage.gate_mode(), resizes)
         });
         let pid = match taken {

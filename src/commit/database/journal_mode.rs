@@ -1,56 +1,52 @@
-//! Changes of a database's journal mode: by the programs on this node, and by the daemon for a new database.
+//! Lets a program on this node change a database's journal mode.
 //!
-//! **Programs** choose the mode for their own node only ([`JournalChoice`]). If a program runs
-//! `PRAGMA journal_mode=DELETE`, the stored header goes on saying WAL for the other nodes, and this node has *left* WAL
-//! mode.
+//! The mode is a choice of each node. If a program runs `PRAGMA journal_mode=DELETE`, the replicated header goes on
+//! saying WAL for the other nodes. It takes these steps:
 //!
-//! SQLite changes the mode in a transaction with a rollback journal, under an exclusive lock. To leave WAL mode, it
-//! removes the WAL first. From then on, the program may read and write the file without a WAL for as long as it keeps
-//! its SHARED lock, although the header says WAL. The WAL is *suspended* during that time: the mount shows no `-wal`
-//! file, and other processes are locked out.
+//! 1. The program locks the database exclusively, and unlinks the WAL ([`continue_after_wal`]). The WAL is *suspended*
+//!    for that program: the mount shows no `-wal` file, and other programs cannot take SHARED.
+//! 2. It takes the write lock ([`implicit_write_lock`]), and commits the new header with a rollback journal.
+//! 3. This node has now *left* WAL mode, which is stored on disk ([`save_mode_set_by_transaction`]). The suspension ends
+//!    ([`State::update_wal_suspension`]), and local programs read a header that is patched to say "rollback journal".
 //!
-//! **The daemon** switches new databases to WAL mode ([`WalSwitch`]), because SQLite creates every database with a
-//! rollback journal. As soon as nobody uses a new database, the node that wrote it last changes the version numbers in
-//! its first page. Open connections notice that at their next lock, by the change counter (SQLite file format, 1.3).
+//! SQLite also unlinks the WAL when the last connection closes. Then step 2 never comes, and the suspension ends when the
+//! program releases SHARED. A commit that switches *to* WAL mode suspends the WAL too, because its writer goes on reading
+//! the file alone until it releases SHARED.
+//!
+//! The *gate* is the state machine with the database's locks, and its `hold` is the holder of the write lock.
 
-use std::sync::atomic::{AtomicBool, Ordering};
-
+use super::exclusive_use;
+use super::state::State;
 use super::storage::Storage;
-use crate::file_api::{LockRequest, Owner};
-use litefs_py_base::ports::LockFile;
-use litefs_py_logic::capture::JournalCommit;
-use litefs_py_logic::gate::covers;
+use crate::file_api::{Errno, LockRequest, Owner};
+use litefs_py_base::ports::{ByteRange, LockFile, LockKind};
+use litefs_py_logic::gate::{Hold, covers};
 use litefs_py_logic::sqlite::locks;
-use litefs_py_store::{self as store, StoreError};
+use litefs_py_store::{JournalMode, StoreError};
 
-/// Tracks the suspension of the WAL while a program changes the journal mode.
+/// Says for whom the WAL is suspended.
 #[derive(Default)]
-pub struct JournalChoice {
+pub struct WalSuspension {
     /// The lock owner of the program that uses the file without the WAL. It is `None` while the WAL is not suspended.
-    reader: Option<Owner>,
+    owner: Option<Owner>,
 }
 
-impl JournalChoice {
-    /// The program for which the WAL is suspended, if there is one.
-    pub fn reader_without_wal(&self) -> Option<Owner> {
-        self.reader
+impl WalSuspension {
+    pub fn owner(&self) -> Option<Owner> {
+        self.owner
     }
 
-    /// Suspends the WAL for the program `reader`, or ends the suspension if that is `None`.
-    pub fn set_reader_without_wal(
-        &mut self,
-        storage: &Storage,
-        reader: Option<Owner>,
-    ) -> Result<(), StoreError> {
-        self.reader = reader;
-        storage.store().journal_choice().suspend_wal(reader.is_some());
+    /// Suspends the WAL for `owner`, or ends the suspension if that is `None`.
+    pub fn set_owner(&mut self, storage: &Storage, owner: Option<Owner>) -> Result<(), StoreError> {
+        self.owner = owner;
+        storage.store().journal_choice().suspend_wal(owner.is_some());
         storage.refresh_journal_mode()
     }
 
-    /// Whether this request has to be refused because the WAL is suspended for another process. With SHARED, the
-    /// requester would read the header and open the WAL.
+    /// Whether another lock owner asks for SHARED during the suspension. That has to be refused, because it would read
+    /// the header and open the WAL.
     pub fn locks_out(&self, request: LockRequest) -> bool {
-        request.is_to_read() && self.reader.is_some_and(|owner| owner != request.owner)
+        request.is_to_read() && self.owner.is_some_and(|owner| owner != request.owner)
     }
 
     /// Whether this unlock ends the suspension, because the program releases SHARED. It has then closed the database,
@@ -58,75 +54,120 @@ impl JournalChoice {
     pub fn is_ended_by(&self, unlock: LockRequest) -> bool {
         unlock.file == LockFile::Database
             && covers(unlock.range, locks::SHARED_FIRST)
-            && self.reader == Some(unlock.owner)
+            && self.owner == Some(unlock.owner)
     }
+}
 
-    /// Stores on disk whether this node has left WAL mode, and logs a change.
-    pub fn save(storage: &Storage, has_left_wal: bool) {
-        if has_left_wal == storage.store().journal_choice().is_wal_left() {
-            return;
-        }
-        storage.store().journal_choice().leave_wal(has_left_wal);
-        tracing::info!(
-            database = %storage.name(),
-            "programs on this node use it {}",
-            if has_left_wal { "with a rollback journal from now on" } else { "in WAL mode again" }
+/// Suspends the WAL after `owner` has unlinked it (step 1).
+pub fn continue_after_wal(storage: &Storage, state: &mut State, owner: Owner) -> Result<(), Errno> {
+    if !state.gate.locks().is_exclusive_user(owner) {
+        // The application was killed meanwhile.
+        return Ok(());
+    }
+    state
+        .set_wal_suspension(storage, Some(owner))
+        .map_err(|error| storage.error_log().errno(&error))?;
+    let has_write_lock = state.gate.hold.is_some_and(|hold| hold.application() == Some(owner));
+    if !has_write_lock {
+        return Ok(());
+    }
+    // The writer needs no further lock to continue with a journal, so its next transaction begins here.
+    exclusive_use::begin_after_commit(storage, state, JournalMode::Rollback)
+}
+
+/// Returns a request for the write lock on behalf of a program that needs it for step 2, but will not ask for it.
+///
+/// That is a program with `locking_mode=EXCLUSIVE`. Its exclusive lock of step 1 concerned only this node, so the daemon
+/// granted it without the cluster-wide write lock. SQLite keeps that lock, and begins to write with no further request.
+pub fn implicit_write_lock(state: &State) -> Option<LockRequest> {
+    let (owner, pid) = state.gate.locks().exclusive_user()?;
+    let has_removed_wal = state.wal_suspension.owner() == Some(owner);
+    if state.gate.hold.is_some() || !has_removed_wal {
+        return None;
+    }
+    let handle = state.handles.database_handle_of(owner)?;
+    let range = ByteRange { start: locks::RESERVED, end: locks::RESERVED };
+    let file = LockFile::Database;
+    let kind = LockKind::Exclusive;
+    Some(LockRequest { handle, owner, pid, file, range, kind, wait: true })
+}
+
+/// If the open transaction sets this node's journal mode, stores that mode on disk, and logs a change (step 3).
+pub fn save_mode_set_by_transaction(storage: &Storage, state: &State) {
+    let Some(mode) = state.transaction.as_ref().and_then(|open| open.mode_after) else { return };
+    let has_left_wal = mode == JournalMode::Rollback;
+    if has_left_wal == storage.store().journal_choice().is_wal_left() {
+        return;
+    }
+    storage.store().journal_choice().leave_wal(has_left_wal);
+    tracing::info!(
+        database = %storage.name(),
+        "programs on this node use it {}",
+        if has_left_wal { "with a rollback journal from now on" } else { "in WAL mode again" }
+    );
+    if let Err(error) = storage.store().journal_choice().save() {
+        tracing::warn!(
+            database = %storage.name(), %error,
+            "the journal mode will be WAL after a restart"
         );
-        if let Err(error) = storage.store().journal_choice().save() {
-            tracing::warn!(
-                database = %storage.name(), %error,
-                "the journal mode will be WAL after a restart"
-            );
+    }
+}
+
+impl State {
+    /// Suspends the WAL for `owner`, or ends the suspension if that is `None`.
+    fn set_wal_suspension(
+        &mut self,
+        storage: &Storage,
+        owner: Option<Owner>,
+    ) -> Result<(), StoreError> {
+        self.wal_suspension.set_owner(storage, owner)?;
+        // In WAL mode, the daemon keeps a lock on the wal-index, because SQLite truncates a wal-index that nobody else
+        // has open. This takes that lock if the database is in WAL mode now.
+        self.gate.keep_wal(storage.gate_mode());
+        self.record_for_restart(storage);
+        Ok(())
+    }
+
+    /// After a commit with a rollback journal, suspends the WAL for the writer if this node is in WAL mode now, and
+    /// otherwise ends the suspension.
+    pub fn update_wal_suspension(&mut self, storage: &Storage) -> Result<(), StoreError> {
+        let is_wal_mode = !storage.store().journal_choice().is_wal_left()
+            && storage.store().handles().mode_in_file()? == JournalMode::Wal;
+        let writer = self.gate.hold.as_ref().and_then(Hold::application);
+        self.set_wal_suspension(storage, if is_wal_mode { writer } else { None })
+    }
+
+    /// Ends the suspension of the WAL, if there is one, and stops the daemon if that fails.
+    ///
+    /// This is called when the program unlocks, and also when another connection of the same process opens the WAL.
+    /// That connection cannot be locked out, because POSIX locks do not tell the connections of one process apart.
+    pub fn resume_wal(&mut self, storage: &Storage) {
+        if self.wal_suspension.owner().is_some()
+            && let Err(error) = self.set_wal_suspension(storage, None)
+        {
+            storage.error_log().exit_to_recover("resuming the WAL", &error);
         }
     }
-}
 
-/// The daemon's own transaction that switches a new database to WAL mode.
-#[derive(Default)]
-pub struct WalSwitch {
-    is_running: AtomicBool,
-}
-
-impl WalSwitch {
-    /// Whether the current transaction is the switch.
-    pub fn is_running(&self) -> bool {
-        self.is_running.load(Ordering::Acquire)
-    }
-
-    /// Writes the new header to the overlay, which keeps uncommitted pages out of the database file. Returns the
-    /// description of a transaction that changes only page 1, for the caller to commit.
-    pub fn begin(&self, store: &store::Database) -> Result<JournalCommit, StoreError> {
-        write_wal_version(store)?;
-        let commit = JournalCommit {
-            page_size: store.page_size(),
-            dirty: vec![1],
-            truncated_from: None,
-            pages_before: store.pages(),
-        };
-        self.is_running.store(true, Ordering::Release);
-        Ok(commit)
-    }
-
-    /// Cleans up after the transaction, whether or not the Raft log has accepted it.
-    pub fn end(&self, storage: &Storage, is_committed: bool) {
-        self.is_running.store(false, Ordering::Release);
-        if !is_committed {
-            // The first page in the overlay says WAL, but the database is not in WAL mode, or not yet.
-            storage.store().overlay().discard();
+    /// Suspends the WAL again, if `request` continues a transaction with a rollback journal whose suspension was ended:
+    ///
+    /// 1. Connection A takes RESERVED to write with a journal, while the WAL is suspended.
+    /// 2. Connection B of the same process opens the WAL, which ends the suspension, and closes it without writing.
+    /// 3. A asks for the EXCLUSIVE lock to write its pages, which is `request`.
+    ///
+    /// If the WAL has frames, it stays in use, because the database file alone is outdated. In that case the requester
+    /// wants to checkpoint, and not to write: `sqlite3PagerSetJournalMode` (pager.c) keeps RESERVED if it finds a WAL.
+    pub fn suspend_wal_for_writer(&mut self, storage: &Storage, request: LockRequest) {
+        let writer =
+            self.gate.hold.as_ref().filter(|hold| hold.has_journal()).and_then(Hold::application);
+        let is_wal_empty = || storage.store().wal_tip().is_ok_and(|tip| tip.is_none());
+        if storage.mode() == JournalMode::Wal
+            && request.is_for_whole_database()
+            && writer == Some(request.owner)
+            && is_wal_empty()
+            && let Err(error) = self.set_wal_suspension(storage, writer)
+        {
+            tracing::warn!(database = %storage.name(), %error, "the journal mode stays WAL");
         }
-        // The kernel has to drop its cached first page before anybody may lock again, or a reader would get the old
-        // header. Offset 0 with length 0 stands for the whole file.
-        storage.kernel_cache().invalidate(0, 0);
     }
-}
-
-/// Sets the header's two format versions (bytes 18 and 19) to 2, which means WAL. Increments the change counter (offset
-/// 24) and its copy (offset 92), so that SQLite drops its caches.
-fn write_wal_version(store: &store::Database) -> Result<(), StoreError> {
-    let mut head = [0; litefs_py_logic::sqlite::header::SIZE];
-    store.overlay().read(0, &mut head)?;
-    let counter = u32::from_be_bytes([head[24], head[25], head[26], head[27]]).wrapping_add(1);
-    store.overlay().write(18, &[2, 2])?;
-    store.overlay().write(24, &counter.to_be_bytes())?;
-    store.overlay().write(92, &counter.to_be_bytes())
 }

@@ -1,31 +1,24 @@
-//! The calls with which a node gets and releases the cluster's write lock of one database, and finds out who holds it.
+//! The calls with which a node gets and releases the cluster's write lock of one database, and asks who holds it.
 //!
 //! Before SQLite gets its write lock on any node, that node needs a cluster-wide lock for the database. The Raft leader
 //! grants these locks from a table in its memory, the *arbiter*. A request carries a *ticket*, which identifies it so
-//! that a repeated call keeps its place in the queue. [`super::steps`] makes these calls through [`LeaderCalls`], which
-//! goes to the local arbiter directly if this node leads.
-//!
-//! The second half of this file identifies the program that holds the lock ([`LockHolder`]), on this node or another.
-//! That is needed only for the status, and for the warning that an application finds its database locked.
+//! that a repeated call keeps its place in the queue. [`LeaderCalls`] goes to the local arbiter directly if this node
+//! leads.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::watch;
-use tokio::time::Instant;
 
 use super::shared::Shared;
-use super::storage::Storage;
 use crate::consensus::group::{GroupError, Leadership, unless_changed};
 use crate::consensus::rpc::{
     LockAnswer, LockCall, LockTicket, Program, Progress, UnlockCall, WaitedForCall, WriterCall,
 };
 use crate::settings::{CALL_TIMEOUT, LOCK_CALL_TIME};
-use litefs_py_base::{DatabaseName, NodeId, procfs};
+use litefs_py_base::{DatabaseName, NodeId};
 use litefs_py_logic::cluster::Ticket;
-use litefs_py_logic::gate::Gate;
 use litefs_py_mesh::Call;
-use litefs_py_store::off_worker;
 
 /// Remembers a leader that has not answered this node's request for the write lock.
 ///
@@ -96,7 +89,7 @@ impl<'a> LeaderCalls<'a> {
         silent: NodeId,
     ) -> bool {
         if leader == self.shared.group.own_id() {
-            // Despite its name, this records the report, and returns whether this node leads.
+            // The arbiter reserves the lock for `silent`, and returns whether this node leads.
             return self.shared.arbiter().keep_for_previous_leader(term, self.name, silent);
         }
         let request = (term, self.name.clone(), silent);
@@ -163,99 +156,4 @@ async fn call_node<C: Call>(
         }
     }
     answer.ok()
-}
-
-/// If a program is refused the lock, and the holder has had it for this long, a warning names the holder.
-const LONG_WRITE: Duration = Duration::from_secs(5);
-
-/// How long another node's report stays valid. While a program waits, that node is asked twice a second.
-const REPORT_TTL: Duration = Duration::from_secs(2);
-
-/// A program that holds the write lock.
-#[derive(Debug, Clone)]
-pub struct LockHolder {
-    pub node: NodeId,
-    pub pid: Option<u32>,
-    /// The program's name.
-    pub program: Option<String>,
-    /// For how long the program had held the lock at `reported_at`.
-    held: Duration,
-    pub reported_at: Instant,
-}
-
-impl LockHolder {
-    pub fn from_program(node: NodeId, program: Program) -> Self {
-        let Program { pid, name, held_ms } = program;
-        let held = Duration::from_millis(held_ms);
-        Self { node, pid, program: name, held, reported_at: Instant::now() }
-    }
-
-    /// For how long the program has held the lock, assuming that it still does.
-    pub fn held(&self) -> Duration {
-        self.held + self.reported_at.elapsed()
-    }
-
-    pub fn held_ms(&self) -> u64 {
-        u64::try_from(self.held().as_millis()).unwrap_or(u64::MAX)
-    }
-}
-
-/// The program on this node that holds the write lock. `gate` is the state machine with the database's SQLite locks,
-/// and its `hold` describes the holder.
-pub fn local_holder(shared: &Shared, gate: &Gate) -> Option<Program> {
-    // The daemon's own transactions are too short to be worth reporting.
-    let hold = gate.hold.as_ref().filter(|hold| hold.application().is_some())?;
-    let held = shared.now().saturating_sub(hold.since);
-    let held_ms = u64::try_from(held.as_millis()).unwrap_or(u64::MAX);
-    // The pid is 0 for a process outside the daemon's PID namespace.
-    let pid = (hold.pid != 0).then_some(hold.pid);
-    Some(Program { pid, name: pid.and_then(|pid| off_worker(|| procfs::program_of(pid))), held_ms })
-}
-
-/// Knows which program holds a database's write lock.
-#[derive(Default)]
-pub struct HolderTracker {
-    /// The holder on another node, as last reported while this node waited for the lock.
-    remote: Option<LockHolder>,
-}
-
-impl HolderTracker {
-    pub fn set_remote(&mut self, holder: Option<LockHolder>) {
-        self.remote = holder;
-    }
-
-    /// The holder on this node, or else a recently reported one on another node.
-    pub fn current(&self, shared: &Shared, gate: &Gate) -> Option<LockHolder> {
-        let local = local_holder(shared, gate)
-            .map(|program| LockHolder::from_program(shared.group.own_id(), program));
-        let remote = self.remote.as_ref();
-        local.or_else(|| remote.filter(|holder| holder.reported_at.elapsed() < REPORT_TTL).cloned())
-    }
-
-    /// Logs a rate-limited warning if the lock has been held for [`LONG_WRITE`]. Call it when the process `refused` did
-    /// not get the lock.
-    pub fn warn_if_held_long(&self, storage: &Storage, gate: &Gate, refused: u32) {
-        let now = storage.shared().now();
-        let is_long = |since| now.saturating_sub(since) >= LONG_WRITE;
-        let is_long_here = gate.hold.as_ref().is_some_and(|hold| is_long(hold.since));
-        let is_long_elsewhere =
-            self.remote.as_ref().is_some_and(|writer| writer.held() >= LONG_WRITE);
-        if !is_long_here && !is_long_elsewhere {
-            return;
-        }
-        // This is the rate limit. It comes before `current`, which reads the holder's name from /proc.
-        if !storage.log().is_due("a write lock that is held for long") {
-            return;
-        }
-        if let Some(writer) =
-            self.current(storage.shared(), gate).filter(|writer| writer.held() >= LONG_WRITE)
-        {
-            tracing::warn!(
-                database = %storage.name(), refused_pid = refused, node = storage.shared().name_of(writer.node), pid = writer.pid,
-                program = writer.program, held_ms = writer.held_ms(),
-                "an application is told that the database is locked: another program has held its \
-                 write lock for long; transactions that write should be short"
-            );
-        }
-    }
 }

@@ -25,19 +25,19 @@ use litefs_py_logic::gate::LifeStage;
 #[derive(Clone, Copy)]
 pub(crate) struct LocalCopy<'a> {
     storage: &'a Storage,
-    state: &'a StateMonitor,
+    monitor: &'a StateMonitor,
 }
 
 impl<'a> LocalCopy<'a> {
-    pub(super) fn new(storage: &'a Storage, state: &'a StateMonitor) -> Self {
-        Self { storage, state }
+    pub(super) fn new(storage: &'a Storage, monitor: &'a StateMonitor) -> Self {
+        Self { storage, monitor }
     }
 
     /// Whether the files hold everything that a snapshot's state says of this database. They may hold more, because
     /// each database is sent as it is at its turn.
     pub(crate) fn has_reached(self, snapshot: &cluster::State) -> bool {
         let Some(at) = snapshot.database(self.storage.name()) else {
-            return self.state.incarnation().is_none();
+            return self.monitor.incarnation().is_none();
         };
         self.is_at(at.position, at.incarnation)
             || self.holds_entry(at.incarnation, snapshot.applied().index)
@@ -45,7 +45,7 @@ impl<'a> LocalCopy<'a> {
 
     /// Whether the files hold this incarnation as of the entry `index`, or of a later one.
     pub(super) fn holds_entry(self, incarnation: Incarnation, index: u64) -> bool {
-        let state = self.state.lock();
+        let state = self.monitor.lock();
         !matches!(state.gate.life, LifeStage::Lost { .. })
             && state.gate.incarnation == Some(incarnation)
             && self.storage.store().applied().index >= index
@@ -53,7 +53,7 @@ impl<'a> LocalCopy<'a> {
 
     /// Whether the files hold this incarnation at this position, and nothing is queued.
     pub(crate) fn is_at(self, position: Position, incarnation: Incarnation) -> bool {
-        let state = self.state.lock();
+        let state = self.monitor.lock();
         !matches!(state.gate.life, LifeStage::Lost { .. })
             && !state.gate.is_applying()
             && state.gate.queue.is_empty()
@@ -64,7 +64,7 @@ impl<'a> LocalCopy<'a> {
     /// Whether the files differ from what `log` says of them, although no lag explains that. All entries of `log` must
     /// have been handed to the databases.
     pub(crate) fn contradicts(self, log: &cluster::State) -> bool {
-        let state = self.state.lock();
+        let state = self.monitor.lock();
         let (EntryId { term, index }, head) = self.storage.store().history().applied_and_head();
         // Only a served database that is not being changed can be compared.
         let is_settled = state.gate.life == LifeStage::Serving && !state.gate.is_applying();
@@ -89,19 +89,19 @@ impl Database {
     /// are of another history. Programs then get errors until the files are replaced.
     pub(crate) fn compare_with_log(self: &Arc<Self>, log: &cluster::State) -> bool {
         let contradicts = self.local_copy().contradicts(log);
-        if !contradicts && self.state.lock().diverged_head.is_none() {
+        if !contradicts && self.monitor.lock().diverged_head.is_none() {
             return false;
         }
         self.with_state(|state, deferred| {
             // Files that lag behind the log cannot be compared with it, so the last result stands.
             let lags = state.gate.is_applying() || !state.gate.queue.is_empty();
-            let is_foreign = contradicts || (lags && state.is_of_other_history(&self.storage));
-            state.diverged_head = is_foreign.then(|| self.store.head());
-            if is_foreign {
+            let is_diverged = contradicts || (lags && state.is_of_other_history(&self.storage));
+            state.diverged_head = is_diverged.then(|| self.store.head());
+            if is_diverged {
                 // A reader with a cached lock would never ask again, and so never be refused.
-                self.recall(state, |_| Some(READ_LOCKS), deferred);
+                self.recall_read_locks(state, |_| Some(READ_LOCKS), deferred);
             }
-            is_foreign
+            is_diverged
         })
     }
 }

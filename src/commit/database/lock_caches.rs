@@ -1,4 +1,4 @@
-//! Locks that programs keep between their transactions, to save FUSE requests.
+//! Read locks that programs keep between their transactions, to save FUSE requests.
 //!
 //! Each lock and unlock is a round trip to the daemon. A program that has loaded this project's native library avoids
 //! most of them with a *lock cache*, a small file that the program and the daemon both map:
@@ -12,9 +12,8 @@
 //!
 //! A missing recall makes somebody wait, but never grants a lock wrongly.
 //!
-//! [`LockCaches`] has the caches of one database and handles read locks. The methods of [`Database`] below handle the
-//! write lock, which a program may keep so that its next commit is a single request. `gate.hold` describes the holder
-//! of that lock.
+//! [`super::cached_write_lock`] does the same for the write lock. A cache also has the database's current transaction
+//! numbers ([`LockCaches::share_txids`]).
 //!
 //! # Rules
 //! - **Only idle locks are touched.** A cached lock stays in the daemon's table. The daemon takes it back, or moves its
@@ -22,28 +21,20 @@
 //! - **A request recalls its own process's locks.** A lock request first recalls the cached locks of the same process.
 //!   Without this, the process's exclusive lock replaces its cached one, and its next transaction reads without any
 //!   lock.
-//! - **The write lock is kept only briefly.** The library keeps it only after a commit, and for at most 10 ms. It does
-//!   so only in the directory of an application that runs on this node, where no other node can be waiting to write.
-//!   The lock is also recalled when another program asks for it, so nothing else in the daemon has to know of it. The
-//!   gate sees no unlock between two such transactions, and is told when the next one begins. Without this, the second
-//!   transaction is taken for a part of the first.
 
 use std::cell::RefCell;
 use std::fs::File;
 use std::sync::Arc;
-use std::time::Duration;
 
+use super::deferred::Deferred;
 use super::lifecycle::Database;
-use super::monitor::Deferred;
-use super::open_transaction::OpenTransaction;
 use super::state::State;
 use super::storage::Storage;
 use crate::file_api::{Handle, LockRequest, Owner};
 use litefs_py_base::ports::{ByteRange, LockFile, LockKind};
-use litefs_py_logic::gate::{Event, FileLocks, Gate, Hold, LifeStage, LockOwner};
+use litefs_py_logic::gate::{Event, FileLocks, Gate, LifeStage, LockOwner};
 use litefs_py_logic::locks::{CachedLock, intersection};
-use litefs_py_logic::sqlite::WalTip;
-use litefs_py_logic::sqlite::locks::{CKPT, READ0, READERS, WRITE};
+use litefs_py_logic::sqlite::locks::{READ0, READERS};
 use litefs_py_store::{self as store, JournalMode, LockCache, SharedTxids, StoreError};
 
 /// The bytes of the wal-index that SQLite locks for its read marks.
@@ -54,24 +45,23 @@ pub const READ_LOCKS: ByteRange = ByteRange { start: READ0, end: READ0 + READERS
 const CACHES_MAX: usize = 256;
 
 /// The cached lock for this byte of the wal-index, or `None` if that is not a read lock.
-pub fn read_lock_at(cache: &LockCache, byte: u64) -> Option<CachedLock<'_>> {
+fn read_lock_at(cache: &LockCache, byte: u64) -> Option<CachedLock<'_>> {
     cache.read_lock(byte.checked_sub(READ0)? as usize).map(CachedLock)
 }
 
 /// Whether the cache belongs to the handle and the lock owner of this request.
-pub fn belongs_to(cache: &LockCache, request: LockRequest) -> bool {
+fn belongs_to(cache: &LockCache, request: LockRequest) -> bool {
     (cache.handle, cache.owner) == (request.handle.0, request.owner.0)
 }
 
 /// Says which cached read locks must be recalled before the gate gets this request. The returned function maps each
 /// lock owner to the bytes that are to be recalled from it, or to `None` for none.
-pub fn affected_by(request: LockRequest) -> impl Fn(Owner) -> Option<ByteRange> {
+fn read_locks_to_recall(request: LockRequest) -> impl Fn(Owner) -> Option<ByteRange> {
     let requested_read_locks =
         if request.file == LockFile::Shm { intersection(request.range, READ_LOCKS) } else { None };
     let is_exclusive = requested_read_locks.is_some() && request.kind == LockKind::Exclusive;
-    // The request replaces the requester's own locks on the same bytes. Before an exclusive request, the requester
-    // loses all its idle read locks, because the gate infers from a program's read locks what the program is about to
-    // do.
+    // The request replaces the requester's own locks on the same bytes. Before an exclusive request, the requester loses
+    // all its idle read locks, or the gate would take it for a program that is in the middle of a read.
     let from_requester = if is_exclusive || request.is_for_whole_database() {
         Some(READ_LOCKS)
     } else {
@@ -118,6 +108,8 @@ impl LockCaches {
 
     /// Writes the database's transaction numbers into all caches, so that programs need not read them from the mount.
     /// Call it before a COMMIT is answered.
+    ///
+    /// `committed` is the last transaction that the log has accepted, and `visible` the last that a new reader sees.
     pub fn share_txids(&mut self, store: &store::Database, life: LifeStage) {
         if self.all.is_empty() {
             return;
@@ -159,9 +151,8 @@ impl LockCaches {
         }
     }
 
-    /// Lists the caches to recall from, each with the range of its read locks that is concerned. `bytes_of` maps an
-    /// owner to such a range, as the result of [`affected_by`] does.
-    pub fn select(
+    /// Lists the caches to recall from, each with the range of its read locks that is concerned.
+    fn caches_to_recall(
         &self,
         bytes_of: impl Fn(Owner) -> Option<ByteRange>,
     ) -> Vec<(ByteRange, LockCache)> {
@@ -183,21 +174,12 @@ impl LockCaches {
             return;
         }
         let suspended = RefCell::new(Vec::new());
-        // A mark is free if each of its holders has it only as an idle cached lock. The test suspends those locks.
+        // A mark is free if each of its holders has it only as an idle cached lock.
         let suspend_if_free = |mark| {
             locks.holders_of_read_mark(mark).all(|holder| {
-                let holders_caches =
-                    self.all.iter().filter(|cache| holder == LockOwner::App(Owner(cache.owner)));
-                for cache in holders_caches {
-                    // `suspend` fails unless the lock is idle.
-                    if let Some(lock) = cache.read_lock(mark).map(CachedLock)
-                        && lock.suspend()
-                    {
-                        suspended.borrow_mut().push(lock);
-                        return true;
-                    }
-                }
-                false
+                let Some(lock) = self.suspend_idle_lock(holder, mark) else { return false };
+                suspended.borrow_mut().push(lock);
+                true
             })
         };
         if let Err(error) = storage.store().wal().preset_read_mark(next_end, suspend_if_free) {
@@ -205,102 +187,92 @@ impl LockCaches {
         }
         suspended.take().into_iter().for_each(CachedLock::resume);
     }
+
+    /// Suspends and returns the lock of `holder` on this read mark, if that lock is cached and idle.
+    fn suspend_idle_lock(&self, holder: LockOwner, mark: usize) -> Option<CachedLock<'_>> {
+        for cache in self.all.iter().filter(|cache| holder == LockOwner::App(Owner(cache.owner))) {
+            if let Some(lock) = cache.read_lock(mark).map(CachedLock)
+                && lock.suspend()
+            {
+                return Some(lock);
+            }
+        }
+        None
+    }
 }
 
-/// How long a program may keep the write lock cached.
-const KEEP_TIME: Duration = Duration::from_millis(10);
-
-/// The byte of the wal-index that is SQLite's write lock.
-const WRITE_LOCK: ByteRange = ByteRange { start: WRITE, end: WRITE };
+/// Creates a lock cache for the requester. Returns the file that the program maps, or `None` if it gets no cache.
+pub fn begin_lock_cache(database: &Arc<Database>, request: LockRequest) -> Option<File> {
+    // A cache exists already if the kernel has repeated the request, or the program has loaded the library twice.
+    database.end_lock_caches(|cache| belongs_to(cache, request));
+    let state = &mut *database.monitor.lock();
+    state.lock_caches.create(&database.storage, state.gate.locks(), request)
+}
 
 impl Database {
-    /// Lets the program cache the write lock that it is about to get, if only this node may write in its directory.
-    pub(super) fn allow_caching_write_lock(&self, state: &mut State) {
-        let Some(cache) = state.lock_caches.of_writer(&state.gate) else { return };
-        // This transaction has begun with a lock request, so the flag for one that began without a request is cleared.
-        cache.clear_writes_again();
-        // A program with `locking_mode=EXCLUSIVE` keeps its locks by itself, and needs no cache.
-        let shares_wal = state.gate.hold.is_some_and(|hold| !state.gate.writes_alone(&hold));
-        // `own_epoch` is `Some` if the database is in the directory of an application that runs on this node.
-        if shares_wal && self.shared.own_epoch(self.name.as_str().as_bytes()).is_some() {
-            if let Some(word) = cache.write_lock() {
-                CachedLock(word).grant();
-            }
-            self.recall_write_lock_soon(state);
-        }
-    }
-
-    /// Schedules the recall of the write lock after [`KEEP_TIME`], unless one is scheduled.
-    pub(super) fn recall_write_lock_soon(&self, state: &mut State) {
-        if !state.lock_caches.is_recall_scheduled {
-            state.lock_caches.is_recall_scheduled = true;
-            self.after(KEEP_TIME, |database| {
-                database.with_state(|state, deferred| {
-                    state.lock_caches.is_recall_scheduled = false;
-                    database.recall_write_lock(state, deferred);
-                });
-            });
-        }
-    }
-
-    /// Moves a read mark to `tip`, the end of a commit, if the writer may be caching the write lock. The mark is
-    /// normally moved at the writer's unlock, but such a writer sends no unlock before its next transaction.
-    pub(super) fn offer_next_read_mark(&self, state: &State, tip: WalTip) {
-        if state.lock_caches.is_recall_scheduled {
-            state.lock_caches.offer_read_mark(&self.storage, state.gate.locks(), Some(tip.frame));
-        }
-    }
-
-    /// Prepares the gate for `request`, if the write lock is cached. The gate learns of a transaction that has begun
-    /// without a lock request, and the write lock is recalled if `request` can conflict with it.
-    pub(super) fn reconcile_cached_write_lock(
+    /// Recalls the cached locks that could conflict with `request`: the write lock, and then the read locks.
+    pub(super) fn recall_locks_in_the_way(
         self: &Arc<Self>,
         state: &mut State,
         request: LockRequest,
         deferred: &mut Deferred,
     ) {
-        self.notice_next_transaction(state, deferred);
-        let touches_write_or_checkpoint_lock = request.file == LockFile::Shm
-            && intersection(request.range, ByteRange { start: WRITE, end: CKPT }).is_some();
-        if request.is_for_whole_database() || touches_write_or_checkpoint_lock {
-            self.recall_write_lock(state, deferred);
-        }
+        self.reconcile_cached_write_lock(state, request, deferred);
+        self.recall_read_locks(state, read_locks_to_recall(request), deferred);
     }
 
-    /// Begins to track a new transaction, if the writer has reused its cached write lock. The library then sets the
-    /// flag `writes_again` in the cache, in place of a lock request. Call this before the writer's writes and lock
-    /// requests are handled, because the first of either may already belong to the new transaction.
-    pub(super) fn notice_next_transaction(
+    /// Recalls cached read locks. `bytes_of` maps each lock owner to the bytes of the wal-index to recall from it.
+    pub(super) fn recall_read_locks(
         self: &Arc<Self>,
         state: &mut State,
+        bytes_of: impl Fn(Owner) -> Option<ByteRange>,
         deferred: &mut Deferred,
     ) {
-        let cache = state.lock_caches.of_writer(&state.gate).filter(|cache| cache.writes_again());
-        let Some(cache) = cache.cloned() else { return };
-        if state.gate.hold.as_ref().is_some_and(Hold::has_committed) {
-            self.step_locked(state, Event::WritesAgain, deferred);
-            // A writer that caches its lock uses the shared wal-index.
-            let has_own_index = false;
-            state.transaction =
-                OpenTransaction::begin(&self.storage, LockFile::Shm, has_own_index).ok();
-            state.record_for_restart(&self.storage);
+        for (bytes, cache) in state.lock_caches.caches_to_recall(bytes_of) {
+            self.recall_from(state, &cache, bytes, deferred);
         }
-        // This clears `writes_again`.
-        cache.clear_writes_again();
     }
 
-    /// Releases the cached write lock if it is idle. If the program is using the lock, the recall makes its library
-    /// send the next unlock to the daemon.
-    pub(super) fn recall_write_lock(self: &Arc<Self>, state: &mut State, deferred: &mut Deferred) {
-        let Some(cache) = state.lock_caches.of_writer(&state.gate).cloned() else { return };
-        let Some(lock) = cache.write_lock().map(CachedLock) else { return };
-        let was_idle = lock.recall();
-        if !was_idle {
-            return;
+    /// Recalls the read locks within `bytes` from one cache, and gives the gate an unlock for each that was idle.
+    fn recall_from(
+        self: &Arc<Self>,
+        state: &mut State,
+        cache: &LockCache,
+        bytes: ByteRange,
+        deferred: &mut Deferred,
+    ) {
+        for byte in bytes.start..=bytes.end {
+            let Some(lock) = read_lock_at(cache, byte) else { continue };
+            // If the program is using the lock, the recall makes it send its next unlock to the daemon.
+            let was_idle = lock.recall();
+            if !was_idle {
+                continue;
+            }
+            let range = ByteRange { start: byte, end: byte };
+            let unlock =
+                LockRequest::unlock(Handle(cache.handle), Owner(cache.owner), LockFile::Shm, range);
+            self.step_gate(state, Event::Unlock(unlock), deferred);
+            lock.clear();
         }
-        let (handle, owner) = (Handle(cache.handle), Owner(cache.owner));
-        let unlock = LockRequest::unlock(handle, owner, LockFile::Shm, WRITE_LOCK);
-        self.step_locked(state, Event::Unlock(unlock), deferred);
-        lock.clear();
+    }
+
+    /// Removes the lock caches for which `ends` is true, and recalls their locks.
+    pub(super) fn end_lock_caches(self: &Arc<Self>, ends: impl Fn(&LockCache) -> bool) {
+        self.with_state(|state, deferred| {
+            if state.lock_caches.of_writer(&state.gate).is_some_and(&ends) {
+                // The gate has to know of a transaction under the cached write lock before that lock is recalled.
+                self.notice_next_transaction(state, deferred);
+                self.recall_write_lock(state, deferred);
+            }
+            for cache in state.lock_caches.take_matching(ends) {
+                self.recall_from(state, &cache, READ_LOCKS, deferred);
+                if let Err(error) = self.store.lock_cache_files().remove(&cache) {
+                    tracing::warn!(
+                        database = %self.name, %error,
+                        "cannot remove a lock cache; the next start removes it"
+                    );
+                }
+            }
+        });
     }
 }

@@ -1,8 +1,11 @@
-//! Takes the POSIX lock requests of applications from the FUSE mount to the database's gate.
+//! Takes the POSIX lock requests of programs from the FUSE mount to the database's gate, and answers them.
 //!
 //! The *gate* is the state machine that has SQLite's lock tables. It grants the write lock only while this node has the
-//! cluster's lock, so its answer may come later. This file refuses the requests that must not reach the gate at all,
-//! and keeps the others in [`Requests`] until [`super::steps`] answers them. `EAGAIN` means "busy" to SQLite.
+//! cluster's lock, so its answer may come later, and the request waits in [`Requests`] meanwhile. Some requests are
+//! refused before they reach the gate ([`check_request`]). `EAGAIN` means "busy" to SQLite.
+//!
+//! A program that has loaded this project's native library keeps its locks between transactions, in a *lock cache*.
+//! Replies go into `deferred`, which sends them when the database's mutex is released.
 //!
 //! # Rules
 //! Programs can also lock ordinary files of the mount, for example so that only one node runs a job. Such a lock is a
@@ -14,21 +17,22 @@
 //!   bills a customer whom the lock's next holder has billed already, and removes that holder's file.
 
 use std::collections::HashMap;
-use std::fs::File;
 use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::Instant;
 
+use super::deferred::Deferred;
 use super::lifecycle::Database;
-use super::shared::LOST_LOCK;
 use super::state::State;
 use super::storage::Storage;
-use super::{exclusive_use, lock_caches};
-use crate::file_api::{Errno, LockRequest, Reply};
-use litefs_py_base::ports::LockKind;
+use super::write_permission::LOST_LOCK;
+use super::{directory_check, exclusive_use};
+use crate::counters::count;
+use crate::file_api::{Errno, Handle, LockRequest, Owner, Reply};
+use litefs_py_base::ports::{ByteRange, LockFile, LockKind};
 use litefs_py_base::procfs;
-use litefs_py_logic::gate::{Event, RequestId};
+use litefs_py_logic::gate::{Answer, Event, RequestId};
 use litefs_py_logic::life_cycle::{Evidence, is_sqlite_lock};
 
 /// The delay between two attempts of a blocking lock request.
@@ -42,37 +46,47 @@ pub fn lock_request(database: &Arc<Database>, request: LockRequest, reply: Reply
         return database.shared.admission.leave_unanswered(reply);
     }
     database.with_state(|state, deferred| {
-        // A program can keep ("cache") locks between its transactions. Idle ones that would conflict with this request
-        // are released first: the write lock, and then the read locks.
-        database.reconcile_cached_write_lock(state, request, deferred);
-        database.recall(state, lock_caches::affected_by(request), deferred);
+        database.recall_locks_in_the_way(state, request, deferred);
         if request.kind == LockKind::Unlock {
-            database.step_locked(state, Event::Unlock(request), deferred);
+            database.step_gate(state, Event::Unlock(request), deferred);
             database.answer_with_delay(state, request, reply, Ok(()), deferred);
-        } else if let Err(errno) = state.refuse_other_history(&database.storage) {
-            // The files contradict the Raft log, so nobody may use them.
+        } else if let Err(errno) = check_request(&database.storage, state, request) {
             deferred.answer(reply, Err(errno));
-        } else if state.journal_choice.locks_out(request)
-            || is_fenced_off(&database.storage, state, request)
-            || (request.is_to_write() && has_lost_lock(&database.storage, request.pid))
-        {
-            // `locks_out` is true while another process is changing the journal mode.
-            deferred.answer(reply, Err(Errno(libc::EAGAIN)));
         } else {
-            // The request goes to the gate. The first two calls matter only if it shows that the program is changing
-            // the journal mode, or that a program with `locking_mode=EXCLUSIVE` uses the shared wal-index.
-            state.suspend_wal_for_writer(&database.storage, request);
-            exclusive_use::note_shared_index(state, request);
-            state.handles.note_locker(request);
-            if begins_to_read(state, request) {
-                // A process that sees the file without its directory, as in a container, would use a WAL outside the
-                // mount. So after each SHARED lock, the process has to show again that it sees the directory.
-                state.handles.note_evidence(request.handle, Evidence::BeginsToRead);
-            }
+            note_request(&database.storage, state, request);
             let id = state.requests.add(request, reply);
-            database.step_locked(state, Event::Lock { id, request }, deferred);
+            database.step_gate(state, Event::Lock { id, request }, deferred);
         }
     });
+}
+
+/// Fails if the request must not reach the gate.
+fn check_request(storage: &Storage, state: &State, request: LockRequest) -> Result<(), Errno> {
+    // Nobody may use files that contradict the Raft log.
+    state.refuse_if_diverged(storage)?;
+    let is_other_changing_journal_mode = state.wal_suspension.locks_out(request);
+    if is_other_changing_journal_mode
+        || refuse_without_grant(storage, state, request)
+        || (request.is_to_write() && has_lost_lock(storage, request.pid))
+    {
+        return Err(Errno(libc::EAGAIN));
+    }
+    Ok(())
+}
+
+/// Records what a request shows about its program.
+fn note_request(storage: &Storage, state: &mut State, request: LockRequest) {
+    // The program may be continuing a change of the journal mode.
+    state.suspend_wal_for_writer(storage, request);
+    // It may use the shared wal-index, although it has `locking_mode=EXCLUSIVE`.
+    exclusive_use::note_shared_index(state, request);
+    // Closing the handle has to release this owner's locks.
+    state.handles.note_locker(request);
+    if begins_to_read(state, request) {
+        // A process that sees the file without its directory, as in a container, would use a WAL outside the
+        // mount. So after each SHARED lock, the process has to show again that it sees the directory.
+        state.handles.note_evidence(request.handle, Evidence::BeginsToRead);
+    }
 }
 
 /// Whether SQLite asks for SHARED to begin a read, and does not merely downgrade a stronger lock to SHARED.
@@ -80,6 +94,69 @@ fn begins_to_read(state: &State, request: LockRequest) -> bool {
     request.is_to_read()
         && is_sqlite_lock(request.range)
         && !state.gate.locks().reads_database(request.owner)
+}
+
+impl Database {
+    /// Gives the gate's answer to the lock request `id`.
+    pub(super) fn answer_lock_request(
+        self: &Arc<Self>,
+        state: &mut State,
+        id: RequestId,
+        answer: Answer,
+        deferred: &mut Deferred,
+    ) {
+        let Some((request, reply)) = state.requests.take(id) else { return };
+        let errno = match answer {
+            Answer::Granted if request.is_to_read() => {
+                return directory_check::answer_reader(self, state, request, reply, deferred);
+            }
+            Answer::Granted => {
+                state.lock_caches.note_granted(state.gate.locks(), request);
+                return deferred.answer(reply, Ok(()));
+            }
+            Answer::Busy => libc::EAGAIN,
+            // Another local program holds the write lock, or is next in line for it.
+            Answer::Taken => {
+                state.holders.warn_if_held_long(&self.storage, &state.gate, request.pid);
+                libc::EAGAIN
+            }
+            // The write lock did not become available within `lock_wait`.
+            Answer::NotInTime => {
+                state.holders.warn_if_held_long(&self.storage, &state.gate, request.pid);
+                count(&self.shared.counters.locks_busy);
+                libc::EAGAIN
+            }
+            Answer::Deleted => libc::EIO,
+        };
+        self.answer_with_delay(state, request, reply, Err(Errno(errno)), deferred);
+    }
+
+    /// Answers an unlock or refuses a lock. The gate may delay the answer, to spread the retries of competing programs.
+    pub(super) fn answer_with_delay(
+        &self,
+        state: &mut State,
+        request: LockRequest,
+        reply: Reply<()>,
+        result: Result<(), Errno>,
+        deferred: &mut Deferred,
+    ) {
+        let delay = state.gate.delay_of_answer(request, self.shared.now());
+        if delay.is_zero() {
+            deferred.answer(reply, result);
+        } else {
+            self.run_after(delay, move |_| reply(result));
+        }
+    }
+
+    /// Releases all locks of an owner on one file, as closing the file does.
+    pub(super) fn unlock_all(self: &Arc<Self>, file: LockFile, handle: Handle, owner: Owner) {
+        let request =
+            LockRequest::unlock(handle, owner, file, ByteRange { start: 0, end: u64::MAX });
+        self.with_state(|state, deferred| {
+            self.recall_locks_in_the_way(state, request, deferred);
+            self.step_gate(state, Event::Unlock(request), deferred);
+        });
+    }
 }
 
 /// Handles a blocking lock (`F_SETLKW`) by retrying until the lock is free. It answers `EAGAIN` after
@@ -101,7 +178,7 @@ fn try_until(database: &Arc<Database>, deadline: Instant, request: LockRequest, 
         if result != Err(Errno(libc::EAGAIN)) || Instant::now() >= deadline {
             return reply(result);
         }
-        this.after(BLOCKING_RETRY_DELAY, move |this| {
+        this.run_after(BLOCKING_RETRY_DELAY, move |this| {
             let database = Arc::clone(this);
             this.shared.runtime.spawn_blocking(move || {
                 if procfs::has_signal(request.pid) {
@@ -115,16 +192,16 @@ fn try_until(database: &Arc<Database>, deadline: Instant, request: LockRequest, 
     lock_request(database, request, Box::new(on_answer));
 }
 
-/// Whether this is a request for the write lock that must be refused because of an application. Only the node that runs
-/// an application may write its databases (`is_granted`). And a handle from an earlier run on this node is *fenced*:
-/// its process has outdated data, and never writes again. The refusal is logged.
-fn is_fenced_off(storage: &Storage, state: &State, request: LockRequest) -> bool {
+/// Whether this is a request for the write lock on a database of a supervised application that the requester may not
+/// write. Only the node that runs the application may (`is_granted`). And a handle from an earlier run on this node is
+/// *fenced*: its process has outdated data, and never writes again. The refusal is logged.
+fn refuse_without_grant(storage: &Storage, state: &State, request: LockRequest) -> bool {
     let is_fenced_off = request.is_to_write()
         && (state.handles.is_fenced(request) || !storage.shared().is_granted(storage.name()));
     if is_fenced_off {
         let why = "this database belongs to an application that runs elsewhere, or that has moved since the \
                    program opened it; litefs-py app list shows where it runs";
-        storage.log().refuse("no grant", request.pid, why);
+        storage.error_log().refusal("no grant", request.pid, why);
     }
     is_fenced_off
 }
@@ -133,18 +210,9 @@ fn is_fenced_off(storage: &Storage, state: &State, request: LockRequest) -> bool
 pub fn has_lost_lock(storage: &Storage, pid: u32) -> bool {
     let has_lost_lock = storage.shared().has_lost_lock(pid);
     if has_lost_lock {
-        storage.log().refuse("lost lock", pid, LOST_LOCK);
+        storage.error_log().refusal("lost lock", pid, LOST_LOCK);
     }
     has_lost_lock
-}
-
-/// Creates the shared memory in which a program keeps its locks between transactions ([`lock_caches`]). Returns `None`
-/// if the program gets none.
-pub fn begin_lock_cache(database: &Arc<Database>, request: LockRequest) -> Option<File> {
-    // A cache exists already if the kernel has repeated the request, or the program has loaded the library twice.
-    database.end_lock_caches(|cache| lock_caches::belongs_to(cache, request));
-    let state = &mut *database.state.lock();
-    state.lock_caches.create(&database.storage, state.gate.locks(), request)
 }
 
 /// The lock requests that are not answered yet, with their replies. The gate refers to them by id.

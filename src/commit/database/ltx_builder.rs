@@ -7,6 +7,7 @@
 //! A small file is built in memory and travels in the log entry. A large one is *staged*: written page by page to a
 //! file that is sent separately, so that a transaction of 500 MB does not need 500 MB of memory.
 
+use super::error_log::UNKNOWN_PID;
 use super::staging::LtxOutput;
 use super::storage::{Storage, Wal};
 use super::withheld::Withheld;
@@ -39,7 +40,7 @@ pub struct BuiltTransaction {
     /// The LTX file, or the hash of the staged one.
     pub payload: Payload,
     /// The changes of the page checksums, which the store adopts if the log accepts the transaction.
-    pub change: Preview,
+    pub preview: Preview,
 }
 
 /// Whether the transaction is staged rather than carried in its entry.
@@ -57,10 +58,10 @@ pub fn is_large(withheld: &Withheld, settings: &Settings, page_size: u32) -> boo
 pub enum PageSource<'a> {
     /// The pages are in the WAL, except for the last bytes. The daemon *withholds* the write that completes the
     /// transaction until the log has accepted it, so that write's `data` is not at `offset` in the file yet.
-    Write { transaction: &'a WalTransaction, offset: u64, data: &'a [u8] },
+    Withheld { transaction: &'a WalTransaction, offset: u64, data: &'a [u8] },
     /// The pages are all in the WAL. They belong to write-behind or group commits, which are written before the log has
     /// accepted them.
-    Frames(&'a Frames),
+    Pending(&'a Frames),
     /// The transaction has a rollback journal, so its pages are in the *overlay*, which keeps uncommitted pages out of
     /// the database file.
     Journal(&'a JournalCommit),
@@ -71,19 +72,20 @@ impl<'a> PageSource<'a> {
     pub fn from_withheld(withheld: &'a Withheld) -> Self {
         match withheld {
             Withheld::WalWrite { offset, data, transaction, .. } => {
-                Self::Write { transaction, offset: *offset, data }
+                Self::Withheld { transaction, offset: *offset, data }
             }
             Withheld::Journal { commit, .. } => Self::Journal(commit),
         }
     }
 
-    /// Whether page 1 still begins with a SQLite header after the transaction. Only a `Write` is checked.
-    pub fn leaves_a_database(self, store: &store::Database) -> bool {
+    /// Whether page 1 still begins with a SQLite header after the transaction. It is true for
+    /// any source but `Withheld`.
+    pub fn keeps_sqlite_header(self, store: &store::Database) -> bool {
         self.new_first_page_passes(store, |page| check_first_page(page).is_ok())
     }
 
-    /// Whether the transaction leaves page 1 as it is, apart from [its counters](group::changes_only_counters). Only a
-    /// `Write` is checked.
+    /// Whether the transaction leaves page 1 as it is, apart from [its counters](group::changes_only_counters). It is
+    /// true for any source but `Withheld`.
     pub fn changes_only_counters(self, store: &store::Database) -> bool {
         self.new_first_page_passes(store, |new_page| {
             store.committed_pages().is_ok_and(|mut pages| {
@@ -93,13 +95,13 @@ impl<'a> PageSource<'a> {
     }
 
     /// Whether the page 1 that the transaction writes can be read and passes `test`. The result is true without a test
-    /// if the source is not a `Write`, or if the transaction does not write page 1.
+    /// if the source is not `Withheld`, or if the transaction does not write page 1.
     fn new_first_page_passes(
         self,
         store: &store::Database,
         test: impl FnOnce(&[u8]) -> bool,
     ) -> bool {
-        let Self::Write { transaction, .. } = self else { return true };
+        let Self::Withheld { transaction, .. } = self else { return true };
         // `latest` has each written page with its last frame, sorted by page number.
         let Some(&(1, frame)) = transaction.latest.first() else { return true };
         let mut page = Vec::new();
@@ -128,60 +130,34 @@ impl LtxBuilder<'_> {
     /// Reads the transaction's pages and encodes them. Returns `None` if the transaction changes nothing.
     pub fn build(&self) -> Result<Option<BuiltTransaction>, Errno> {
         self.try_build().map_err(|failed| match &failed {
-            BuildError::Store(error) => self.storage.log().errno(error),
+            BuildError::Store(error) => self.storage.error_log().errno(error),
             BuildError::Io(error) if error.raw_os_error() == Some(libc::ENOSPC) => {
                 tracing::error!(database = %self.storage.name(), %error, "the disk is full");
                 Errno(libc::ENOSPC)
             }
             BuildError::NotADatabase(_) => {
-                // This logs the refusal. The pid 0 stands for an unknown process.
-                self.storage.log().refuse("not a database", 0, &failed.to_string());
+                self.storage.error_log().refusal(
+                    "not a database",
+                    UNKNOWN_PID,
+                    &failed.to_string(),
+                );
                 Errno(libc::EIO)
             }
-            _ => self.storage.log().failed("encoding a transaction", &failed),
+            _ => self.storage.error_log().failed("encoding a transaction", &failed),
         })
     }
 
     fn try_build(&self) -> Result<Option<BuiltTransaction>, BuildError> {
         let Self { storage, base, keeps_time, .. } = *self;
-        let WrittenPages { page_size, pages, numbers } = self.written_pages()?;
+        let WrittenPages { page_size, pages, written } = self.written_pages()?;
         let reader = PageReader { store: storage.store(), source: self.source, page_size };
-        let lock_page = ltx::lock_page(page_size);
-        let has_new_page_size = storage.store().page_size() != page_size;
 
         // The first pass finds the pages that really change, and the resulting checksum.
         let mut new_checksums = storage.store().changes(page_size, pages);
-        let mut changed_pages = Vec::with_capacity(numbers.len());
-        let mut page = Vec::new();
-        let mut committed_pages = match self.source {
-            // If the committed pages cannot be opened, the transaction merely stays larger than it need be.
-            PageSource::Write { .. } if numbers.len() >= COMPARED_PAGES_MIN => {
-                storage.store().committed_pages().ok()
-            }
-            _ => None,
-        };
-        for (number, frame) in numbers {
-            if number == 0 || number > pages || number == lock_page {
-                continue;
-            }
-            reader.read(number, frame, &mut page)?;
-            if number == 1 {
-                check_first_page(&page)?;
-            }
-            let is_unchanged = match frame {
-                // With a rollback journal, pages that a ROLLBACK has restored are not part of the transaction.
-                None => !has_new_page_size && reader.equals_committed(number, &page)?,
-                // Each commit in the WAL has to become a transaction of the log, so one page is kept in any case.
-                Some(_) if changed_pages.is_empty() => false,
-                Some(_) => {
-                    committed_pages.as_mut().is_some_and(|committed| committed.has(number, &page))
-                }
-            };
-            if !is_unchanged {
-                new_checksums.page(number, &page)?;
-                changed_pages.push((number, frame));
-            }
-        }
+        let changed_pages = self.find_changed_pages(&reader, pages, written, |number, page| {
+            new_checksums.page(number, page)?;
+            Ok(())
+        })?;
         if changed_pages.is_empty() && pages == storage.store().pages() {
             return Ok(None);
         }
@@ -204,14 +180,61 @@ impl LtxBuilder<'_> {
         };
 
         // The second pass encodes the changed pages, which are read again so that only one is in memory.
+        let mut page = Vec::new();
         let mut encoder = Encoder::new(output, header)?;
-        for (number, frame) in changed_pages {
+        for WrittenPage { number, frame } in changed_pages {
             reader.read(number, frame, &mut page)?;
             encoder.page(number, &page)?;
         }
         let (output, _trailer) = encoder.finish(new.checksum)?;
         let payload = output.finish(storage.shared())?;
-        Ok(Some(BuiltTransaction { base, new, page_size, pages, payload, change: preview }))
+        Ok(Some(BuiltTransaction { base, new, page_size, pages, payload, preview }))
+    }
+
+    /// Returns those of the `written` pages that differ from the committed ones, and calls `on_changed` with each.
+    /// `page_count` is the size of the database afterwards.
+    fn find_changed_pages(
+        &self,
+        reader: &PageReader<'_>,
+        page_count: u32,
+        written: Vec<WrittenPage>,
+        mut on_changed: impl FnMut(u32, &[u8]) -> Result<(), BuildError>,
+    ) -> Result<Vec<WrittenPage>, BuildError> {
+        let (storage, page_size) = (self.storage, reader.page_size);
+        let lock_page = ltx::lock_page(page_size);
+        let has_new_page_size = storage.store().page_size() != page_size;
+        let mut changed_pages = Vec::with_capacity(written.len());
+        let mut page = Vec::new();
+        let mut committed_reader = match self.source {
+            // If the committed pages cannot be opened, the transaction merely stays larger than it need be.
+            PageSource::Withheld { .. } if written.len() >= COMPARED_PAGES_MIN => {
+                storage.store().committed_pages().ok()
+            }
+            _ => None,
+        };
+        for WrittenPage { number, frame } in written {
+            if number == 0 || number > page_count || number == lock_page {
+                continue;
+            }
+            reader.read(number, frame, &mut page)?;
+            if number == 1 {
+                check_first_page(&page)?;
+            }
+            let is_unchanged = match frame {
+                // With a rollback journal, pages that a ROLLBACK has restored are not part of the transaction.
+                None => !has_new_page_size && reader.equals_committed(number, &page)?,
+                // Each commit in the WAL has to become a transaction of the log, so one page is kept in any case.
+                Some(_) if changed_pages.is_empty() => false,
+                Some(_) => {
+                    committed_reader.as_mut().is_some_and(|committed| committed.has(number, &page))
+                }
+            };
+            if !is_unchanged {
+                on_changed(number, &page)?;
+                changed_pages.push(WrittenPage { number, frame });
+            }
+        }
+        Ok(changed_pages)
     }
 
     /// Reserves the disk space that committing will need, and opens the destination of the LTX file.
@@ -219,21 +242,21 @@ impl LtxBuilder<'_> {
         &self,
         page_size: u32,
         pages: u32,
-        changed_pages: u32,
+        changed_count: u32,
     ) -> Result<LtxOutput, BuildError> {
         let frames = match self.source {
             // A page may have several frames, and the withheld write may bring many.
-            PageSource::Write { transaction, .. } => {
+            PageSource::Withheld { transaction, .. } => {
                 transaction.last_frame - transaction.first_frame + 1
             }
             // These frames are in the WAL already, so nothing is reserved. They always fit into a log entry, because a
             // larger commit is never written ahead of the log.
-            PageSource::Frames(_) => return Ok(LtxOutput::Memory(Vec::new())),
-            PageSource::Journal(_) => changed_pages,
+            PageSource::Pending(_) => return Ok(LtxOutput::Memory(Vec::new())),
+            PageSource::Journal(_) => changed_count,
         };
         let store = self.storage.store();
         store.reserve(page_size, pages, frames)?;
-        let bytes = u64::from(changed_pages) * u64::from(page_size);
+        let bytes = u64::from(changed_count) * u64::from(page_size);
         // A staged file has this name until it is complete. The slot identifies the database, whose write lock allows
         // only one transaction at a time.
         Ok(LtxOutput::new(self.storage.shared(), bytes, &format!("making-{}", store.slot()))?)
@@ -242,10 +265,10 @@ impl LtxBuilder<'_> {
     /// Lists the pages that the transaction has written.
     fn written_pages(&self) -> Result<WrittenPages, BuildError> {
         match self.source {
-            PageSource::Write { transaction, .. } => {
+            PageSource::Withheld { transaction, .. } => {
                 Ok(WrittenPages::in_wal(transaction.tip, transaction.latest.iter().copied()))
             }
-            PageSource::Frames(Frames { latest, tip }) => {
+            PageSource::Pending(Frames { latest, tip }) => {
                 Ok(WrittenPages::in_wal(*tip, latest.iter().map(|(page, frame)| (*page, *frame))))
             }
             PageSource::Journal(commit) => {
@@ -253,8 +276,11 @@ impl LtxBuilder<'_> {
                 self.storage.store().overlay().read(0, &mut head)?;
                 let header = DatabaseHeader::parse(&head)?;
                 let pages = header.size_in_pages(self.storage.store().overlay().size()?);
-                let numbers = commit.changed(pages).map(|number| (number, None)).collect();
-                Ok(WrittenPages { page_size: header.page_size, pages, numbers })
+                let written = commit
+                    .changed(pages)
+                    .map(|number| WrittenPage { number, frame: None })
+                    .collect();
+                Ok(WrittenPages { page_size: header.page_size, pages, written })
             }
         }
     }
@@ -265,15 +291,21 @@ struct WrittenPages {
     page_size: u32,
     /// The size of the database afterwards.
     pages: u32,
-    /// The page numbers, each with its last frame if it is in the WAL.
-    numbers: Vec<(u32, Option<u32>)>,
+    written: Vec<WrittenPage>,
+}
+
+struct WrittenPage {
+    number: u32,
+    /// The page's last frame in the WAL. It is `None` with a rollback journal, where the page is in the overlay.
+    frame: Option<u32>,
 }
 
 impl WrittenPages {
     /// `latest` has each page's number with its last frame, and `tip` is the end of the transaction.
     fn in_wal(tip: WalTip, latest: impl Iterator<Item = (u32, u32)>) -> Self {
-        let numbers = latest.map(|(number, frame)| (number, Some(frame))).collect();
-        Self { page_size: tip.page_size, pages: tip.pages, numbers }
+        let written =
+            latest.map(|(number, frame)| WrittenPage { number, frame: Some(frame) }).collect();
+        Self { page_size: tip.page_size, pages: tip.pages, written }
     }
 }
 
@@ -294,9 +326,9 @@ impl PageReader<'_> {
             return Ok(());
         };
         let (withheld_offset, withheld) = match self.source {
-            PageSource::Write { offset, data, .. } => (offset, data),
+            PageSource::Withheld { offset, data, .. } => (offset, data),
             // No write is withheld.
-            PageSource::Frames(_) | PageSource::Journal(_) => (0, &[][..]),
+            PageSource::Pending(_) | PageSource::Journal(_) => (0, &[][..]),
         };
         let page_offset = frame_offset(self.page_size, frame) + FRAME_HEADER_SIZE as u64;
         let is_all_withheld = page_offset >= withheld_offset

@@ -1,25 +1,20 @@
-//! The mutex of one database, the ways to wait for its changes, and the work that is put off until it is released.
+//! The mutex of one database, with the questions and waits that need only the state that it guards.
 //!
-//! The mutex guards the *gate*, the state machine with the database's SQLite locks. The gate also has the *queue*: the
-//! transactions that the Raft log has committed, and that are not in this node's files yet. Its `hold` describes the
-//! holder of the write lock. A *step* is the handling of one event by the gate.
+//! The main part of that state is the *gate*, the state machine with the database's SQLite locks. Its `hold` describes the
+//! holder of the write lock, and a *step* is its handling of one event.
 //!
-//! [`StateMonitor`] has the questions and waits that need only this state, for callers such as snapshots, the status,
-//! and readers that want to see the newest data. [`Deferred`] collects the replies and tasks of a caller that holds the
-//! mutex.
+//! The gate also has the *queue* of transactions that the Raft log has committed. One is *applied* when it is in this
+//! node's files, and *visible* when a new reader sees it. The *replay* is the applying of the entries that the node finds
+//! at its start, before programs get access.
 
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::{Condvar, MutexGuard};
-use tokio::runtime::Handle as Runtime;
 use tokio::sync::Notify;
 use tokio::sync::futures::Notified;
 
 use super::state::State;
-use super::withheld::{JournalAnswer, Withheld};
-use crate::file_api::{Errno, Reply};
-use litefs_py_base::{EntryId, Incarnation, panics};
+use litefs_py_base::{EntryId, Incarnation};
 use litefs_py_logic::gate::{ClusterLock, Gate, Hold, LifeStage, Tail};
 use litefs_py_store::DiskMutex;
 
@@ -56,6 +51,8 @@ impl StateMonitor {
         self.state.lock()
     }
 
+    // ---- Notifications
+
     pub(super) fn notify_applied(&self) {
         self.applied.notify_waiters();
     }
@@ -82,6 +79,8 @@ impl StateMonitor {
         !self.stepped.wait_until(state, deadline).timed_out()
     }
 
+    // ---- Where the database is in its life
+
     /// The database's incarnation, which tells it from earlier databases of the same name. It is `None` until the first
     /// commit, while the database is only a file on this node.
     pub fn incarnation(&self) -> Option<Incarnation> {
@@ -94,30 +93,33 @@ impl StateMonitor {
 
     /// Whether the database is *lost*: its files were damaged, and no copy from another node has replaced them yet.
     pub fn is_lost(&self) -> bool {
-        self.lost_bytes().is_some()
+        self.size_before_loss().is_some()
     }
 
     /// The size that a lost database had, or `None` if it is not lost.
-    pub(super) fn lost_bytes(&self) -> Option<u64> {
+    pub(super) fn size_before_loss(&self) -> Option<u64> {
         match self.state.lock().gate.life {
             LifeStage::Lost { bytes } => Some(bytes),
             _ => None,
         }
     }
 
-    /// The number of committed entries that readers on this node do not see yet.
-    pub fn behind(&self) -> usize {
-        self.state.lock().gate.queue.len()
+    /// Whether no other node can know of this database, because nothing was committed to it or proposed.
+    pub(crate) fn is_only_here(&self) -> bool {
+        self.state.lock().gate.is_local_only()
     }
+
+    /// Marks the database as deleted if no other node knows of it, and returns whether it did. The caller then removes
+    /// its files.
+    pub(crate) fn delete_if_only_here(&self) -> bool {
+        self.state.lock().gate.delete_if_local_only()
+    }
+
+    // ---- Who writes
 
     /// Whether this node has the cluster's write lock.
     pub fn holds_cluster_lock(&self) -> bool {
         matches!(self.state.lock().gate.cluster, ClusterLock::Held(_))
-    }
-
-    /// Whether no other node can know of this database, because nothing was committed to it or proposed.
-    pub(crate) fn is_only_here(&self) -> bool {
-        self.state.lock().gate.is_local_only()
     }
 
     /// Whether only this process has connections on this node, and none of them writes. That is known only in WAL mode,
@@ -133,24 +135,26 @@ impl StateMonitor {
         gate.hold.as_ref().is_some_and(|hold| gate.writes_alone(hold))
     }
 
-    /// Marks the database as deleted if no other node knows of it, and returns whether it did. The caller then removes
-    /// its files.
-    pub(crate) fn delete_if_only_here(&self) -> bool {
-        self.state.lock().gate.delete_if_local_only()
+    /// Whether the writer's transaction is proposed, and the log has neither accepted nor refused it yet.
+    pub(crate) fn awaits_verdict(&self) -> bool {
+        self.state.lock().gate.hold.as_ref().is_some_and(Hold::is_undecided)
+    }
+
+    // ---- The queue
+
+    /// The number of committed entries that readers on this node do not see yet.
+    pub fn behind(&self) -> usize {
+        self.state.lock().gate.queue.len()
     }
 
     /// Waits for the end of the log's replay at the start, but no longer than [`REPLAY_POLL_INTERVAL`].
+    // RENAME wait_until_replayed -> wait_briefly_for_replay
     pub(crate) fn wait_until_replayed(&self) {
         let mut state = self.state.lock();
         // The wait has a timeout, because nothing notifies it if the database is deleted or lost meanwhile.
         let is_replaying = |state: &mut State| !state.gate.is_replayed();
         let _timed_out =
             self.replayed.wait_while_for(&mut state, is_replaying, REPLAY_POLL_INTERVAL);
-    }
-
-    /// Whether the writer's transaction is proposed, and the log has neither accepted nor refused it yet.
-    pub(crate) fn awaits_verdict(&self) -> bool {
-        self.state.lock().gate.hold.as_ref().is_some_and(Hold::is_undecided)
     }
 
     /// Prepares for a Raft snapshot that does not contain this database. Waits until no entry is being applied, and
@@ -183,11 +187,13 @@ impl StateMonitor {
     }
 
     /// Whether a new reader on this node sees all transactions up to the log entry of this index.
+    // RENAME shows -> is_visible
     pub fn shows(&self, index: u64) -> bool {
         self.state.lock().gate.is_visible_up_to(index)
     }
 
-    /// Waits until [`Self::shows`] is true.
+    /// Waits until [`Self::is_visible`] is true.
+    // RENAME until_shown -> until_visible
     pub async fn until_shown(&self, index: u64) {
         self.until(|gate| gate.is_visible_up_to(index)).await;
     }
@@ -213,65 +219,9 @@ impl StateMonitor {
     }
 }
 
-/// Answers and background work that have to wait until the database's mutex is released.
-#[derive(Default)]
-pub struct Deferred {
-    answers: Vec<Box<dyn FnOnce() + Send>>,
-    tasks: Vec<Box<dyn FnOnce() + Send>>,
-    /// The queue of other nodes' transactions has to be applied.
-    pub apply: bool,
-    /// A checkpoint is due.
-    pub checkpoint: bool,
-}
-
-impl Deferred {
-    /// Queues the answer to a request of the kernel.
-    pub fn answer<T: Send + 'static>(&mut self, reply: Reply<T>, result: Result<T, Errno>) {
-        self.answers.push(Box::new(move || reply(result)));
-    }
-
-    /// Queues the answer to an operation on the rollback journal, which may be a write or a call without a result.
-    pub fn reply(&mut self, answer: JournalAnswer, result: Result<(), Errno>) {
-        match answer {
-            JournalAnswer::Done(reply) => self.answer(reply, result),
-            JournalAnswer::Written(reply, len) => self.answer(reply, result.map(|()| len)),
-        }
-    }
-
-    /// Queues an error for a COMMIT, which makes SQLite roll back. `withheld` is the COMMIT's last file operation,
-    /// which the daemon has not performed.
-    pub fn fail(&mut self, withheld: Withheld, errno: Errno) {
-        match withheld {
-            Withheld::WalWrite { reply, .. } => self.answer(reply, Err(errno)),
-            Withheld::Journal { answer, .. } => self.reply(answer, Err(errno)),
-        }
-    }
-
-    /// Queues `work`, which will run on a thread that may block.
-    pub fn task<D: Send + Sync + 'static>(
-        &mut self,
-        database: &Arc<D>,
-        work: impl FnOnce(&Arc<D>) + Send + 'static,
-    ) {
-        let database = Arc::clone(database);
-        self.tasks.push(Box::new(move || work(&database)));
-    }
-
-    /// Gives the answers, and then starts the tasks. Call it after the mutex is released.
-    pub fn run(self, runtime: &Runtime) {
-        for answer in self.answers {
-            answer();
-        }
-        for task in self.tasks {
-            runtime.spawn_blocking(panics::watch(task));
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testing::{TIMEOUT, reply};
     use bytes::Bytes;
     use futures::FutureExt;
     use litefs_py_base::Position;
@@ -307,22 +257,8 @@ mod tests {
         assert_eq!(monitor.begin_fetch(), None);
         assert_eq!(monitor.behind(), 1);
         monitor.lock().gate.mark_lost(8192);
-        assert_eq!(monitor.lost_bytes(), Some(8192));
+        assert_eq!(monitor.size_before_loss(), Some(8192));
         assert_eq!(monitor.begin_fetch(), Some(Incarnation(1)));
         assert_eq!(monitor.behind(), 0);
-    }
-
-    #[test]
-    fn nothing_happens_before_the_run_and_answers_come_before_tasks() {
-        let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
-        let (written, told) = reply();
-        let (tell_task, told_by_task) = std::sync::mpsc::channel();
-        let told = Arc::new(parking_lot::Mutex::new(told));
-        let mut deferred = Deferred::default();
-        deferred.task(&told, move |told| tell_task.send(told.lock().try_recv()).unwrap());
-        deferred.reply(JournalAnswer::Written(written, 28), Ok(()));
-        assert!(told.lock().try_recv().is_err());
-        deferred.run(runtime.handle());
-        assert_eq!(told_by_task.recv_timeout(TIMEOUT), Ok(Ok(Ok(28))));
     }
 }

@@ -1,16 +1,12 @@
-//! The uncommitted transaction of the application that holds SQLite's write lock.
+//! The uncommitted transaction of the program that holds SQLite's write lock.
 //!
 //! The daemon sees only file operations, so it has to work out from them which pages a transaction changes and which
-//! operation commits it. A *capture* ([`litefs_py_logic::capture`]) does that, for the WAL or for a rollback journal.
-//! [`OpenTransaction`] keeps the capture, with all else that is needed to replicate the transaction. It is created when
-//! the write lock is granted, and lives under the database's mutex.
+//! operation commits it. A *capture* ([`litefs_py_logic::capture`]) does that. There is one kind for the WAL and one for a
+//! rollback journal, and a [`WriteTracker`] is either of them. [`OpenTransaction`] keeps the tracker, with all else that
+//! is needed to replicate the transaction. It is created when the write lock is granted.
 //!
-//! Who holds the lock, and how far the transaction has come, is kept separately as the [`Hold`]. With a rollback
-//! journal, the changed pages wait in the *overlay*, a layer in the daemon, so that the database file has only
-//! committed pages.
-//!
-//! The journal mode is a choice of each node. If a program here leaves WAL mode, the replicated header goes on saying
-//! WAL, and only this node uses a rollback journal.
+//! With a rollback journal, the changed pages wait in the *overlay*, a layer in the daemon, so that the database file has
+//! only committed pages.
 
 use super::storage::{Storage, Wal};
 use super::withheld::CommitStage;
@@ -19,13 +15,13 @@ use litefs_py_base::Position;
 use litefs_py_base::ports::LockFile;
 use litefs_py_logic::capture::{JournalCapture, JournalCommit, WalCapture};
 use litefs_py_logic::gate::Hold;
-use litefs_py_store::{self as store, StoreError};
+use litefs_py_store::{self as store, JournalMode, StoreError};
 
 /// What the daemon knows about the transaction that is being written.
 pub struct OpenTransaction {
     /// With open file description locks, the kernel reports another owner for the writes than for the lock. This is the
     /// owner of the writes, once it is known to be in the same process.
-    pub writes_as: Option<Owner>,
+    pub write_owner: Option<Owner>,
     /// The database's position (transaction number and checksum) before this transaction.
     pub base: Position,
     pub tracker: WriteTracker,
@@ -33,13 +29,12 @@ pub struct OpenTransaction {
     pub stage: CommitStage,
     /// The application uses `locking_mode=EXCLUSIVE` with a wal-index in its own memory. The daemon then has to update
     /// the shared wal-index for it.
-    pub has_own_index: bool,
+    pub has_private_index: bool,
     /// The application has made an earlier transaction without releasing the write lock, as in exclusive locking mode.
     pub reuses_lock: bool,
-    /// The journal mode of this node after the transaction: `Some(true)` for a rollback journal, and `Some(false)` for
-    /// WAL mode. It is set only for a transaction that writes page 1 with a journal while the replicated header says
-    /// WAL.
-    pub leaves_wal: Option<bool>,
+    /// The journal mode that the transaction sets for this node. The replicated header goes on saying WAL in either case.
+    /// It is set only for a transaction that writes page 1 with a journal while that header says WAL.
+    pub mode_after: Option<JournalMode>,
     /// The handle through which the WAL was last written.
     pub wal_handle: Option<Handle>,
 }
@@ -53,8 +48,7 @@ pub enum WriteTracker {
 /// The state of a [`WriteTracker`] for a transaction with a rollback journal.
 pub struct JournalTracker {
     pub capture: JournalCapture,
-    /// Whether the database file was written.
-    pub dirty: bool,
+    pub has_written_database: bool,
 }
 
 impl WriteTracker {
@@ -63,29 +57,34 @@ impl WriteTracker {
         Ok(match file {
             LockFile::Shm => {
                 // The WAL's end is read from the wal-index each time, because a program may have restarted the WAL.
-                let tip = storage.store().wal_tip().map_err(|error| storage.log().errno(&error))?;
+                let tip =
+                    storage.store().wal_tip().map_err(|error| storage.error_log().errno(&error))?;
                 Self::Wal(WalCapture::begin(tip))
             }
             LockFile::Database => Self::Journal(JournalTracker {
                 capture: Self::journal_capture(storage),
-                dirty: storage.store().overlay().has_changes(),
+                has_written_database: storage.store().overlay().has_changes(),
             }),
         })
     }
 
     /// Tracks a rollback journal whose transaction has changed pages, starting from the files as they are now.
     pub fn journal(storage: &Storage) -> Self {
-        Self::Journal(JournalTracker { capture: Self::journal_capture(storage), dirty: true })
+        Self::Journal(JournalTracker {
+            capture: Self::journal_capture(storage),
+            has_written_database: true,
+        })
     }
 
     /// Begins a capture from the database's size and the header of the journal, if there is a journal already.
     fn journal_capture(storage: &Storage) -> JournalCapture {
         let size = litefs_py_logic::sqlite::journal::HEADER_SIZE as u32;
-        let head = storage.read_bytes(FileKind::Journal, 0, size);
-        JournalCapture::begin(storage.shape(), &head.unwrap_or_default())
+        let header = storage.read_bytes(FileKind::Journal, 0, size);
+        JournalCapture::begin(storage.shape(), &header.unwrap_or_default())
     }
 
     /// Continues to track a writer that began under the previous daemon, by reading what it has put into the files.
+    /// `hold` describes that writer.
     pub fn resume(
         storage: &Storage,
         hold: &Hold,
@@ -95,23 +94,24 @@ impl WriteTracker {
         }
         let files = storage.store().files()?;
         let wal = Wal(files.wal());
-        // `committed` has the end and the first frame of the last commit, if that commit is in the WAL.
-        let (index_header, committed) = storage.store().restart_state().wal_ends()?;
+        // A *tip* is the end of a commit in the WAL: its last frame, and the WAL's salts.
+        let (index_header, last_commit) = storage.store().restart_state().wal_ends()?;
         let is_past_commit = hold.has_committed() || hold.has_pending_commit();
-        let capture = if is_past_commit && let Some((tip, first_frame)) = committed {
+        let capture = match last_commit {
             // The last commit is this writer's own, and the writer has not unlocked yet.
-            WalCapture::resume_committed(&wal, tip, first_frame)?
-        } else {
-            // The writer has not committed yet, so the capture has to find where its frames begin.
-            let committed_tip = committed.map(|(tip, _)| tip);
-            // Different salts mean that the WAL has been restarted since the last commit.
-            let old_salts =
-                committed_tip.map(|tip| tip.salts).filter(|salts| *salts != index_header.salts);
-            // In exclusive locking mode, the wal-index may lag behind the last commit, whose end then counts instead.
-            let unindexed_tip = committed_tip.filter(|tip| {
-                tip.salts == index_header.salts && tip.frame > index_header.max_frame
-            });
-            WalCapture::resume(&wal, unindexed_tip.or(index_header.tip()), old_salts)?
+            Some((tip, first_frame)) if is_past_commit => {
+                WalCapture::resume_committed(&wal, tip, first_frame)?
+            }
+            // The WAL has been restarted since the last commit.
+            Some((tip, _)) if tip.salts != index_header.salts => {
+                WalCapture::resume(&wal, index_header.tip(), Some(tip.salts))?
+            }
+            // The wal-index lags behind the last commit, as it may in exclusive locking mode.
+            Some((tip, _)) if tip.frame > index_header.max_frame => {
+                WalCapture::resume(&wal, Some(tip), None)?
+            }
+            // The writer's frames begin where the wal-index ends.
+            _ => WalCapture::resume(&wal, index_header.tip(), None)?,
         };
         Ok(WriteTracker::Wal(capture))
     }
@@ -120,35 +120,43 @@ impl WriteTracker {
 impl OpenTransaction {
     pub fn new(base: Position, tracker: WriteTracker) -> Self {
         Self {
-            writes_as: None,
+            write_owner: None,
             base,
             tracker,
             stage: CommitStage::Writing,
-            has_own_index: false,
+            has_private_index: false,
             reuses_lock: false,
-            leaves_wal: None,
+            mode_after: None,
             wal_handle: None,
         }
     }
 
     /// Begins the transaction of an application that has just got the write lock on `file`.
-    pub fn begin(storage: &Storage, file: LockFile, has_own_index: bool) -> Result<Self, Errno> {
+    pub fn begin(
+        storage: &Storage,
+        file: LockFile,
+        has_private_index: bool,
+    ) -> Result<Self, Errno> {
         // SQLite also takes the write lock when it finds the header of the wal-index damaged, and then reads that
         // header again (`walIndexReadHdr`, wal.c). So the daemon repairs the header now.
         if file == LockFile::Shm {
-            storage.store().wal().repair_header().map_err(|error| storage.log().errno(&error))?;
+            storage
+                .store()
+                .wal()
+                .repair_header()
+                .map_err(|error| storage.error_log().errno(&error))?;
         }
-        if has_own_index {
+        if has_private_index {
             // The application ignores the shared wal-index and reads the WAL to its end, so the WAL must have no frames
             // beyond those in that index.
             storage
                 .store()
                 .exclusive_use()
                 .match_wal_to_index()
-                .map_err(|error| storage.log().errno(&error))?;
+                .map_err(|error| storage.error_log().errno(&error))?;
         }
         let tracker = WriteTracker::begin(storage, file)?;
-        Ok(Self { has_own_index, ..Self::new(storage.store().head(), tracker) })
+        Ok(Self { has_private_index, ..Self::new(storage.store().head(), tracker) })
     }
 
     /// Adjusts page 1 in the overlay before a commit with a rollback journal. The page is replicated, so its journal
@@ -160,17 +168,13 @@ impl OpenTransaction {
     ) -> Result<(), StoreError> {
         // `dirty` has the numbers of the written pages, in ascending order.
         let writes_first_page = commit.dirty.first() == Some(&1);
-        if store.journal_choice().is_wal_unused() {
-            // This node uses a journal, but the replicated header has to go on saying WAL for the other nodes.
+        // The replicated header says WAL, but this node has left WAL mode or is changing the mode.
+        let uses_journal_only_here = store.journal_choice().is_wal_unused();
+        if uses_journal_only_here {
+            // No node relies on the stored change counter of such a database. In WAL mode SQLite uses the wal-index, and
+            // a node that has left WAL mode shows the transaction number in the counter's place.
             if writes_first_page {
-                // This writes "WAL" back into the header, and returns whether the writer had put another mode there.
-                let leaves_wal = store.overlay().preserve_mode_in_header()?;
-                if leaves_wal && !store.journal_choice().is_wal_left() {
-                    // The mode may have been the only change, and a transaction without a change would not be
-                    // committed.
-                    store.overlay().increment_change_counter()?;
-                }
-                self.leaves_wal = Some(leaves_wal);
+                self.mode_after = Some(keep_wal_in_header(store)?);
             }
         } else if self.reuses_lock && changes_anything(store, commit)? {
             // While SQLite keeps its lock, it increments the change counter only for the first transaction. Connections
@@ -182,6 +186,25 @@ impl OpenTransaction {
         }
         Ok(())
     }
+
+    /// Whether [`Self::prepare_first_page`] may have changed the page that the program wrote.
+    pub fn may_have_adjusted_first_page(&self) -> bool {
+        self.reuses_lock || self.mode_after.is_some()
+    }
+}
+
+/// Writes "WAL" back into the header in the overlay, and returns the mode that the writer had put there.
+fn keep_wal_in_header(store: &store::Database) -> Result<JournalMode, StoreError> {
+    let was_overwritten = store.overlay().preserve_mode_in_header()?;
+    if !was_overwritten {
+        return Ok(JournalMode::Wal);
+    }
+    if !store.journal_choice().is_wal_left() {
+        // This transaction leaves WAL mode. That may have been its only change, and a transaction without a change would
+        // not be committed.
+        store.overlay().increment_change_counter()?;
+    }
+    Ok(JournalMode::Rollback)
 }
 
 /// Whether the overlay differs from the database file, so that the end of the journal is a commit and not a ROLLBACK.

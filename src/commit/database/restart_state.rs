@@ -1,10 +1,12 @@
 //! The *restart record*: what a daemon stores about the programs that use a database, so that the next daemon can
 //! resume serving them on the same FUSE mount ([`super::restart`]).
 //!
-//! The record has their open handles and locks ([`DatabaseUsers`]), and the last transaction that was proposed to the
+//! The record has their open handles and locks ([`RestartRecord`]), and the last transaction that was proposed to the
 //! Raft log ([`Proposal`]). It is updated before each answer to a program. It changes with every lock, and grows with
-//! the number of connections. So the daemon appends only what has changed, and writes the whole record again when the
-//! store takes no further change. This file encodes and decodes the record, and the store keeps the bytes.
+//! the number of connections. So the daemon appends only a *delta* with what has changed, and writes the whole record
+//! again when the store has no room for another delta.
+//!
+//! This file encodes and decodes the record, and the store keeps the bytes.
 
 use std::borrow::Cow;
 use std::collections::{BTreeSet, HashMap};
@@ -20,7 +22,7 @@ use litefs_py_base::{Position, TransactionId};
 use litefs_py_logic::gate::{ClusterLock, FileLocks, Hold};
 use litefs_py_store::{self as store, InheritedRestartState};
 
-/// The version of the record's format.
+/// The version of the record's format, which the writer of a record puts into its field `version`.
 pub const VERSION: u8 = 2;
 
 /// The initial capacity for encoding, which has room for the change of one connection.
@@ -28,7 +30,7 @@ const USUAL_BYTES: usize = 256;
 
 /// The open files and locks of the applications, as postcard. The order of the fields is part of the format.
 #[derive(Default, Serialize, Deserialize)]
-pub struct DatabaseUsers<'a> {
+pub struct RestartRecord<'a> {
     pub locks: Cow<'a, FileLocks>,
     /// The holder of SQLite's write lock, and the phase of its transaction.
     pub hold: Option<Hold>,
@@ -57,36 +59,37 @@ pub struct ChangedKeys {
 
 /// What is appended to the record after a change.
 #[derive(Serialize, Deserialize)]
-struct UsersDelta {
-    /// The owners and handles whose earlier entries are replaced. If `users` has no entry for one of them, it is
+struct RecordDelta {
+    /// The owners and handles whose earlier entries are replaced. If `record` has no entry for one of them, it is
     /// removed.
     changed: ChangedKeys,
     /// Its `locks`, `open` and `fenced` have only the entries of `changed`. All other fields are complete.
-    users: DatabaseUsers<'static>,
+    #[serde(rename = "users")]
+    record: RestartRecord<'static>,
 }
 
-impl UsersDelta {
-    /// Extracts from `users` the entries of the owners and handles that have changed.
-    fn new(users: &DatabaseUsers<'_>, changed: ChangedKeys) -> Self {
+impl RecordDelta {
+    /// Extracts from `record` the entries of the owners and handles that have changed.
+    fn new(record: &RestartRecord<'_>, changed: ChangedKeys) -> Self {
         let handles = changed.handles.iter().copied();
         let open =
-            handles.clone().filter_map(|handle| Some((handle, users.open.get(&handle)?.clone())));
-        let users = DatabaseUsers {
-            locks: Cow::Owned(users.locks.restricted_to(&changed.owners)),
+            handles.clone().filter_map(|handle| Some((handle, record.open.get(&handle)?.clone())));
+        let record = RestartRecord {
+            locks: Cow::Owned(record.locks.restricted_to(&changed.owners)),
             open: Cow::Owned(open.collect()),
-            fenced: Cow::Owned(handles.filter(|handle| users.fenced.contains(handle)).collect()),
-            ..*users
+            fenced: Cow::Owned(handles.filter(|handle| record.fenced.contains(handle)).collect()),
+            ..*record
         };
-        Self { changed, users }
+        Self { changed, record }
     }
 
     /// Returns the state after this change.
     fn apply_to(
         self,
-        earlier: DatabaseUsers<'static>,
-    ) -> Result<DatabaseUsers<'static>, RestartRecordError> {
-        let Self { changed, users: later } = self;
-        let DatabaseUsers { mut locks, mut open, mut fenced, .. } = earlier;
+        earlier: RestartRecord<'static>,
+    ) -> Result<RestartRecord<'static>, RestartRecordError> {
+        let Self { changed, record: later } = self;
+        let RestartRecord { mut locks, mut open, mut fenced, .. } = earlier;
         let are_compatible = locks.to_mut().replace(&changed.owners, &later.locks);
         if !are_compatible {
             return Err(RestartRecordError::Conflict);
@@ -97,7 +100,7 @@ impl UsersDelta {
         }
         open.to_mut().extend(later.open.iter().map(|(handle, opened)| (*handle, opened.clone())));
         fenced.to_mut().extend(later.fenced.iter());
-        Ok(DatabaseUsers { locks, open, fenced, ..later })
+        Ok(RestartRecord { locks, open, fenced, ..later })
     }
 }
 
@@ -116,7 +119,7 @@ enum LastWritten {
     #[default]
     Nothing,
     Whole(Vec<u8>),
-    Change(Vec<u8>),
+    Delta(Vec<u8>),
 }
 
 /// Writes the record whenever it changes.
@@ -126,7 +129,8 @@ pub struct RestartRecorder {
 }
 
 impl RestartRecorder {
-    /// Prepares the database's files when the first program opens one, and makes sure that the next record is written.
+    /// Has the store prepare for recording when the first program opens the database, and makes sure that
+    /// the next record is written.
     pub fn begin(&mut self, storage: &Storage) {
         self.written = LastWritten::Nothing;
         if let Err(error) = storage.store().history().begin_use() {
@@ -137,9 +141,9 @@ impl RestartRecorder {
         }
     }
 
-    /// Updates the record to `users`. A failure is only logged, because it matters only at a restart.
-    pub fn record(&mut self, storage: &Storage, users: &DatabaseUsers<'_>, changed: ChangedKeys) {
-        if let Err(error) = self.try_record(storage, users, changed) {
+    /// Updates the record to `record`. A failure is only logged, because it matters only at a restart.
+    pub fn record(&mut self, storage: &Storage, record: &RestartRecord<'_>, changed: ChangedKeys) {
+        if let Err(error) = self.try_record(storage, record, changed) {
             tracing::error!(database = %storage.name(), %error, "cannot record the open files for a restart");
         }
     }
@@ -148,20 +152,20 @@ impl RestartRecorder {
     fn try_record(
         &mut self,
         storage: &Storage,
-        users: &DatabaseUsers<'_>,
+        record: &RestartRecord<'_>,
         changed: ChangedKeys,
     ) -> Result<(), EncodeError> {
         let file = storage.store().restart_state();
-        if !users.open.is_empty() {
-            let bytes = encode(&UsersDelta::new(users, changed))?;
-            let is_written = matches!(&self.written, LastWritten::Change(last) if *last == bytes);
+        if !record.open.is_empty() {
+            let bytes = encode(&RecordDelta::new(record, changed))?;
+            let is_written = matches!(&self.written, LastWritten::Delta(last) if *last == bytes);
             if is_written || file.append_to_users(&bytes) {
-                self.written = LastWritten::Change(bytes);
+                self.written = LastWritten::Delta(bytes);
                 return Ok(());
             }
         }
         // The store has no room for another change, or nothing is open, which is stored as an empty record.
-        let bytes = if users.open.is_empty() { Vec::new() } else { encode(users)? };
+        let bytes = if record.open.is_empty() { Vec::new() } else { encode(record)? };
         if !matches!(&self.written, LastWritten::Whole(last) if *last == bytes) {
             file.save_users(&bytes);
             self.written = LastWritten::Whole(bytes);
@@ -174,24 +178,25 @@ fn encode(value: &impl Serialize) -> Result<Vec<u8>, EncodeError> {
     postcard::serialize_with_flavor(value, Vec::with_capacity(USUAL_BYTES))
 }
 
-/// Decodes a whole record, in the present format or in that of release 0.4.0.
-fn read_whole(bytes: &[u8]) -> Result<DatabaseUsers<'static>, DecodeError> {
+/// Decodes a whole record, in the present format or else after converting it from that of release 0.4.0.
+fn read_whole(bytes: &[u8]) -> Result<RestartRecord<'static>, DecodeError> {
     if bytes.is_empty() {
-        return Ok(DatabaseUsers::default());
+        return Ok(RestartRecord::default());
     }
     postcard::from_bytes(bytes).or_else(|_| postcard::from_bytes(&old_formats::users(bytes)))
 }
 
-/// Decodes the previous daemon's record with all its appended changes, and leaves out that daemon's own locks.
-pub fn read_users(
+/// Decodes the previous daemon's record with all its deltas, and leaves out that daemon's own locks.
+/// Only the whole record can have such locks, because a delta has only the locks of programs.
+pub fn read_record(
     inherited: &InheritedRestartState,
-) -> Result<DatabaseUsers<'static>, RestartRecordError> {
-    let mut users = read_whole(&inherited.users)?;
-    users.locks = Cow::Owned(users.locks.into_owned().without_daemon_locks());
+) -> Result<RestartRecord<'static>, RestartRecordError> {
+    let mut record = read_whole(&inherited.users)?;
+    record.locks = Cow::Owned(record.locks.into_owned().without_daemon_locks());
     for bytes in &inherited.changes_of_users {
-        users = postcard::from_bytes::<UsersDelta>(bytes)?.apply_to(users)?;
+        record = postcard::from_bytes::<RecordDelta>(bytes)?.apply_to(record)?;
     }
-    Ok(users)
+    Ok(record)
 }
 
 /// A transaction that was proposed to the log. The order of the fields is part of the format.
@@ -239,12 +244,12 @@ mod tests {
 
     fn assert_recorded(database: &Database) {
         let state = database.state().lock();
-        let read = read_users(&saved(database)).unwrap();
+        let read = read_record(&saved(database)).unwrap();
         let sorted = |open: &HashMap<Handle, OpenHandle>| {
             encode(&open.iter().collect::<std::collections::BTreeMap<_, _>>()).unwrap()
         };
         assert_eq!(*read.locks, state.gate.locks().clone().without_daemon_locks());
-        assert_eq!(sorted(&read.open), sorted(state.handles.open()));
+        assert_eq!(sorted(&read.open), sorted(state.handles.all_open()));
         assert_eq!((&*read.fenced, read.hold), (state.handles.fenced(), state.gate.hold));
     }
 
@@ -298,10 +303,10 @@ mod tests {
         // The owner 7 has locked through the fenced handle 3 of a WAL, and the wal-index has the backing id 9.
         let idle = postcard::to_vec(&(FileLocks::default(), [0_u8; 2], ClusterLock::default()));
         let released = [&idle.unwrap()[..], &[1, 3, 2, 1, 7, 0, 0, 1, 9, 0, 0, 1, 3]].concat();
-        let users = read_whole(&released).unwrap();
-        assert_eq!((users.open[&Handle(3)].kind, users.backing_id), (FileKind::Wal, Some(9)));
-        assert_eq!(*users.fenced, [Handle(3)].into());
-        let written = postcard::to_vec(&DatabaseUsers { version: VERSION, ..users }).unwrap();
+        let record = read_whole(&released).unwrap();
+        assert_eq!((record.open[&Handle(3)].kind, record.backing_id), (FileKind::Wal, Some(9)));
+        assert_eq!(*record.fenced, [Handle(3)].into());
+        let written = postcard::to_vec(&RestartRecord { version: VERSION, ..record }).unwrap();
         assert_eq!(written, [&released[..], &[VERSION]].concat());
         assert!(read_whole(&released[..released.len() - 6]).is_err());
     }

@@ -18,7 +18,7 @@ use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use parking_lot::RwLock;
@@ -31,7 +31,6 @@ use crate::file_api::{Errno, FileKind};
 use litefs_py_base::DatabaseName;
 use litefs_py_base::ports::{KernelCache, NoKernelCache};
 use litefs_py_logic::capture::{DatabaseShape, ReadAt};
-use litefs_py_logic::gate::Mode;
 use litefs_py_store::{self as store, JournalMode, OpenFiles};
 
 /// How long a read waits for the repair of a corrupt page before it fails.
@@ -49,9 +48,8 @@ pub struct Storage {
     last_commit: LastCommit,
     /// Invalidates the kernel's page cache of the database file.
     cache: RwLock<Arc<dyn KernelCache>>,
-    /// The daemon switches new databases to WAL mode, but must not do so with this one. See
-    /// [`Self::note_journal_commit`] and [`Self::check_reserved_bytes`] for the two reasons.
-    keeps_journal: AtomicBool,
+    /// The daemon switches new databases to WAL mode, but must not do so with this one ([`super::wal_switch`]).
+    pub(super) keeps_journal: AtomicBool,
 }
 
 impl Storage {
@@ -79,7 +77,7 @@ impl Storage {
         &self.shared
     }
 
-    pub(super) fn log(&self) -> &ErrorLog {
+    pub(super) fn error_log(&self) -> &ErrorLog {
         &self.log
     }
 
@@ -107,50 +105,13 @@ impl Storage {
         Ok(())
     }
 
-    /// The journal mode for the *gate*, the state machine that has the database's locks. The gate has two more modes:
-    /// `Empty` before the first commit, and `New` for a database with a rollback journal that the daemon will switch to
-    /// WAL mode when nobody uses it. The arms before `New` are the exceptions to that switch.
-    pub(super) fn gate_mode(&self) -> Mode {
-        match self.mode() {
-            JournalMode::Wal => Mode::Wal,
-            JournalMode::Rollback if self.store.pages() == 0 => Mode::Empty,
-            // The header says WAL, and programs on this node have chosen the rollback journal.
-            JournalMode::Rollback if self.store.journal_choice().is_wal_unused() => Mode::Rollback,
-            // The database was copied in as a file and only read since. Reading a file must not change its bytes.
-            JournalMode::Rollback
-                if self.last_commit.get(&self.store).is_some_and(|time| time.is_copy) =>
-            {
-                Mode::Rollback
-            }
-            JournalMode::Rollback if self.keeps_journal.load(Ordering::Relaxed) => Mode::Rollback,
-            JournalMode::Rollback if self.shared.settings.current().turn_to_wal => Mode::New,
-            JournalMode::Rollback => Mode::Rollback,
-        }
-    }
-
-    /// Records whether the last commit has left its journal file in place, as the modes TRUNCATE and PERSIST do. The
-    /// daemon does not switch such a database to WAL mode. Its program sets that mode in each connection, and would
-    /// have to leave WAL mode for it, which fails while another connection is open.
-    pub(super) fn note_journal_commit(&self, keeps_journal: bool) {
-        self.keeps_journal.store(keeps_journal, Ordering::Relaxed);
-    }
-
-    /// Returns whether an extension keeps bytes at the end of each page, such as a checksum (SQLite file format,
-    /// 1.3.4), and sets `keeps_journal` to the result. The daemon must not switch such a database to WAL mode, because
-    /// its change of page 1 would invalidate those bytes.
-    pub(super) fn check_reserved_bytes(&self) -> bool {
-        let header = self.store.handles().header().ok().flatten();
-        let has_reserved_bytes = header.is_some_and(|header| header.reserved > 0);
-        self.keeps_journal.store(has_reserved_bytes, Ordering::Relaxed);
-        has_reserved_bytes
-    }
-
     /// Whether the WAL has transactions that the database file lacks.
     pub(super) fn has_frames(&self) -> bool {
         let is_checkpointed =
             || self.store.wal().backfill().is_ok_and(|(frames, backfilled)| frames <= backfilled);
         // The store closes the files of an unused database only when the WAL is empty.
-        self.is_wal() && !self.store.handles().has_nothing_to_close() && !is_checkpointed()
+        let are_files_open = || !self.store.handles().has_nothing_to_close();
+        self.is_wal() && are_files_open() && !is_checkpointed()
     }
 
     /// The page size and the number of pages of the committed database.
@@ -167,8 +128,8 @@ impl Storage {
         *self.cache.write() = cache;
     }
 
-    /// Reads `len` bytes, or fewer at the end of the file. It fails with `EUCLEAN` if the range has a corrupt page that
-    /// is being repaired.
+    /// Reads `len` bytes, or fewer at the end of the file. `EUCLEAN` means that the read should be retried, because a page
+    /// is being repaired or has just changed.
     pub(super) fn read_bytes(
         &self,
         kind: FileKind,

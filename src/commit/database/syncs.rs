@@ -3,21 +3,27 @@
 //! It syncs no file, because durability comes from the Raft log and the daemon's own syncs. But SQLite reports the
 //! result of a sync as that of its COMMIT, so a sync is a place where a COMMIT can wait or fail.
 //!
-//! That matters with write-behind, where a commit is *pending*: it is written to the WAL before the log has accepted or
-//! refused it, which is the *verdict*. The frames of the pending commits are the *tail* of the WAL. A group commit also
-//! makes a tail, but its writers wait for the verdict by other means, after they have unlocked.
+//! With write-behind or group commit, a commit is *pending*: it is written to the WAL before the log has accepted or
+//! refused it, which is the *verdict*. The frames of the pending commits are the *tail* of the WAL.
 //!
-//! `state.gate` is the state machine with the database's locks, and its `hold` describes the holder of the write lock.
+//! | Mode | Synced file | What the sync does |
+//! |---|---|---|
+//! | WAL, without a tail | Either | It succeeds at once. |
+//! | WAL, with a group commit | Either | It succeeds at once. Those writers wait for their verdict after they unlock. |
+//! | WAL, with write-behind | Either | It waits for the verdict, and fails if that is a refusal. |
+//! | Rollback journal | Database | As a part of a COMMIT, it waits until a quorum answers. |
 //!
-//! # Rules
-//! - **A sync of the WAL waits for the verdict** on the writer's commit, and fails if that is refused. Without this, a
-//!   COMMIT with `synchronous=FULL` returns, and is lost with its machine.
+//! Without the wait of the third row, a COMMIT with `synchronous=FULL` would return, and could be lost with its machine.
+//!
+//! The *gate* is the state machine with the database's locks, and its `hold` describes the holder of the write lock.
+//! Replies go into `deferred`, which sends them when the database's mutex is released.
 
 use std::sync::Arc;
 use std::time::Instant;
 
+use super::deferred::Deferred;
+use super::error_log::UNKNOWN_PID;
 use super::lifecycle::Database;
-use super::monitor::Deferred;
 use super::open_transaction::{OpenTransaction, WriteTracker, changes_anything};
 use super::state::State;
 use super::storage::{Storage, Wal};
@@ -26,10 +32,6 @@ use crate::file_api::{Errno, Handle, Reply};
 use litefs_py_logic::capture::JournalEvent;
 use litefs_py_logic::gate::{Event, Phase, Tail};
 
-/// Stands for a caller that is not known, or that is outside the daemon's PID namespace. The daemon cannot notice that
-/// such a process is killed, so it must not wait without a timeout.
-const UNKNOWN_PID: u32 = 0;
-
 /// Handles a sync of the WAL. With `synchronous=FULL`, SQLite syncs before it makes the transaction visible
 /// (`walFrames`, wal.c). So a pending COMMIT that waits here is as safe as any other.
 pub fn wal_sync(database: &Arc<Database>, handle: Handle, reply: Reply<()>) {
@@ -37,12 +39,12 @@ pub fn wal_sync(database: &Arc<Database>, handle: Handle, reply: Reply<()>) {
         if let Err(errno) = check_recognised(&database.storage, state, handle) {
             return deferred.answer(reply, Err(errno));
         }
-        // In a group commit, each COMMIT waits for its verdict later, so the sync need not.
-        if database.group_tail().is_some() {
+        if database.has_group_commit() {
             return deferred.answer(reply, Ok(()));
         }
         // The sync comes either from the writer of a pending commit, or from another connection that is about to
-        // checkpoint. The writer is recognised by the handle through which it has written the WAL.
+        // checkpoint. It counts as the writer's unless the writer is known to use another handle, which is not known after
+        // a restart of the daemon.
         let uses_this_handle = |transaction: &OpenTransaction| {
             transaction.wal_handle.is_none_or(|wal_handle| wal_handle == handle)
         };
@@ -51,46 +53,47 @@ pub fn wal_sync(database: &Arc<Database>, handle: Handle, reply: Reply<()>) {
         });
         if syncing_writer.is_some() && !state.gate.tail.is_refused() {
             // The gate then keeps the write lock until the verdict, even if the writer dies.
-            database.step_locked(state, Event::WriterSyncs, deferred);
+            database.step_gate(state, Event::WriterSyncs, deferred);
         }
-        let pid = syncing_writer.map_or(UNKNOWN_PID, |hold| hold.pid);
+        let pid = syncing_writer.map(|hold| hold.pid).filter(|pid| *pid != UNKNOWN_PID);
         wait_for_tail(database, state, pid, reply, deferred);
     });
 }
 
 /// Answers when the pending commits of write-behind are committed. It answers `EIO` if they are refused, if a timeout
-/// passes, or if the calling process `pid` is killed.
+/// passes, or if the calling process is killed. `pid` is `None` if the daemon does not know that process.
 fn wait_for_tail(
     database: &Arc<Database>,
     state: &State,
-    pid: u32,
+    pid: Option<u32>,
     reply: Reply<()>,
     deferred: &mut Deferred,
 ) {
-    if state.gate.tail == Tail::Empty || database.group_tail().is_some() {
+    if state.gate.tail == Tail::Empty || database.has_group_commit() {
         return deferred.answer(reply, Ok(()));
     }
     let shared = &database.shared;
-    // This sends the pending commits at once. It returns `None` if none waits any more, although the WAL has a tail.
-    let committed = shared.pending.flush_commits_before(database.name.as_str().as_bytes());
-    let committed = match committed {
-        Some(committed) if !state.gate.tail.is_refused() => committed,
+    // This sends the pending commits at once. If it finds none although the WAL has a tail, nothing can confirm that tail.
+    let verdict = shared.pending.flush_commits_before(database.name.as_str().as_bytes());
+    let verdict = match verdict {
+        Some(verdict) if !state.gate.tail.is_refused() => verdict,
         _ => return deferred.answer(reply, Err(Errno(libc::EIO))),
     };
     let settings = shared.settings.current();
     let limit = match pid {
-        UNKNOWN_PID => WaitLimit::after(settings.stall_timeout()),
-        pid => database.wait_limit(pid, settings.commit_timeout),
+        // The daemon would not notice that an unknown process is killed, so it must not wait without a timeout.
+        None => WaitLimit::after(settings.stall_timeout()),
+        Some(pid) => database.wait_limit(pid, settings.commit_timeout),
     };
     let database = Arc::clone(database);
     let since = Instant::now();
     shared.runtime.spawn(async move {
         let is_committed = tokio::select! {
             biased;
-            is_committed = committed => is_committed,
+            is_committed = verdict => is_committed,
             () = limit.until_reached() => {
                 tracing::warn!(
-                    database = %database.name, pid,
+                    database = %database.name, pid = pid.unwrap_or(UNKNOWN_PID),
                     "a sync was answered with an error, the outcome of its commits open (indeterminate)"
                 );
                 false
@@ -119,7 +122,7 @@ fn check_recognised(storage: &Storage, state: &mut State, handle: Handle) -> Res
     if matches!(capture.has_unrecognised_commit(&Wal(files.wal())), Ok(false)) {
         return Ok(());
     }
-    storage.log().refuse(
+    storage.error_log().refusal(
         "sync of the WAL",
         hold.pid,
         "the program has written a commit that the daemon does not recognise, so its COMMIT fails; \
@@ -139,15 +142,16 @@ fn check_recognised(storage: &Storage, state: &mut State, handle: Handle) -> Res
 pub fn database_sync(database: &Arc<Database>, handle: Handle, reply: Reply<()>) {
     if database.is_wal() {
         return database.with_state(|state, deferred| {
-            wait_for_tail(database, state, UNKNOWN_PID, reply, deferred);
+            wait_for_tail(database, state, None, reply, deferred);
         });
     }
     let shared = &database.shared;
-    // There is no wait if the operator has limited the time of a COMMIT, or if a quorum has just answered.
-    let may_wait =
-        shared.settings.current().commit_timeout.is_none() && !shared.contact().is_fresh();
-    let writer = if may_wait { committing_process(database, handle) } else { None };
-    let Some(pid) = writer else { return reply(Ok(())) };
+    // With a `commit_timeout`, the unlink has a short timeout and blocks nobody for long. `is_fresh` means that a quorum
+    // has answered just now.
+    if shared.settings.current().commit_timeout.is_some() || shared.contact().is_fresh() {
+        return reply(Ok(()));
+    }
+    let Some(pid) = committing_process(database, handle) else { return reply(Ok(())) };
     let no_timeout = None;
     let limit = database.wait_limit(pid, no_timeout);
     let shared_for_task = Arc::clone(shared);
@@ -164,7 +168,7 @@ pub fn database_sync(database: &Arc<Database>, handle: Handle, reply: Reply<()>)
 /// The process that syncs this handle as a part of its COMMIT with a rollback journal. It is `None` for a ROLLBACK,
 /// which syncs too but needs no quorum, and for an [unknown process](UNKNOWN_PID).
 fn committing_process(database: &Database, handle: Handle) -> Option<u32> {
-    let state = database.state.lock();
+    let state = database.monitor.lock();
     let hold = state.gate.hold.filter(|hold| hold.handle == handle && hold.pid != UNKNOWN_PID)?;
     let WriteTracker::Journal(tracker) = &state.transaction.as_ref()?.tracker else { return None };
     // This asks what the end of the journal would mean if it came now.

@@ -10,10 +10,11 @@
 //! Writing -> (BehindTail) -> (Building) -> Proposed -> Answered
 //!
 //! After a restart of the daemon:
-//! Inherited -> Resent or Decided -> Answered, or Proposed if the previous daemon's proposal never reached the log
+//! Inherited -> Resent or Decided -> Answered
 //! ```
 //!
-//! The stages in parentheses are skipped unless they are needed.
+//! The stages in parentheses are skipped unless they are needed. An inherited proposal that never reached the log is
+//! proposed anew, and so goes on to `Proposed`. A transaction that fails early or changes nothing is never proposed.
 
 use super::storage::Storage;
 use crate::file_api::{Errno, FileKind, Reply};
@@ -26,44 +27,52 @@ pub enum Withheld {
     /// The write to the WAL that completes the commit frame.
     WalWrite { offset: u64, data: Vec<u8>, transaction: WalTransaction, reply: Reply<u32> },
     /// The end of the rollback journal.
-    Journal { end: JournalEnd, commit: JournalCommit, answer: JournalAnswer },
+    Journal { end: JournalOperation, commit: JournalCommit, answer: OperationReply },
 }
 
 impl Withheld {
-    /// Takes the reply out, so that the caller can answer `EINTR` and a killed writer can die. A reply that does
-    /// nothing is left in its place, until a live writer repeats the operation and brings a new one.
+    /// Takes the reply out, so that the caller can answer `EINTR`.
+    ///
+    /// A process cannot die while the kernel waits for the answer to its request. If the daemon cannot see whether the
+    /// writer was killed, it interrupts it in any case. A live writer then repeats the operation with a new reply.
     ///
     /// SQLite repeats a write and a truncation (`seekAndWriteFd` and `robust_ftruncate`, `os_unix.c`). It does not
     /// repeat an unlink, so the result is `None` for that.
-    pub fn take_repeatable_answer(&mut self) -> Option<JournalAnswer> {
+    pub fn take_repeatable_answer(&mut self) -> Option<OperationReply> {
         match self {
             Self::WalWrite { reply, .. } => {
-                // `JournalAnswer` serves for this write too. Its length is never used, because the answer is an error.
-                Some(JournalAnswer::Written(std::mem::replace(reply, Box::new(drop)), 0))
+                // The length is never used, because the answer is an error.
+                Some(OperationReply::Written(std::mem::replace(reply, no_reply()), 0))
             }
-            Self::Journal { end: JournalEnd::Unlink | JournalEnd::None, .. } => None,
+            Self::Journal {
+                end: JournalOperation::Unlink | JournalOperation::NoJournal, ..
+            } => None,
             Self::Journal { answer, .. } => {
-                Some(std::mem::replace(answer, JournalAnswer::Done(Box::new(drop))))
+                Some(std::mem::replace(answer, OperationReply::Done(no_reply())))
             }
         }
     }
 }
 
-/// How a rollback journal ends in SQLite's journal modes DELETE, TRUNCATE and PERSIST.
+fn no_reply<T: 'static>() -> Reply<T> {
+    Box::new(drop)
+}
+
+/// An operation on the rollback journal. Each kind can end the journal: an unlink in SQLite's journal mode DELETE, a
+/// truncation in TRUNCATE, and a write that zeroes the header in PERSIST.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum JournalEnd {
+pub enum JournalOperation {
     Unlink,
     Truncate(u64),
-    /// A write that zeroes the journal's header.
-    Zero {
+    Write {
         offset: u64,
         data: Vec<u8>,
     },
     /// The daemon changes the database itself, without a journal.
-    None,
+    NoJournal,
 }
 
-impl JournalEnd {
+impl JournalOperation {
     /// Performs the operation on the journal file.
     pub fn perform(&self, storage: &Storage) -> Result<(), Errno> {
         match self {
@@ -71,26 +80,26 @@ impl JournalEnd {
                 .store()
                 .rollback_journal()
                 .remove()
-                .map_err(|error| storage.log().errno(&error)),
+                .map_err(|error| storage.error_log().errno(&error)),
             Self::Truncate(len) => storage.set_len(FileKind::Journal, *len),
-            Self::Zero { offset, data } => storage.write_bytes(FileKind::Journal, *offset, data),
-            Self::None => Ok(()),
+            Self::Write { offset, data } => storage.write_bytes(FileKind::Journal, *offset, data),
+            Self::NoJournal => Ok(()),
         }
     }
 }
 
-/// The reply to an operation on the journal. A write is answered with its length.
-pub enum JournalAnswer {
+/// The reply to a file operation. A write is answered with its length.
+pub enum OperationReply {
     Done(Reply<()>),
     Written(Reply<u32>, u32),
 }
 
-impl JournalAnswer {
+impl OperationReply {
     /// Sends the reply.
     pub fn give(self, result: Result<(), Errno>) {
         match self {
-            JournalAnswer::Done(reply) => reply(result),
-            JournalAnswer::Written(reply, len) => reply(result.map(|()| len)),
+            OperationReply::Done(reply) => reply(result),
+            OperationReply::Written(reply, len) => reply(result.map(|()| len)),
         }
     }
 }
@@ -107,8 +116,8 @@ pub enum CommitStage {
     BehindTail(Withheld),
     /// A task encodes a large transaction into a file, and owns the withheld operation meanwhile.
     Building,
-    /// The transaction waits for its verdict. `change` has the position and the page checksums that it leads to.
-    Proposed { withheld: Withheld, change: Preview },
+    /// The transaction waits for its verdict. `preview` has the position and the page checksums that it leads to.
+    Proposed { withheld: Withheld, preview: Preview },
     /// The previous daemon has proposed the transaction. Neither its verdict nor the kernel's repeated request has
     /// come.
     Inherited,
@@ -152,7 +161,7 @@ impl CommitStage {
     /// nothing and returns `None`.
     pub fn take_proposed(&mut self) -> Option<(Withheld, Preview)> {
         match std::mem::replace(self, Self::Answered) {
-            Self::Proposed { withheld, change } => Some((withheld, change)),
+            Self::Proposed { withheld, preview } => Some((withheld, preview)),
             other => {
                 *self = other;
                 None

@@ -3,20 +3,20 @@
 //! Such changes need no answer from the Raft log, so they happen at once: writes and truncations of the database file,
 //! truncations of the WAL and the wal-index, and creating or removing the files beside the database. Each is allowed
 //! only in the situations in which SQLite makes it. Anything else, such as `cp` onto a database, could not be
-//! replicated and is refused. The handlers of the FUSE mount's operations call [`PlainWrites`].
+//! replicated and is refused. The handlers of the FUSE mount's operations call [`ImmediateWrites`].
 //!
 //! `state.gate` is the state machine with the database's locks. Its `hold` describes the holder of the write lock, with
-//! the phase of that program's transaction. A program *writes alone*, or has *exclusive use*, if it has the database to
+//! the phase of that program's transaction. A program *writes alone* if it has the database to
 //! itself (`locking_mode=EXCLUSIVE`). It then keeps its lock between transactions, so the daemon has to infer from its
 //! file operations where the next one begins ([`exclusive_use`]).
 
+use super::error_log::UNKNOWN_PID;
 use super::monitor::StateMonitor;
 use super::open_transaction::WriteTracker;
 use super::storage::Storage;
-use super::withheld::JournalEnd;
-use super::{exclusive_use, write_checks};
+use super::withheld::JournalOperation;
+use super::{checkpoint_writes, exclusive_use, journal_checks, journal_mode};
 use crate::file_api::{Errno, FileKind, Handle, Owner};
-use litefs_py_base::ports::LockFile;
 use litefs_py_logic::gate::{Phase, Tail};
 use litefs_py_logic::sqlite::wal::frame_offset;
 use litefs_py_store::JournalMode;
@@ -26,9 +26,9 @@ use litefs_py_store::JournalMode;
 pub enum DatabaseWrite {
     Done,
     /// Nothing was written, because this is the first write of an application's checkpoint. The caller has to sync the
-    /// Raft log's commit index on disk (its *mark*), and repeat the write. Otherwise a power loss could leave the
+    /// Raft log's commit index on disk, and repeat the write. Otherwise a power loss could leave the
     /// database file with transactions that the log does not replay.
-    NeedsMark,
+    NeedsCommitIndexSync,
 }
 
 /// Performs the changes for one database.
@@ -36,14 +36,14 @@ pub enum DatabaseWrite {
 /// Each call holds the database's mutex from its check to its change. There are two exceptions: `shm_truncate` needs no
 /// mutex, and `end_wal` takes it only afterwards, because the kernel may send requests while its cache is invalidated.
 #[derive(Clone, Copy)]
-pub struct PlainWrites<'a> {
+pub struct ImmediateWrites<'a> {
     storage: &'a Storage,
-    state: &'a StateMonitor,
+    monitor: &'a StateMonitor,
 }
 
-impl<'a> PlainWrites<'a> {
-    pub fn new(storage: &'a Storage, state: &'a StateMonitor) -> Self {
-        Self { storage, state }
+impl<'a> ImmediateWrites<'a> {
+    pub fn new(storage: &'a Storage, monitor: &'a StateMonitor) -> Self {
+        Self { storage, monitor }
     }
 
     /// Truncates the WAL, unless that would cut off frames that are still needed.
@@ -51,7 +51,7 @@ impl<'a> PlainWrites<'a> {
     /// SQLite truncates it in a TRUNCATE checkpoint, while all readers are locked out. It also truncates it behind the
     /// commit frame, to the size that `journal_size_limit` sets (`walLimitSize`, wal.c).
     pub fn wal_truncate(self, len: u64) -> Result<(), Errno> {
-        let mut state = self.state.lock();
+        let mut state = self.monitor.lock();
         let writes_alone = state.gate.hold.is_some_and(|hold| state.gate.writes_alone(&hold));
         if writes_alone && len == 0 {
             return exclusive_use::empty_wal(self.storage, &mut state);
@@ -59,8 +59,8 @@ impl<'a> PlainWrites<'a> {
         let phase = state.gate.hold.as_ref().map(|hold| hold.phase);
         let tracker = state.transaction.as_ref().map(|transaction| &transaction.tracker);
         let is_allowed = match (phase, tracker) {
-            // Before a commit, as in a checkpoint, the WAL may be cut unless it has a tail. The tail is the commits
-            // that were written before the log has accepted them, and their frames exist nowhere else.
+            // A TRUNCATE checkpoint takes the write lock, and so has this phase. The WAL may be cut unless it has a tail:
+            // commits that were written before the log has accepted them, and whose frames exist nowhere else.
             (Some(Phase::Writing), _) => state.gate.tail == Tail::Empty,
             // After a commit, only what follows the commit's last frame may be cut off.
             (Some(Phase::Committed { .. } | Phase::Pending), Some(WriteTracker::Wal(capture))) => {
@@ -73,7 +73,7 @@ impl<'a> PlainWrites<'a> {
         if is_allowed { self.storage.set_len(FileKind::Wal, len) } else { Err(Errno(libc::EPERM)) }
     }
 
-    /// Handles the unlink of the WAL by `owner`, which has exclusive use. SQLite does that when the last connection
+    /// Handles the unlink of the WAL by `owner`, which writes alone. SQLite does that when the last connection
     /// closes, and to leave WAL mode. Frames that the program has not copied into the database file are copied first.
     /// It blocks the thread.
     pub fn end_wal(self, owner: Owner) -> Result<(), Errno> {
@@ -82,12 +82,12 @@ impl<'a> PlainWrites<'a> {
             .store()
             .exclusive_use()
             .end_wal()
-            .map_err(|error| self.storage.log().errno(&error))?;
+            .map_err(|error| self.storage.error_log().errno(&error))?;
         if has_copied_frames {
             // Offset 0 with length 0 stands for the whole file.
             self.storage.kernel_cache().invalidate(0, 0);
         }
-        exclusive_use::continue_after_wal(self.storage, &mut self.state.lock(), owner)
+        journal_mode::continue_after_wal(self.storage, &mut self.monitor.lock(), owner)
     }
 
     /// Grows the wal-index, as SQLite does before it maps a new region. It never shrinks, because readers have it
@@ -108,19 +108,21 @@ impl<'a> PlainWrites<'a> {
         offset: u64,
         data: &[u8],
     ) -> Result<DatabaseWrite, Errno> {
-        let mut state = self.state.lock();
-        if self.storage.mode() == JournalMode::Wal {
-            if state.gate.locks().is_app_checkpointing() && !state.is_mark_synced(self.storage) {
-                return Ok(DatabaseWrite::NeedsMark);
+        let mut state = self.monitor.lock();
+        if self.storage.is_wal() {
+            if state.gate.locks().is_app_checkpointing()
+                && !state.is_commit_index_synced(self.storage)
+            {
+                return Ok(DatabaseWrite::NeedsCommitIndexSync);
             }
-            write_checks::checkpoint_write(self.storage, &state, offset, data)?;
+            checkpoint_writes::checkpoint_write(self.storage, &state, offset, data)?;
         } else {
-            write_checks::check_database_access(self.storage, &state, Some(handle))?;
-            write_checks::track_database_change(self.storage, &mut state, |capture| {
+            journal_checks::check_database_access(self.storage, &state, Some(handle))?;
+            journal_checks::track_database_change(self.storage, &mut state, |capture| {
                 capture.db_write(offset, data)
             })?;
             let written = self.storage.store().overlay().write(offset, data);
-            written.map_err(|error| self.storage.log().errno(&error))?;
+            written.map_err(|error| self.storage.error_log().errno(&error))?;
         }
         Ok(DatabaseWrite::Done)
     }
@@ -128,20 +130,18 @@ impl<'a> PlainWrites<'a> {
     /// Handles a truncation of the database file, which is allowed as a part of a checkpoint or of a transaction with a
     /// rollback journal. `handle` is `None` for a truncation by name.
     pub fn database_truncate(self, handle: Option<Handle>, len: u64) -> Result<(), Errno> {
-        let mut state = self.state.lock();
-        let is_wal = self.storage.mode() == JournalMode::Wal;
+        let mut state = self.monitor.lock();
+        let is_wal = self.storage.is_wal();
         let is_empty = self.storage.len_of(FileKind::Database) == Ok(0);
         if is_empty && len == 0 {
             // O_TRUNC on a file that nobody has written yet.
             Ok(())
         } else if is_wal {
             if state.gate.locks().is_app_checkpointing() {
-                write_checks::checkpoint_truncate(self.storage, &state, len)
+                checkpoint_writes::checkpoint_truncate(self.storage, &state, len)
             } else {
-                // This logs the refusal. The pid 0 stands for an unknown process.
-                self.storage.log().refuse(
-                    "truncate",
-                    0,
+                self.storage.error_log().refusal(
+                    "truncate", UNKNOWN_PID,
                     "a database is not emptied by truncation, and cp cannot be followed; put another \
                      in its place with SQLite's .restore, or remove the file to delete the database \
                      on all nodes",
@@ -149,16 +149,16 @@ impl<'a> PlainWrites<'a> {
                 Err(Errno(libc::EPERM))
             }
         } else {
-            let phase = write_checks::check_database_access(self.storage, &state, handle)?;
+            let phase = journal_checks::check_database_access(self.storage, &state, handle)?;
             // VACUUM truncates the file after it has committed, and the commit has given the file its new size already.
             if matches!(phase, Phase::Committed { .. }) {
                 return Ok(());
             }
-            write_checks::track_database_change(self.storage, &mut state, |capture| {
+            journal_checks::track_database_change(self.storage, &mut state, |capture| {
                 capture.db_truncate(len)
             })?;
             let truncated = self.storage.store().overlay().truncate(len);
-            truncated.map_err(|error| self.storage.log().errno(&error))
+            truncated.map_err(|error| self.storage.error_log().errno(&error))
         }
     }
 
@@ -168,24 +168,22 @@ impl<'a> PlainWrites<'a> {
         match kind {
             FileKind::Database | FileKind::Shm => Ok(()),
             FileKind::Wal => {
-                let mut state = self.state.lock();
-                // While a program changes the journal mode, the daemon hides the WAL. Creating the WAL ends that.
+                let mut state = self.monitor.lock();
+                // While a program changes the journal mode, the mount shows no WAL. Creating one makes it appear again.
                 state.resume_wal(self.storage);
-                let lone_writer = state.gate.hold.filter(|hold| state.gate.writes_alone(hold));
-                if self.storage.is_wal() && lone_writer.is_some_and(|hold| hold.has_journal()) {
+                let exclusive_writer = state.gate.hold.filter(|hold| state.gate.writes_alone(hold));
+                if self.storage.is_wal() && exclusive_writer.is_some_and(|hold| hold.has_journal())
+                {
                     // The program has switched to WAL mode and keeps its lock, so its next transaction uses the WAL.
-                    exclusive_use::begin_next(self.storage, &mut state, LockFile::Shm)?;
+                    exclusive_use::begin_after_commit(self.storage, &mut state, JournalMode::Wal)?;
                 }
                 Ok(())
             }
             FileKind::Journal => {
-                let state = self.state.lock();
+                let state = self.monitor.lock();
                 let has_journal_writer = state.gate.hold.is_some_and(|hold| hold.has_journal());
-                if self.storage.mode() == JournalMode::Wal
-                    && !has_journal_writer
-                    && !self.storage.journal_exists()
-                {
-                    self.storage.log().refuse(
+                if self.storage.is_wal() && !has_journal_writer && !self.storage.journal_exists() {
+                    self.storage.error_log().refusal(
                         "leave WAL mode",
                         pid,
                         "the database is in WAL mode, and stays there: a rollback journal beside \
@@ -193,13 +191,13 @@ impl<'a> PlainWrites<'a> {
                     );
                     return Err(Errno(libc::EACCES));
                 }
-                // Only the holder of the write lock may create a journal. The exception is a program with exclusive use
+                // Only the holder of the write lock may create a journal. The exception is a program that writes alone
                 // that has just removed the WAL, and gets the write lock with its first write to the journal.
-                if exclusive_use::implicit_write_lock(&state).is_none() {
-                    write_checks::check_journal_access(&state)?;
+                if journal_mode::implicit_write_lock(&state).is_none() {
+                    journal_checks::check_journal_access(&state)?;
                 }
                 let created = self.storage.store().rollback_journal().create();
-                created.map(drop).map_err(|error| self.storage.log().errno(&error))
+                created.map(drop).map_err(|error| self.storage.error_log().errno(&error))
             }
         }
     }
@@ -208,18 +206,19 @@ impl<'a> PlainWrites<'a> {
     /// returns `None`, because the unlink may be the operation that commits the transaction. Otherwise it returns the
     /// answer.
     pub fn unlink_unused_journal(self, pid: u32) -> Option<Result<(), Errno>> {
-        let state = self.state.lock();
+        let state = self.monitor.lock();
         let has_no_writer = state.gate.hold.is_none();
         // The journal modes TRUNCATE and PERSIST leave an empty or zeroed journal behind, which `rm -r` has to remove.
         let is_left_over = has_no_writer && !self.storage.journal_is_hot();
-        // `has_hidden_changes` means that the writer has gone. The daemon would remove its journal anyway, unread.
-        if is_left_over || state.gate.has_hidden_changes() {
-            return Some(JournalEnd::Unlink.perform(self.storage));
+        let has_writer_gone = state.gate.has_hidden_changes();
+        // The daemon would remove the journal of such a writer anyway, unread.
+        if is_left_over || has_writer_gone {
+            return Some(JournalOperation::Unlink.perform(self.storage));
         }
         drop(state);
         if has_no_writer {
             // The journal is hot, which means that SQLite would play it back.
-            self.storage.log().refuse(
+            self.storage.error_log().refusal(
                 "unlink of the journal",
                 pid,
                 "only SQLite may remove a journal, while it holds the database's write lock",
@@ -240,7 +239,7 @@ mod tests {
     fn a_database_in_wal_mode_is_not_changed_without_a_lock() {
         let (node, database) = TestNode::with_database();
         let before = node.bytes_of(&database.name);
-        let writes = database.plain_writes();
+        let writes = database.immediate_writes();
         let refused = Err(Errno(libc::EPERM));
         assert_eq!(writes.database_write(Handle(1), 0, &[0; 4096]).map(drop), refused);
         assert_eq!(writes.database_truncate(None, 0), refused);
@@ -253,7 +252,7 @@ mod tests {
     fn only_the_writer_changes_a_database_with_a_journal() {
         let node = TestNode::serving();
         let database = node.create("app.db");
-        let writes = database.plain_writes();
+        let writes = database.immediate_writes();
         assert_eq!(writes.database_truncate(None, 0), Ok(()));
         let writer = JournalWriter::open(&database);
         writer.reserve().unwrap();

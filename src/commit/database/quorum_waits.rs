@@ -1,0 +1,143 @@
+//! Finds out whether a quorum is reachable, and waits for the earlier changes that a new one must not overtake.
+//!
+//! Two kinds of changes return to a program before the Raft log has accepted or refused them (their *verdict*). *Pending
+//! commits* are SQLite transactions under write-behind. A *record* describes one change of ordinary files, such as a
+//! rename. A later change first sends them to the log, and waits for the verdict.
+//!
+//! Calls that would hang during an outage ask about the quorum first. [`Shared::has_recent_quorum`] only looks at the last
+//! answer, and [`Shared::confirm_quorum`] makes a round trip.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::FutureExt;
+use futures::future::{BoxFuture, Either, OptionFuture, select};
+
+use super::shared::Shared;
+use crate::consensus::contact::{QuorumContact, SILENCE_MAX, SILENCE_POLL_INTERVAL};
+use crate::errors::unavailable;
+use litefs_py_base::DatabaseName;
+use litefs_py_base::transfer::TransferError;
+use litefs_py_logic::pending::UncommittedRecords;
+
+/// How long [`Shared::commit_records`] waits while a quorum answers. The records may have to wait for earlier ones.
+const RECORDS_TIMEOUT: Duration = Duration::from_secs(10);
+
+impl Shared {
+    /// Whether a quorum has answered within [`SILENCE_MAX`], so that a change of the files is worth trying.
+    pub fn has_recent_quorum(&self) -> bool {
+        self.contact().has_recent_quorum()
+    }
+
+    /// Tracks when a quorum last answered, and can ask one.
+    pub(crate) fn contact(&self) -> &QuorumContact {
+        &self.proposer.contact
+    }
+
+    /// Returns a future that asks whether a quorum answers now, or `None` if one has just answered.
+    ///
+    /// The kernel keeps a directory locked while it waits for a call such as `unlink`. Such a call asks this before it
+    /// proposes anything, because it can still fail at once then, and does not block the directory during an outage.
+    // RENAME confirmation -> quorum_check_if_needed
+    pub(crate) fn confirmation(self: &Arc<Self>) -> Option<BoxFuture<'static, bool>> {
+        if self.contact().is_fresh() {
+            return None;
+        }
+        let this = Arc::clone(self);
+        Some(async move { this.contact().confirm().await }.boxed())
+    }
+
+    /// Fails unless a quorum answers now. It can be awaited on any executor.
+    pub async fn confirm_quorum(self: &Arc<Self>) -> Result<(), TransferError> {
+        let Some(confirmation) = self.confirmation() else { return Ok(()) };
+        match self.runtime.spawn(confirmation).await {
+            Ok(true) => Ok(()),
+            _ => Err(unavailable("no quorum answers in time")),
+        }
+    }
+
+    /// Sends the pending commits that a change of this database must not overtake, without waiting for their verdict.
+    pub(super) fn start_flush(&self, database: &DatabaseName) {
+        // The call sends them even though its future is dropped.
+        drop(self.pending.flush_commits_before(database.as_str().as_bytes()));
+    }
+
+    /// Waits for the verdict on the pending commits that a change at this path must not overtake, and returns whether
+    /// they were committed. It can be awaited on any executor.
+    ///
+    /// # Errors
+    /// No quorum answers, or it has not decided within `timeout`.
+    pub async fn commit_pending(
+        &self,
+        path: &[u8],
+        timeout: Duration,
+    ) -> Result<bool, TransferError> {
+        let Some(committed) = self.pending.flush_commits_before(path) else { return Ok(true) };
+        self.while_quorum_answers(committed, timeout).await
+    }
+
+    /// Sends these records to the log. Returns true if each is committed, or has gone to `lost+found` because its
+    /// application's grant has ended. False means that the attempt has failed, and is repeated later. It can be awaited
+    /// on any executor.
+    ///
+    /// # Errors
+    /// No quorum answers, or it has not decided in time.
+    pub async fn commit_records(
+        &self,
+        records: &[UncommittedRecords],
+    ) -> Result<bool, TransferError> {
+        if records.is_empty() {
+            return Ok(true);
+        }
+        self.while_quorum_answers(self.pending.flush_records(records), RECORDS_TIMEOUT).await
+    }
+
+    /// Waits for `decided`, but fails after `timeout`, or when no quorum has answered for [`SILENCE_MAX`].
+    async fn while_quorum_answers(
+        &self,
+        decided: BoxFuture<'static, bool>,
+        timeout: Duration,
+    ) -> Result<bool, TransferError> {
+        let group = Arc::clone(&self.group);
+        let silence = async move {
+            while group.silence() < SILENCE_MAX {
+                tokio::time::sleep(SILENCE_POLL_INTERVAL).await;
+            }
+        };
+        // The caller may run on another executor, and only the timers need tokio. So they get a task of their own,
+        // which ends at the timeout or the silence, and the verdict wakes the caller directly.
+        let given_up =
+            self.runtime.spawn(async move { tokio::time::timeout(timeout, silence).await });
+        match select(decided, given_up).await {
+            Either::Left((is_committed, given_up)) => {
+                given_up.abort();
+                Ok(is_committed)
+            }
+            Either::Right(_) => Err(unavailable("no quorum answers in time")),
+        }
+    }
+
+    /// Makes a proposal for `database` wait for the pending commits that it must not overtake.
+    ///
+    /// A `preparation` is the work that must return true before a proposal is sent, and `None` means that there is
+    /// none. The result is a preparation that first runs the given one, and then waits up to `timeout` for those
+    /// commits.
+    // RENAME after_pending -> then_wait_for_pending
+    pub(crate) fn after_pending(
+        &self,
+        database: &DatabaseName,
+        timeout: Option<Duration>,
+        preparation: Option<BoxFuture<'static, bool>>,
+    ) -> Option<BoxFuture<'static, bool>> {
+        let Some(decided) = self.pending.flush_commits_before(database.as_str().as_bytes()) else {
+            return preparation;
+        };
+        Some(Box::pin(async move {
+            if OptionFuture::from(preparation).await == Some(false) {
+                return false;
+            }
+            // The verdict itself is ignored. If the log has refused the pending commits, it refuses this proposal too.
+            tokio::time::timeout(timeout.unwrap_or(Duration::MAX), decided).await.is_ok()
+        }))
+    }
+}

@@ -1,0 +1,133 @@
+//! Decides whether a program may make a write to the WAL, and finds out whether that write commits a transaction.
+//!
+//! The daemon can replicate only what SQLite writes under its write lock. So [`track_wal_write`] takes three steps:
+//!
+//! 1. The write must come from the holder of that lock, or gets `EPERM` ([`wal_writer`]).
+//! 2. The holder's transaction must be in a phase that allows writing, or gets `EIO` ([`check_phase`]).
+//! 3. The *capture* ([`litefs_py_logic::capture`]) follows the frames, and reports the *commit point*, the write that
+//!    completes the transaction. A writer whose frames make no sense is *doomed*: it gets `EIO` until it unlocks.
+//!
+//! Normally one lock covers one transaction. But a program *writes alone* if it has the database to itself
+//! (`locking_mode=EXCLUSIVE`). It then keeps the lock, so only its writes show where the next transaction begins.
+//!
+//! The *gate* is the state machine with the database's locks, and its `hold` describes the holder of the write lock.
+
+use super::error_log::UNKNOWN_PID;
+use super::exclusive_use;
+use super::open_transaction::{OpenTransaction, WriteTracker};
+use super::state::State;
+use super::storage::{Storage, Wal};
+use super::withheld::CommitStage;
+use crate::file_api::{Errno, Writer};
+use litefs_py_logic::capture::{CaptureError, WalEvent};
+use litefs_py_logic::gate::Phase;
+use litefs_py_logic::sqlite::wal::HEADER_SIZE;
+use litefs_py_store::JournalMode;
+
+/// Checks a write to the WAL, and says whether it is the commit point.
+pub fn track_wal_write(
+    storage: &Storage,
+    state: &mut State,
+    writer: Writer<'_>,
+    offset: u64,
+    data: &[u8],
+) -> Result<WalEvent, Errno> {
+    let writes_alone = state.gate.hold.is_some_and(|hold| state.gate.writes_alone(&hold));
+    let Some(pid) = wal_writer(state, writer) else {
+        storage.error_log().refusal(
+            "write without the write lock",
+            UNKNOWN_PID,
+            "only SQLite writes here, and it locks first; copy a database in with SQLite's \
+                 .backup, .restore or VACUUM INTO",
+        );
+        return Err(Errno(libc::EPERM));
+    };
+    let phase = state.gate.hold.as_ref().map(|hold| hold.phase);
+    let Some(OpenTransaction {
+        tracker: WriteTracker::Wal(capture), stage, has_private_index, ..
+    }) = &mut state.transaction
+    else {
+        return Err(Errno(libc::EIO));
+    };
+    let has_private_index = *has_private_index;
+    let has_committed = check_phase(phase, stage)?;
+
+    let files = storage.store().files().map_err(|error| storage.error_log().errno(&error))?;
+    let wal = Wal(files.wal());
+    if writes_alone {
+        capture.set_exclusive_writer();
+    }
+    match capture.write(&wal, offset, data) {
+        // This write begins the next transaction under the same lock, so it is checked again with a new capture.
+        Err(CaptureError::SecondTransaction { .. }) if has_committed && writes_alone => {
+            exclusive_use::begin_after_commit(storage, state, JournalMode::Wal)?;
+            track_wal_write(storage, state, writer, offset, data)
+        }
+        Ok(event) if has_private_index && offset < HEADER_SIZE as u64 => {
+            // A new header restarts the WAL. The program is about to overwrite frames that the shared wal-index refers
+            // to, so that index is updated first.
+            let indexed = storage.store().exclusive_use().index_for_application(capture.tip());
+            indexed.map(|()| event).map_err(|error| storage.error_log().errno(&error))
+        }
+        Ok(WalEvent::CommitPoint(_)) if has_committed => {
+            // A program that shares the database makes at most one transaction under one lock. The log would not know
+            // on which state a second one is based.
+            tracing::warn!(
+                database = %storage.name(),
+                "a second transaction under one write lock is refused"
+            );
+            Err(Errno(libc::EIO))
+        }
+        Ok(event) => Ok(event),
+        Err(error) => {
+            tracing::warn!(
+                database = %storage.name(), pid, %error,
+                "a write to the WAL does not follow SQLite's format; it is refused, and its transaction fails"
+            );
+            state.gate.doom_writer();
+            Err(Errno(libc::EIO))
+        }
+    }
+}
+
+/// Fails unless the holder of the write lock may write in this `phase`. Returns whether it has committed a transaction
+/// under the same lock already.
+fn check_phase(phase: Option<Phase>, stage: &CommitStage) -> Result<bool, Errno> {
+    match phase {
+        Some(Phase::Writing) => Ok(false),
+        // The previous daemon did not answer this write before it restarted, and the kernel sends it again.
+        Some(Phase::Committing) if stage.is_inherited() => Ok(false),
+        // `Pending` is a commit that has been written ahead of the Raft log, as with write-behind.
+        Some(Phase::Committed { .. } | Phase::Pending) => Ok(true),
+        // A writer whose transaction is undecided or has failed gets errors until it releases the lock.
+        _ => Err(Errno(libc::EIO)),
+    }
+}
+
+/// Returns the pid of the holder of the WAL's write lock, if the write comes from that process, and otherwise `None`.
+///
+/// The kernel reports a lock owner with each write. With POSIX locks, it is the owner of the write lock. With open file
+/// description locks it differs, so the pids are compared, and the owner is then remembered in `write_owner`.
+fn wal_writer(state: &mut State, writer: Writer<'_>) -> Option<u32> {
+    let hold = state.gate.hold.as_ref().filter(|hold| !hold.has_journal())?;
+    let transaction = state.transaction.as_mut()?;
+    let is_holder = match (hold.application(), writer.owner) {
+        // The kernel has reported no owner, so there is nothing to compare.
+        (_, None) => true,
+        // The daemon itself holds the lock.
+        (None, Some(_)) => false,
+        (Some(lock_owner), Some(owner))
+            if owner == lock_owner || transaction.write_owner == Some(owner) =>
+        {
+            true
+        }
+        (Some(_), Some(owner)) => {
+            let is_same_process = (writer.pid)() == hold.pid;
+            if is_same_process {
+                transaction.write_owner = Some(owner);
+            }
+            is_same_process
+        }
+    };
+    is_holder.then_some(hold.pid)
+}

@@ -1,0 +1,139 @@
+//! Begins and ends the daemon's tracking of a write transaction, when a program gets and releases SQLite's write lock.
+//!
+//! The *gate*, the state machine with the database's locks, decides when that happens, and [`super::steps`] then calls
+//! these functions. The gate's `hold` describes the holder of the write lock. Answers go into `deferred`, which sends them
+//! when the database's mutex is released.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use super::checkpointer::Checkpointer;
+use super::deferred::Deferred;
+use super::lifecycle::Database;
+use super::open_transaction::{OpenTransaction, WriteTracker};
+use super::state::State;
+use super::storage::Storage;
+use crate::counters::count;
+use crate::stop::stop_to_recover;
+use litefs_py_base::ports::LockFile;
+use litefs_py_logic::capture::WalCapture;
+use litefs_py_logic::gate;
+use litefs_py_logic::gate::{Event, RequestId};
+
+impl Database {
+    /// Begins to track the transaction of the program that the gate has given the write lock, and answers its request.
+    pub(super) fn begin_write(
+        self: &Arc<Self>,
+        state: &mut State,
+        id: RequestId,
+        deferred: &mut Deferred,
+    ) {
+        let Some((request, reply)) = state.requests.take(id) else { return };
+        // The daemon may have begun to restart while the request waited for the cluster's lock. A transaction with a
+        // rollback journal must not begin then. Its request stays unanswered, and the kernel sends it to the next
+        // daemon.
+        if self.shared.admission.is_for_next_daemon(request) {
+            self.step_gate(state, Event::WriteFailed(request), deferred);
+            return self.shared.admission.leave_unanswered(reply);
+        }
+        // A fenced handle belongs to an earlier run of its application, and must not commit.
+        self.is_writer_fenced.store(state.handles.is_fenced(request), Ordering::SeqCst);
+        let file = state.gate.hold.as_ref().map_or(request.file, |hold| hold.file);
+        // With `locking_mode=EXCLUSIVE`, a program may keep the wal-index in its own memory.
+        let has_private_index = state.gate.locks().has_own_index(request.owner);
+        let has_group = self.has_group_commit();
+        let begin = || {
+            let transaction = OpenTransaction::begin(&self.storage, file, has_private_index)?;
+            if file == LockFile::Shm {
+                // This sets the flags in the wal-index that tell the writer whether a group commit is pending.
+                let flagged = self.store.wal().begin_writer(has_group);
+                flagged.map_err(|error| self.storage.error_log().errno(&error))?;
+            }
+            Ok(transaction)
+        };
+        match begin() {
+            Ok(transaction) => {
+                state.transaction = Some(transaction);
+                count(&self.shared.counters.locks_granted);
+                self.allow_caching_write_lock(state);
+                deferred.answer(reply, Ok(()));
+            }
+            Err(errno) => {
+                self.step_gate(state, Event::WriteFailed(request), deferred);
+                count(&self.shared.counters.locks_busy);
+                deferred.answer(reply, Err(errno));
+            }
+        }
+    }
+
+    /// Drops the changed pages and ends the transaction of a writer with a rollback journal that was killed, was
+    /// refused, or did not finish its rollback.
+    pub(super) fn abort_transaction(self: &Arc<Self>) {
+        self.storage.drop_uncommitted();
+        self.with_state(|state, deferred| {
+            state.transaction = None;
+            self.step_gate(state, Event::ChangesRemoved, deferred);
+        });
+    }
+
+    /// Drops the changed pages of a writer with a rollback journal that has unlocked or died before the Raft log decided
+    /// its COMMIT, so that readers can go on. The transaction stays open, so writers still wait for that decision.
+    /// If the transaction is committed after all, it is applied from the log.
+    pub(super) fn drop_undecided_pages(self: &Arc<Self>) {
+        if self.monitor.lock().gate.has_hidden_changes() {
+            self.storage.drop_uncommitted();
+            self.step(Event::ChangesHidden);
+        }
+    }
+}
+
+/// Ends the open transaction when its write lock is released, and returns whether a checkpoint is due.
+///
+/// In WAL mode, it also *publishes* the commit, that is, enters it into the wal-index, unless the writer has done that.
+/// A writer may have been killed first. Its commit would then stay invisible, and the next writer would overwrite it.
+pub fn end_transaction(
+    storage: &Storage,
+    checkpointer: &Checkpointer,
+    state: &mut State,
+    pid: u32,
+    committed: bool,
+) -> bool {
+    let Some(transaction) = state.transaction.take() else { return false };
+    let WriteTracker::Wal(capture) = &transaction.tracker else { return false };
+    if state.gate.life == gate::LifeStage::Deleted {
+        // Its files may be closed, and nobody reads it any more.
+        return false;
+    }
+    // This also repairs a header of the wal-index that a dying writer left half-written.
+    let published = if transaction.has_private_index {
+        storage.store().exclusive_use().index_for_application(capture.tip())
+    } else {
+        storage.store().history().publish_if_needed()
+    };
+    if let Err(error) = published {
+        storage.error_log().exit_to_recover("publishing a committed transaction", &error);
+    }
+    stop_if_uncommitted_is_visible(storage, pid, capture);
+    if !committed {
+        return false;
+    }
+    let is_checkpoint_due = checkpointer.is_due(storage);
+    // This sets a read mark for the new end of the WAL, which saves the next reader two lock requests.
+    state.lock_caches.offer_read_mark(storage, state.gate.locks(), None);
+    is_checkpoint_due
+}
+
+/// Stops the process if the writer has put a transaction into the wal-index that was not committed. Otherwise the
+/// writer would rely on a transaction that no other node will ever have. It is too late to fail its COMMIT, which only
+/// [`super::syncs::wal_sync`] can do.
+fn stop_if_uncommitted_is_visible(storage: &Storage, pid: u32, capture: &WalCapture) {
+    let missed = storage.store().wal_tip().map(|live| capture.has_missed_commit(live));
+    if !matches!(missed, Ok(false)) {
+        tracing::error!(
+            database = %storage.name(), pid, ?missed,
+            "a transaction was made visible here that the cluster has not committed: please report \
+             this with the program's version of SQLite; stopping, the next start takes it back"
+        );
+        stop_to_recover();
+    }
+}
