@@ -5,11 +5,15 @@
 //! that was just closed. *Announcements* close that gap:
 //!
 //! 1. While the Raft log commits the change, the writer's node sends the other nodes its *keys*, numbers that stand for
-//!    the names and files that will change ([`Announcements::send`]). The writer waits for their answers too.
-//! 2. Each of those nodes stores the keys ([`Announcements::receive`]).
-//! 3. Before the mount answers a reader, it looks the reader's key up ([`AnnouncedChanges::pending`]). If the key was
+//!    the names and files that will change ([`Announcer::send`]). The writer waits for their answers too.
+//! 2. Each of those nodes stores the keys ([`Announcer::receive`]). Its [`crate::Service`] answers only when the
+//!    kernel's cache of those names has expired, so that each later reader reaches the mount.
+//! 3. Before the mount answers a reader, it looks the reader's key up ([`AnnouncedChanges::awaited_change`]). If the key was
 //!    announced, the reader waits until its node *shows* the change, that is, until a new reader of the tree sees it
 //!    ([`AnnouncedChanges::until_shown`]).
+//!
+//! The node that runs an application logs the changes of its files as numbered *records*, in *batches*, which is
+//! cheaper than a transaction of the tree. Those are announced in the same way.
 //!
 //! Nothing but the freshness of reads depends on this, so all waits are short, and errors are ignored.
 
@@ -38,17 +42,16 @@ const LIFETIME: Duration = Duration::from_millis(500);
 
 /// A change of the files that is on its way through the log.
 #[derive(Debug, Clone, PartialEq, Eq)]
+// RENAME Announced -> TreeChange
 pub enum Announced {
     /// The transaction of the tree with this transaction number (TXID).
     Transaction(u64),
-    /// The changes that `node` has made in an application's directory, up to the one with this `number`. The node that
-    /// runs an application logs each change of its files as a numbered *record*, which is cheaper than a transaction of
-    /// the tree. Readers see the records on top of the tree.
+    /// The records that `node` has made in an application's directory, up to the one with this `number`.
     Records { node: NodeId, directory: String, number: i64 },
 }
 
 /// An announcement that this node has received. Readers of its keys wait no longer than `until`.
-struct Announcement {
+struct Received {
     change: Announced,
     keys: Vec<u64>,
     until: Instant,
@@ -60,15 +63,25 @@ pub type AnnouncementListener = Box<dyn Fn(&[u64]) -> Option<Instant> + Send + S
 
 /// The announcements that this node sends and receives.
 #[derive(Default)]
-pub struct Announcements {
+pub struct Announcer {
     /// The mount's listener, which knows which of the announced names the kernel has cached.
-    pub listener: OnceLock<AnnouncementListener>,
-    received: Mutex<Vec<Announcement>>,
+    listener: OnceLock<AnnouncementListener>,
+    received: Mutex<Vec<Received>>,
     /// The nodes that did not answer the last announcement in time. Nobody waits for them until they answer again.
     unresponsive: Mutex<BTreeSet<NodeId>>,
 }
 
-impl Announcements {
+impl Announcer {
+    /// Only the first listener is kept.
+    pub(super) fn set_listener(&self, listener: AnnouncementListener) {
+        let _ = self.listener.set(listener);
+    }
+
+    /// Until when the kernel may have old values of these keys in its cache, or `None` if it has none.
+    pub(super) fn kernel_cache_expiry(&self, keys: &[u64]) -> Option<Instant> {
+        self.listener.get().and_then(|listener| listener(keys))
+    }
+
     /// Stores a received announcement, and drops those that have expired or whose change is shown.
     pub(super) fn receive(
         &self,
@@ -79,11 +92,11 @@ impl Announcements {
     ) {
         let mut received = self.received.lock();
         received.retain(|earlier| earlier.until > now && !is_shown(&earlier.change));
-        received.push(Announcement { change, keys, until: now + LIFETIME });
+        received.push(Received { change, keys, until: now + LIFETIME });
     }
 
     /// The last change of this key that was announced and is not shown, and for how much longer it may be waited for.
-    pub(super) fn pending(
+    pub(super) fn last_unshown(
         &self,
         key: u64,
         is_shown: impl Fn(&Announced) -> bool,
@@ -138,21 +151,23 @@ impl Announcements {
     }
 }
 
-/// Holds a reader back while a change that concerns it is on its way.
+/// The file code's access to the announcements: its readers wait for the changes of other nodes, and its writers
+/// announce their batches.
 #[derive(Clone, Copy)]
 pub struct AnnouncedChanges<'a> {
     catalog: &'a Arc<Catalog>,
-    announcements: &'a Arc<Announcements>,
+    announcements: &'a Arc<Announcer>,
 }
 
 impl<'a> AnnouncedChanges<'a> {
-    pub(crate) fn new(catalog: &'a Arc<Catalog>, announcements: &'a Arc<Announcements>) -> Self {
+    pub(crate) fn new(catalog: &'a Arc<Catalog>, announcements: &'a Arc<Announcer>) -> Self {
         Self { catalog, announcements }
     }
 
     /// The change of this key that a reader has to wait for, and for how much longer.
+    // RENAME pending -> awaited_change
     pub fn pending(self, key: u64) -> Option<(Announced, Duration)> {
-        self.announcements.pending(key, |change| self.is_shown(change), Instant::now())
+        self.announcements.last_unshown(key, |change| self.is_shown(change), Instant::now())
     }
 
     /// Whether a new reader of the tree sees the change.
@@ -205,7 +220,8 @@ fn txid_of(shared: &Shared, change: &Announced) -> Option<u64> {
     match change {
         Announced::Transaction(txid) => Some(*txid),
         Announced::Records { node, directory, number } => {
-            // Logged records become visible together with the transaction of the tree on top of which they lie.
+            // `tree_txid` is the tree's last transaction before the records in the log. Readers see the records as soon as
+            // they see that transaction.
             let last = shared.batches.lock().last_record(*node, directory)?;
             (last.number >= *number).then_some(last.tree_txid)
         }
@@ -221,13 +237,13 @@ mod tests {
     /// expires.
     #[test]
     fn only_what_was_announced_is_waited_for() {
-        let announcements = Announcements::default();
+        let announcements = Announcer::default();
         let now = Instant::now();
         let up_to = |shown| move |it: &Announced| matches!(it, Announced::Transaction(txid) if *txid <= shown);
         let receive =
             |txid, keys| announcements.receive(Announced::Transaction(txid), keys, up_to(5), now);
         let pending = |shown, at| {
-            [1, 2, 3].map(|key| match announcements.pending(key, up_to(shown), at) {
+            [1, 2, 3].map(|key| match announcements.last_unshown(key, up_to(shown), at) {
                 Some((Announced::Transaction(txid), _)) => Some(txid),
                 _ => None,
             })

@@ -18,11 +18,11 @@ use tokio::sync::watch;
 use super::consensus::arbiter::LocalHolder;
 use super::database::{Database, Shared, send_release};
 use super::file_api::Errno;
-use super::visibility::LaggingDatabases;
+use super::lagging::LaggingDatabases;
 use litefs_py_base::{DatabaseName, EntryId, Incarnation, NodeId, Position};
 use litefs_py_logic::cluster::{State, Ticket};
 use litefs_py_logic::gate;
-use litefs_py_store::{self as store, DiskRwLock, Store, StoreError, off_worker};
+use litefs_py_store::{Database as StoredDatabase, DiskRwLock, Store, StoreError, off_worker};
 
 /// Owns the store, which manages the databases' files on disk, and the objects of all databases. A name has at most one
 /// database at a time.
@@ -43,7 +43,7 @@ pub struct Catalog {
 
 impl Catalog {
     /// `existing` has the databases that were in the store at the start.
-    pub fn new(shared: &Arc<Shared>, store: Store, existing: Vec<Arc<store::Database>>) -> Self {
+    pub fn new(shared: &Arc<Shared>, store: Store, existing: Vec<Arc<StoredDatabase>>) -> Self {
         let catalog = Self {
             shared: Arc::clone(shared),
             store,
@@ -57,7 +57,12 @@ impl Catalog {
             let name = files.name().clone();
             let incarnation = files.incarnation();
             let applied_index = files.applied().index;
-            catalog.adopt(catalog.new_database(files, name, incarnation, applied_index));
+            catalog.insert_or_replace(catalog.new_database(
+                files,
+                name,
+                incarnation,
+                applied_index,
+            ));
         }
         catalog
     }
@@ -88,7 +93,7 @@ impl Catalog {
     /// the files have. `incarnation` is `None` if nothing was committed to the database yet.
     pub fn new_database(
         &self,
-        files: Arc<store::Database>,
+        files: Arc<StoredDatabase>,
         name: DatabaseName,
         incarnation: Option<Incarnation>,
         applied_index: u64,
@@ -134,14 +139,14 @@ impl Catalog {
     }
 
     /// Adds a database to the catalog, in place of any other of the same name.
-    pub fn adopt(&self, database: Arc<Database>) {
+    pub fn insert_or_replace(&self, database: Arc<Database>) {
         let name = database.name.clone();
         self.last_entries.note(&name, database.store().applied().index);
         self.by_name.write().insert(name, database);
     }
 
     /// Like [`Self::find_or_create`], but logs the error and returns `EIO`.
-    pub fn find_or_create_logged(&self, name: &DatabaseName) -> Result<Arc<Database>, Errno> {
+    pub fn find_or_create_or_eio(&self, name: &DatabaseName) -> Result<Arc<Database>, Errno> {
         self.find_or_create(name).map_err(|error| {
             tracing::error!(database = %name, %error, "cannot create the database's directory");
             Errno(libc::EIO)
@@ -154,10 +159,12 @@ impl Catalog {
         if let Some(database) = names.get(name) {
             return Ok(Arc::clone(database));
         }
-        // `off_worker` is tokio's `block_in_place`, for work that may wait for the disk.
+        // `off_worker` is tokio's `block_in_place`, for work that may wait for the disk. A slot is the directory of one
+        // database in the store.
         let files = off_worker(|| self.store.create_slot(name))?;
         let database = self.new_database(files, name.clone(), None, 0);
         if self.serving.load(Ordering::Acquire) {
+            // The result can only be true, because no entry is queued for a database that is not in the catalog yet.
             off_worker(|| database.begin_to_serve())?;
         }
         names.insert(name.clone(), Arc::clone(&database));
@@ -165,11 +172,13 @@ impl Catalog {
     }
 
     /// Adds a database that arrived in a snapshot as of `entry`, and opens it to applications if the node is serving.
-    /// Returns false, and does nothing, if the name has been taken meanwhile.
-    pub fn adopt_new(
+    /// Returns false, and does nothing, if the name has been taken meanwhile. It blocks the thread.
+    ///
+    /// The installation of the snapshot sets [`LastEntries`] afterwards, for all databases at once.
+    pub fn insert_if_absent(
         &self,
         name: &DatabaseName,
-        files: &Arc<store::Database>,
+        files: &Arc<StoredDatabase>,
         incarnation: Incarnation,
         entry: EntryId,
     ) -> Result<bool, StoreError> {
@@ -199,7 +208,8 @@ impl Catalog {
     pub fn withdraw(&self, name: &DatabaseName) -> Option<Arc<Database>> {
         let database = self.by_name.write().remove(name)?;
         self.last_entries.forget(name);
-        // A transaction that would create this database may still be committed. It has to be applied from the log then.
+        // A transaction that would create this database may still be committed. Its pages are in the files that are
+        // given up here, so its writer is timed out, which makes this node apply it from the log instead.
         self.shared.proposer.time_out_creations(name);
         // This only marks the object as deleted.
         database.delete();

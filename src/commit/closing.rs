@@ -47,6 +47,13 @@ async fn until(limit: Duration, condition: impl Fn() -> bool) -> bool {
     true
 }
 
+/// Blocks the thread until a condition holds, or the deadline has passed.
+fn block_until(deadline: Instant, condition: impl Fn() -> bool) {
+    while !condition() && Instant::now() < deadline {
+        std::thread::sleep(POLL_INTERVAL);
+    }
+}
+
 /// The steps of a stop or a restart, which the node takes one after another.
 #[derive(Clone, Copy)]
 pub struct Closing<'a> {
@@ -88,7 +95,7 @@ impl<'a> Closing<'a> {
     /// Waits until every proposal has its verdict. Returns false after `limit`. The next daemon then gets the verdict
     /// and answers.
     pub async fn until_decided(self, limit: Duration) -> bool {
-        until(limit, || self.catalog.shared().proposer.in_flight() == 0).await
+        until(limit, || self.catalog.shared().proposer.undecided_count() == 0).await
     }
 
     /// Answers further requests for write locks with "busy". Waits until nobody here holds one and every proposal has
@@ -114,28 +121,22 @@ impl<'a> Closing<'a> {
         // The stop may have cancelled the applying of a large transaction. Such a database gets no further, so it is
         // not waited for.
         let was_cancelled = |database: &Arc<Database>| shared.work.was_ended(&database.name);
-        // Wait until each database has written its queued entries into its files.
+        // Wait until each database has written its queued entries into its files, where readers see them.
         for database in &self.catalog.all() {
-            while !database.state().shows(up_to.index)
-                && !was_cancelled(database)
-                && Instant::now() < deadline
-            {
-                std::thread::sleep(POLL_INTERVAL);
-            }
+            block_until(deadline, || {
+                database.state().shows(up_to.index) || was_cancelled(database)
+            });
         }
         // Let no further entry begin, and wait for those that are being applied.
         shared.stopped.store(true, Ordering::Release);
         let deadline = Instant::now() + LAST_ENTRY_TIMEOUT;
         let mut databases = self.catalog.all();
         for database in &databases {
-            while database.state().lock().gate.is_applying()
-                && !was_cancelled(database)
-                && Instant::now() < deadline
-            {
-                std::thread::sleep(POLL_INTERVAL);
-            }
+            let is_applying = || database.state().lock().gate.is_applying();
+            block_until(deadline, || !is_applying() || was_cancelled(database));
         }
-        // Sync the files. Those of the cancelled databases stay as after a crash, and the next start recovers them.
+        // Sync the files. Each records only the entries that it has, even if it has not reached `up_to`. Those of the
+        // cancelled databases stay as after a crash, and the next start recovers them.
         databases.retain(|database| !was_cancelled(database));
         all_durable(&databases, up_to)
     }
@@ -143,8 +144,8 @@ impl<'a> Closing<'a> {
     /// Whether a proposal lacks its verdict, a write-behind commit has not reached a quorum, or a program has a write
     /// lock.
     fn somebody_writes(self) -> bool {
-        self.catalog.shared().proposer.in_flight() > 0
-            || self.catalog.shared().pending.age().is_some()
+        self.catalog.shared().proposer.undecided_count() > 0
+            || self.catalog.shared().pending.has_commits()
             || self.catalog.all().iter().any(|database| database.state().lock().gate.has_writer())
     }
 }
@@ -159,7 +160,7 @@ pub struct Admission {
     /// Requests that this daemon leaves unanswered. The kernel sends them again to the next daemon.
     left_requests: Mutex<Vec<Reply<()>>>,
     /// The node is a learner: it replicates, and its applications only read.
-    read_only: AtomicBool,
+    is_learner: AtomicBool,
     /// Nobody may write, because the cluster was found to run both replication engines, the built-in one and LiteFS.
     suspended: AtomicBool,
 }
@@ -176,8 +177,9 @@ impl Admission {
     }
 
     /// Sets whether this node is a learner, and returns the previous value.
-    pub fn set_read_only(&self, read_only: bool) -> bool {
-        self.read_only.swap(read_only, Ordering::AcqRel)
+    // RENAME set_read_only -> set_learner
+    pub fn set_read_only(&self, is_learner: bool) -> bool {
+        self.is_learner.swap(is_learner, Ordering::AcqRel)
     }
 
     /// Makes the node read-only until [`Self::resume`].
@@ -189,11 +191,12 @@ impl Admission {
         self.suspended.store(false, Ordering::Release);
     }
 
+    /// Whether the node is a learner, or is suspended.
     pub fn is_read_only(&self) -> bool {
-        self.read_only.load(Ordering::Acquire) || self.suspended.load(Ordering::Acquire)
+        self.is_learner.load(Ordering::Acquire) || self.suspended.load(Ordering::Acquire)
     }
 
-    /// Whether no new write transaction may begin.
+    /// Whether no new write transaction may begin, because the node is read-only or is stopping.
     pub fn is_closed(&self) -> bool {
         self.closing.load(Ordering::Acquire) || self.is_read_only()
     }

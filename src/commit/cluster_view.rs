@@ -1,34 +1,25 @@
 //! [`ClusterView`], the interface through which the code for directories and ordinary files (the crate `files`) uses
 //! its node and the cluster. Nearly every method forwards to [`Shared`], of which that crate needs no other part.
 //!
-//! Directories and files are stored in a replicated database, the *tree*. Normally each change of a file is a
-//! transaction of the tree. The later methods here serve two shortcuts for an application that runs on one node at a
-//! time. That node is the only writer of the application's directory, for a period that is identified by a number, the
-//! *epoch*.
-//!
-//! - **Records.** The node describes each change of a file in a small *record*, and puts a *batch* of records into one
-//!   Raft log entry. Readers see the logged records on top of the tree, until a later transaction writes them into the
-//!   tree, which is called *folding* them.
-//! - **Write-behind.** A COMMIT returns before a quorum has it, and is *pending* until then. So that no client learns of
-//!   a change that may still be lost, the application's network output is held back until a quorum has all earlier
-//!   changes. Those include the *drafts*, the writes to open files that only this node has so far.
+//! This file has what the node knows of the cluster and of itself. Two further parts serve an application that runs on
+//! one node at a time: [`records`] for its logged changes of files, and [`write_behind`] for the changes that have
+//! returned to it before a quorum has them.
+
+mod records;
+mod write_behind;
 
 use std::io;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Weak};
-use std::time::Duration;
 
 use tokio::runtime::Handle as Runtime;
 
-use super::consensus::wait_limit::Callers;
+use super::consensus::caller_watch::Callers;
 use super::database::{LostLockCheck, Shared};
-use super::pending::{AllPending, DraftSource, RecordStore};
 use super::settings::Settings;
 use litefs_py_base::transfer::TransferError;
-use litefs_py_base::{NodeId, QuorumSet, Txid};
-use litefs_py_logic::cluster::LoggedBatch;
+use litefs_py_base::{NodeId, QuorumSet};
 use litefs_py_logic::cluster::applications::Applications;
-use litefs_py_logic::pending::UncommittedRecords;
 
 /// A borrowed view of the node's [`Shared`] context.
 #[derive(Clone, Copy)]
@@ -80,6 +71,7 @@ impl<'a> ClusterView<'a> {
     }
 
     /// The watcher that finds out whether a process that waits for a quorum has been killed.
+    // RENAME callers -> caller_watcher
     pub fn callers(self) -> &'a Callers {
         &self.shared.callers
     }
@@ -112,101 +104,17 @@ impl<'a> ClusterView<'a> {
         Arc::clone(&self.shared.applications.borrow())
     }
 
-    /// The current epoch if this node is the only writer at this path, or `None` if it is not.
+    /// If this node runs the application that owns this path, and so is the only writer there, returns the *epoch*, the
+    /// number of this run.
+    // RENAME own_epoch -> sole_writer_epoch
     pub fn own_epoch(self, path: &[u8]) -> Option<u64> {
         self.shared.own_epoch(path)
     }
 
-    /// Delays the applying of the tree's next changes until the kernel's cache of names has expired. While this node is
+    /// Delays the applying of further changes of files until the kernel's cache of names has expired. While this node is
     /// the only writer of a directory, the kernel may cache its names. Call this when other nodes can change them again.
     pub fn delay_tree_for_kernel_cache(self) {
         self.shared.delay_tree_for_kernel_cache();
-    }
-
-    /// A counter that rises after each change of the records that readers see on top of the tree.
-    pub fn records_generation(self) -> u64 {
-        self.shared.batches.generation()
-    }
-
-    /// The batches after the log entry `after_index` that a reader has to put on top of the tree as of the transaction
-    /// `tree_txid`. Returns `None` if that state of the tree is too old, because it lacks batches that this node has
-    /// dropped since. The reader then has to begin again with the newest state.
-    pub fn batches_on(self, tree_txid: Txid, after_index: u64) -> Option<Vec<Arc<LoggedBatch>>> {
-        self.shared.batches.lock().on_top_of(tree_txid.0, after_index)
-    }
-
-    /// The logged batches that no transaction has folded yet. As a side effect, this drops the batches from memory that
-    /// the tree contains as of `tree_txid`, which has to be a transaction that this node's readers see.
-    pub fn unfolded_batches(self, tree_txid: Txid) -> Vec<Arc<LoggedBatch>> {
-        let mut batches = self.shared.batches.lock();
-        batches.drop_folded(tree_txid.0);
-        batches.in_state()
-    }
-
-    /// The number of this node's last record in a directory that the log has in a batch, or 0 if there is none.
-    pub fn logged_number(self, directory: &str) -> i64 {
-        self.shared
-            .batches
-            .lock()
-            .last_record(self.own_id(), directory)
-            .map_or(0, |last| last.number)
-    }
-
-    /// Registers the store of this node's records, from which they are taken to be sent to the log. Only the first call
-    /// counts.
-    pub fn set_record_store(self, store: Weak<dyn RecordStore>) {
-        let _ = self.shared.pending.context.record_store.set(store);
-    }
-
-    /// Registers the object that commits the drafts when held output waits for them. Only the first call counts.
-    pub fn set_draft_source(self, source: Weak<dyn DraftSource>) {
-        let _ = self.shared.pending.context.draft_source.set(source);
-    }
-
-    /// Counts a write to the open file at this path, so that later output of its application waits for that write. It
-    /// does nothing unless the application's output is held back. Call it with the lock of the file's draft.
-    pub fn add_draft_write(self, path: &[u8]) {
-        // An epoch has a counted queue only if its application's output is held back.
-        if let Some(epoch) = self.own_epoch(path)
-            && let Some(queue) = self.shared.pending.counted_queue(epoch)
-        {
-            queue.add_draft_write();
-        }
-    }
-
-    /// The queues of the commits and records that no quorum has yet.
-    pub fn pending(self) -> &'a AllPending {
-        &self.shared.pending
-    }
-
-    /// Waits until the log has decided the pending commits that a change at this path must not overtake. Returns
-    /// whether they were committed. It can be awaited on any executor.
-    pub async fn commit_pending(
-        self,
-        path: &[u8],
-        timeout: Duration,
-    ) -> Result<bool, TransferError> {
-        self.shared.commit_pending(path, timeout).await
-    }
-
-    /// Sends these records to the log, and returns whether all of them are decided. A record is decided when it is
-    /// committed, or when its epoch has ended and it was moved out of the cluster's data. It can be awaited on any
-    /// executor.
-    pub async fn commit_records(
-        self,
-        records: &[UncommittedRecords],
-    ) -> Result<bool, TransferError> {
-        self.shared.commit_records(records).await
-    }
-
-    /// Calls `add`, which makes a record of this epoch. If the application's output is held back, the record is also
-    /// counted, in order with the pending commits. The argument of `add` says whether a pending commit precedes the record.
-    pub fn add_record<T>(self, epoch: u64, add: impl FnOnce(bool) -> T) -> T {
-        let Some(queue) = self.shared.pending.counted_queue(epoch) else {
-            let follows_commit = false;
-            return add(follows_commit);
-        };
-        queue.add_record(add)
     }
 
     /// Sets the function that says whether a process has lost an `flock` or `fcntl` lock, which another node may have by

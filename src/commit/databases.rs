@@ -1,7 +1,7 @@
 //! [`AllDatabases`], the entry point of the write path for the FUSE mount, for Raft and for the node's services.
 //!
-//! It is mostly a facade. It starts the databases, creates and deletes them for the mount, and hands out short-lived
-//! views for each other job.
+//! It is a facade. It starts the databases, creates them for the mount, and hands out short-lived views for each other
+//! job.
 //!
 //! A *verdict* is the Raft log's decision to accept or refuse a proposal. With write-behind, a commit returns to its
 //! application before its verdict, and is *pending* until then. The frames of such commits are the WAL's *tail*.
@@ -16,20 +16,19 @@ use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use super::announcements::{AnnouncedChanges, AnnouncementListener, Announcements};
+use super::announcements::{AnnouncedChanges, AnnouncementListener, Announcer};
 use super::catalog::Catalog;
 use super::closing::Closing;
 use super::cluster_view::ClusterView;
 use super::consensus::arbiter::{Arbiter, LocalHolder};
-use super::consensus::propose::Event;
-use super::consensus::wait_limit::{Caller, WaitLimit};
 use super::database::{Database, NodeNames, Shared, resume};
+use super::deletion::delete_on_all_nodes;
 use super::file_api::{self, DatabaseFiles, Errno, Reply};
 use super::member_survey::MemberSurvey;
 use super::ordinary_files::OrdinaryFiles;
-use super::own_database::{OwnDatabases, OwnProposals};
-use super::replica::LogEntries;
-use super::settings::STALL_TIMEOUT;
+use super::own_database::OwnDatabases;
+use super::own_proposals::OwnProposals;
+use super::replica::EntryApplier;
 use super::transfer::diverged::DivergedData;
 use super::transfer::export::{check, export};
 use super::transfer::import::{Import, ImportedFrom, prepare_file, verify_upload};
@@ -38,10 +37,10 @@ use super::transfer::repair::PageRepair;
 use super::transfer::snapshot_source::SnapshotSource;
 use super::transfer::uploads::UploadImporter;
 use super::visibility::Visibility;
-use litefs_py_base::engine::Copy;
+use litefs_py_base::engine::Copy as CopyState;
 use litefs_py_base::transfer::{Export, Imported, TransferError, Upload, UploadId};
 use litefs_py_base::{Clock, DatabaseName, EntryId, Position, TransactionId};
-use litefs_py_logic::cluster::{Command, State, Verdict};
+use litefs_py_logic::cluster::State;
 use litefs_py_store::{self as store, Store, StoreError};
 
 /// All databases of this node. It owns the [`Catalog`], the map from names to databases, and hands each request to the
@@ -69,10 +68,10 @@ pub struct AllDatabases {
     ordinary_files: OrdinaryFiles,
     /// See [`Self::begin_catching_up`].
     catching_up: AtomicBool,
-    /// The databases that the last [`Self::compare_with_log`] has found to contradict the log.
+    /// The databases that the last [`Self::close_databases_of_other_history`] has found.
     of_other_history: Mutex<Vec<DatabaseName>>,
     /// The notices with which nodes tell each other of changes of ordinary files, ahead of the log.
-    pub(crate) announcements: Arc<Announcements>,
+    pub(crate) announcements: Arc<Announcer>,
 }
 
 impl AllDatabases {
@@ -167,17 +166,18 @@ impl AllDatabases {
         self.lost_databases().list()
     }
 
-    /// Returns the databases whose files are *of another history* than `log`, the state of this node's own log: they
-    /// have transactions that the log does not have. Programs cannot use them from now on. It blocks the thread.
+    /// Closes the databases whose files are *of another history* than `log`, the state of this node's own log: they have
+    /// transactions that the log does not have. Returns their names. It blocks the thread.
     ///
     /// That can happen because a snapshot brings files that are ahead of the log. If the cluster is then restored from
     /// older copies, it continues the log with other transactions.
+    // RENAME compare_with_log -> close_databases_of_other_history
     pub fn compare_with_log(&self, log: &State) -> Vec<DatabaseName> {
         // A comparison is valid only once the databases have got all entries of `log`. Until then, the last result
         // stands.
         if self.shared().applied.borrow().index >= log.applied().index {
-            let diverged = self.all().into_iter().filter(|database| database.compare_with_log(log));
-            let names = diverged.map(|database| database.name.clone()).collect();
+            let closed = self.all().into_iter().filter(|database| database.compare_with_log(log));
+            let names = closed.map(|database| database.name.clone()).collect();
             *self.of_other_history.lock() = names;
         }
         self.of_other_history.lock().clone()
@@ -238,7 +238,7 @@ impl AllDatabases {
 
     /// Reads a whole database to check that its pages match its checksum, and returns the state of this node's copy. It
     /// blocks the thread.
-    pub fn check(&self, name: &DatabaseName, timeout: Duration) -> Copy {
+    pub fn check(&self, name: &DatabaseName, timeout: Duration) -> CopyState {
         check(&self.catalog, name, timeout)
     }
 
@@ -291,8 +291,9 @@ impl AllDatabases {
     }
 
     /// Takes the entries that Raft applies.
-    pub fn log_entries(&self) -> LogEntries<'_> {
-        LogEntries::new(&self.catalog)
+    // RENAME log_entries -> entry_applier
+    pub fn log_entries(&self) -> EntryApplier<'_> {
+        EntryApplier::new(&self.catalog)
     }
 
     /// Waits until readers see what is committed.
@@ -308,7 +309,7 @@ impl AllDatabases {
     /// Sets the function that is called for each announced change, with the keys that identify its files and names.
     /// Only the first listener is kept.
     pub fn listen_to_announcements(&self, listener: AnnouncementListener) {
-        let _ = self.announcements.listener.set(listener);
+        self.announcements.set_listener(listener);
     }
 
     /// Reads and commits through the daemon's own SQLite connections.
@@ -331,7 +332,7 @@ impl AllDatabases {
         PageRepair::new(&self.catalog)
     }
 
-    /// The data that was set aside.
+    /// The files that were set aside, because they were damaged or of another history.
     pub fn diverged_data(&self) -> DivergedData<'_> {
         DivergedData::new(self.catalog.store())
     }
@@ -363,65 +364,14 @@ impl file_api::Databases for AllDatabases {
         if self.shared().is_read_only_for(name) && self.find(name).is_none() {
             return Err(Errno(libc::EROFS));
         }
-        self.catalog.find_or_create_logged(name).map(|database| database as Arc<dyn DatabaseFiles>)
+        self.catalog.find_or_create_or_eio(name).map(|database| database as Arc<dyn DatabaseFiles>)
     }
 
     fn unlink(&self, name: &DatabaseName, thread: u32, reply: Reply<()>) {
-        let Some(database) = self.find(name) else { return reply(Err(Errno(libc::ENOENT))) };
-        if self.shared().is_read_only_for(name) {
-            return reply(Err(Errno(libc::EROFS)));
-        }
-        // A database without a commit is unknown to the log, and needs no entry.
-        if database.state().delete_if_only_here() {
-            self.catalog.remove(name);
-            return reply(Ok(()));
-        }
-        // Its first commit is in progress, so it is not yet known whether the database will exist.
-        let Some(incarnation) = database.state().incarnation() else {
-            return reply(Err(Errno(libc::EBUSY)));
-        };
-        let deleted_name = name.clone();
-        let make_command = move |id| Command::Delete { id, database: deleted_name, incarnation };
-
-        // No commit may become pending until the deletion is decided. The log would refuse a commit that follows the
-        // deletion, and with it the commits of the application's other databases in the same entry.
-        let suspension = database.suspend_pending();
-        // A timeout is followed by a late verdict, so the callback may run twice. Only the first event is answered.
-        let mut reply = Some(reply);
-        let on_event = Box::new(move |_, event| {
-            // This makes the callback own the suspension, which so lasts until the proposal's final event.
-            let _until_the_verdict = &suspension;
-            let Some(reply) = reply.take() else { return };
-            reply(match event {
-                Event::Verdict { verdict: Verdict::Accepted { .. }, .. } => Ok(()),
-                Event::Verdict { .. } | Event::TimedOut | Event::NotProposed => {
-                    Err(Errno(libc::EIO))
-                }
-            });
-        });
-
-        // The `preparation` has to succeed before the deletion is proposed. It waits for the pending commits. The
-        // kernel keeps the directory locked during this call, so without a timeout, it also checks that a quorum
-        // answers now.
-        let timeout = self.shared().settings.current().directory_timeout();
-        let confirmation = if timeout.is_none() { self.shared().confirmation() } else { None };
-        let preparation =
-            self.shared().after_pending(name, timeout.or(Some(STALL_TIMEOUT)), confirmation);
-
-        // The proposal is given up at the timeout, if the caller is killed, or if the caller's lock on an ordinary file
-        // has expired, so that another node may be doing its work.
-        let shared = Arc::clone(self.shared());
-        let until_killed = Arc::new(move || shared.until_killed(Caller::Thread(thread)));
-        let shared = Arc::clone(self.shared());
-        let has_lost_lock = Arc::new(move || shared.has_lost_lock(thread));
-        let limit = WaitLimit {
-            timeout,
-            until_killed: Some(until_killed),
-            has_lost_lock: Some(has_lost_lock),
-        };
-        self.shared().proposer.submit(preparation, make_command, limit, on_event);
+        delete_on_all_nodes(&self.catalog, name, thread, reply);
     }
 
+    /// The leader's name. It is `None` on the leader itself, as in LiteFS.
     fn primary(&self) -> Option<String> {
         let leader = self.shared().group.leadership().borrow().leader?;
         if leader == self.shared().group.own_id() { None } else { self.shared().name_of(leader) }

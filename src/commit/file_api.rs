@@ -70,6 +70,7 @@ pub struct Writer<'a> {
 pub struct ShmBacking {
     pub file: File,
     /// An opaque guard. The daemon does not replace the file while this reference exists.
+    // RENAME keeps -> guard
     pub keeps: Arc<dyn Any + Send + Sync>,
 }
 
@@ -133,8 +134,11 @@ impl WalRead {
     }
 }
 
-/// One database, as the mount sees it.
+/// One database, as the mount sees it. The default methods describe a database that has none of the optional features,
+/// and that nobody uses.
 pub trait DatabaseFiles: Send + Sync {
+    // What the database is.
+
     fn name(&self) -> DatabaseName;
 
     /// A number that identifies this database while the daemon runs. A later database of the same name gets another
@@ -150,32 +154,26 @@ pub trait DatabaseFiles: Send + Sync {
     /// The size in bytes.
     fn size(&self, kind: FileKind) -> Result<u64, Errno>;
 
+    /// The time of the last commit, in milliseconds since 1970, if this node knows it.
+    fn committed_ms(&self) -> Option<i64> {
+        None
+    }
+
+    // Opening and closing its files.
+
     /// Handles an application's creation of the journal, the WAL or the shm. The daemon has already made the last two.
     fn create_file(&self, kind: FileKind, pid: u32) -> Result<(), Errno>;
 
     /// Registers a handle with which an application opens a file, or refuses the open.
     fn open(&self, kind: FileKind, handle: Handle, access: Access) -> Result<(), Errno>;
 
-    /// The *unproven* processes: those that have locked the database in WAL mode, and have not looked into its
-    /// directory on the mount since. Such a process may see the file without its directory, as when only the file is
-    /// bound into a container. It would then commit into a WAL outside the mount, so the mount does not let it read.
-    fn unproven_processes(&self) -> Vec<u32> {
-        Vec::new()
-    }
-
-    /// Records that this process has looked for a file beside the database, and so is no longer unproven.
-    fn prove_reach(&self, _pid: u32) {}
-
-    /// Answers when this process is no longer unproven, or with `EIO` after `timeout`.
-    fn await_proof(&self, _pid: u32, _timeout: Duration, reply: Reply<()>) {
-        reply(Ok(()));
-    }
-
     /// Handles the last close of a handle (FUSE RELEASE). Returns false if the handle was closed before.
     fn release(&self, kind: FileKind, handle: Handle, owner: Option<Owner>) -> bool;
 
     /// Handles any close by `owner`, which ends that owner's POSIX locks on this file.
     fn flush(&self, kind: FileKind, handle: Handle, owner: Owner);
+
+    // Reading, writing and locking.
 
     /// Reads `len` bytes from `offset`, or fewer at the end of the file. `EUCLEAN` means that a page is corrupt, and
     /// that [`Self::read_repaired`] may succeed.
@@ -219,58 +217,40 @@ pub trait DatabaseFiles: Send + Sync {
 
     /// Creates the shared memory in which the native library keeps its locks between transactions. Returns the file for
     /// FUSE passthrough, or `None` if the program gets none.
+    // RENAME lock_cache -> create_lock_cache
     fn lock_cache(&self, _request: LockRequest) -> Option<File> {
         None
     }
 
-    /// The file behind the shm, for FUSE passthrough.
-    fn shm_backing(&self) -> Result<ShmBacking, Errno>;
+    // Processes that may see the main file without its directory.
 
-    /// Records the id under which the kernel has registered that file for passthrough, or `None` when it is
-    /// unregistered.
-    fn set_backing_id(&self, _id: Option<u32>) {}
+    /// The *unproven* processes: those that have locked the database in WAL mode, and have not looked into its
+    /// directory on the mount since. Such a process may see the file without its directory, as when only the file is
+    /// bound into a container. It would then commit into a WAL outside the mount, so the mount does not let it read.
+    fn unproven_processes(&self) -> Vec<u32> {
+        Vec::new()
+    }
+
+    /// Records that this process has looked for a file beside the database, and so is no longer unproven.
+    // RENAME prove_reach -> note_directory_lookup
+    fn prove_reach(&self, _pid: u32) {}
+
+    /// Answers when this process is no longer unproven, or with `EIO` after `timeout`.
+    // RENAME await_proof -> await_directory_lookup
+    fn await_proof(&self, _pid: u32, _timeout: Duration, reply: Reply<()>) {
+        reply(Ok(()));
+    }
+
+    // Copies of the main file alone, which lacks the transactions that are still in the WAL.
 
     /// Whether the WAL has transactions that the database file lacks.
+    // RENAME has_frames -> has_uncheckpointed_frames
     fn has_frames(&self) -> bool {
         false
     }
 
-    /// Whether an application has any of its files open.
-    fn is_open(&self) -> bool {
-        false
-    }
-
-    /// Whether SQLite uses the database: a program has locked it, or has one of the files beside it open.
-    fn is_used(&self) -> bool {
-        false
-    }
-
-    /// Whether no other node can know of the database, because nothing is committed yet.
-    fn is_only_here(&self) -> bool {
-        false
-    }
-
-    /// Whether programs on this node have the database locked, merely open in SQLite, or not in use.
-    fn database_use(&self) -> DatabaseUse {
-        DatabaseUse::Unused
-    }
-
-    /// The locks that programs hold on the main file.
-    fn main_locks(&self) -> Vec<LockRequest> {
-        Vec::new()
-    }
-
-    /// The open handles of one of the files.
-    fn handles_of(&self, _kind: FileKind) -> Vec<Handle> {
-        Vec::new()
-    }
-
-    /// Whether one of its handles is *fenced*: it stems from an earlier run of an application, and so must never write.
-    fn has_fenced_handle(&self) -> bool {
-        false
-    }
-
     /// The size that the main file has once the WAL is copied into it, or `None` if the WAL has nothing to copy.
+    // RENAME complete_size -> size_after_checkpoint
     fn complete_size(&self) -> Option<u64> {
         None
     }
@@ -286,15 +266,59 @@ pub trait DatabaseFiles: Send + Sync {
         reply(Ok(()));
     }
 
+    // Who uses the database on this node.
+
+    /// Whether a program has any of its files open, be it only `cp`.
+    // RENAME is_open -> has_open_handles
+    fn is_open(&self) -> bool {
+        false
+    }
+
+    /// Whether SQLite uses the database: a program has locked it, or has the journal, the WAL or the shm open.
+    // RENAME is_used -> is_used_by_sqlite
+    fn is_used(&self) -> bool {
+        false
+    }
+
+    /// Whether programs on this node have the database locked, merely open in SQLite, or not in use.
+    fn database_use(&self) -> DatabaseUse {
+        DatabaseUse::Unused
+    }
+
     /// Whether this process has the database to itself, as with `locking_mode=EXCLUSIVE`.
     fn is_used_exclusively_by(&self, _pid: u32) -> bool {
         false
     }
 
-    /// The time of the last commit, in milliseconds since 1970, if this node knows it.
-    fn committed_ms(&self) -> Option<i64> {
-        None
+    /// The locks that programs hold on the main file.
+    fn main_locks(&self) -> Vec<LockRequest> {
+        Vec::new()
     }
+
+    /// The open handles of one of the files.
+    fn handles_of(&self, _kind: FileKind) -> Vec<Handle> {
+        Vec::new()
+    }
+
+    /// Whether one of its handles is *fenced*: it stems from an earlier run of an application that the cluster manages,
+    /// and so must never write.
+    fn has_fenced_handle(&self) -> bool {
+        false
+    }
+
+    /// Whether no other node can know of the database, because nothing is committed yet.
+    fn is_only_here(&self) -> bool {
+        false
+    }
+
+    // The kernel's access to the shm, and its page cache.
+
+    /// The file behind the shm, for FUSE passthrough.
+    fn shm_backing(&self) -> Result<ShmBacking, Errno>;
+
+    /// Records the id under which the kernel has registered that file for passthrough, or `None` when it is
+    /// unregistered.
+    fn set_backing_id(&self, _id: Option<u32>) {}
 
     /// The id from [`Self::set_backing_id`] and the number of open handles of the shm, with which the mount continues
     /// after a restart of the daemon. It is `None` if the shm is not open with passthrough.
@@ -304,8 +328,10 @@ pub trait DatabaseFiles: Send + Sync {
 
     /// Makes the daemon map the shm through the mount itself, for kernels without passthrough. It is called once,
     /// before the first application opens the shm.
+    // RENAME use_shm -> map_shm_through_mount
     fn use_shm(&self, through_mount: File) -> Result<(), Errno>;
 
     /// Sets the means to invalidate the kernel's page cache. From now on the kernel may cache this database's file.
+    // RENAME use_cache -> set_kernel_cache
     fn use_cache(&self, cache: Arc<dyn KernelCache>);
 }

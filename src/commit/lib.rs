@@ -18,10 +18,11 @@
 //! | Module | Job |
 //! |---|---|
 //! | [`catalog`] | Finds, adds and removes databases |
+//! | [`deletion`] | Deletes a database on all nodes |
 //! | [`replica`] | Takes Raft's calls, and hands each entry to its proposer or its database |
 //! | [`visibility`] | Waits until readers see what is committed |
 //! | [`cluster_view`] | Tells the code for ordinary files what this node knows of the cluster |
-//! | [`own_database`] | Commits the daemon's own transactions and commands |
+//! | [`own_database`], [`own_proposals`] | Commit the daemon's own transactions and commands |
 //! | [`pending`] | Sends the commits that write-behind has answered early |
 //! | [`announcements`] | Tells other nodes of changes of the tree, and holds their readers back |
 //! | [`ordinary_files`] | Turns a file into a database, and back |
@@ -49,15 +50,18 @@ mod consensus;
 mod counters;
 mod database;
 mod databases;
+mod deletion;
 mod errors;
 pub mod file_api;
 #[cfg(feature = "fuzzing")]
 pub mod fuzzing;
+mod lagging;
 mod long_work;
 mod member_survey;
 mod old_formats;
 mod ordinary_files;
 mod own_database;
+mod own_proposals;
 mod pending;
 mod replica;
 mod retry;
@@ -73,15 +77,16 @@ mod visibility;
 pub use announcements::Announced;
 pub use cluster_view::ClusterView;
 pub use consensus::arbiter::Arbiter;
+pub use consensus::caller_watch::{CALLER_POLL_INTERVAL, Caller, Callers};
 pub use consensus::group as peers;
 pub use consensus::rpc::Usage;
 pub use consensus::rpc::WRITE_METHOD;
-pub use consensus::wait_limit::{CALLER_POLL_INTERVAL, Caller, Callers};
 pub use database::{Database, LOST_LOCK, Shared, StateMonitor};
 pub use databases::AllDatabases;
 pub use long_work::{Job, LongWork};
 pub use ordinary_files::IgnoredUsers;
-pub use own_database::{OwnOutcome, Undecided, WriteReservation};
+pub use own_database::{OwnOutcome, WriteReservation};
+pub use own_proposals::Undecided;
 pub use pending::{
     AllPending, AnnouncedBatch, DraftSource, PendingChanges, RecordStore, Suspension, Unsettled,
 };

@@ -77,11 +77,13 @@ impl LongWork {
     /// Cancels long jobs, because the node stops. From now on, a job's report fails once the job has run for `timeout`.
     /// Jobs on the *tree*, the internal database of directories and files, go on, because the stop still has to write
     /// files.
+    // RENAME end -> cancel_after
     pub fn end(&self, timeout: Duration) {
         let _ = self.stop.timeout.set(timeout);
     }
 
-    /// Whether [`Self::end`] has made a job of this database fail. Nothing more is applied to that database then.
+    /// Whether [`Self::cancel_after`] has made a job of this database fail. Nothing more is applied to that database then.
+    // RENAME was_ended -> was_cancelled
     pub(crate) fn was_ended(&self, database: &DatabaseName) -> bool {
         self.stop.databases.lock().contains(database)
     }

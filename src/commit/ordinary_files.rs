@@ -2,7 +2,7 @@
 //!
 //! The mount stores SQLite databases and ordinary files differently, but a path may change its kind. A file that was
 //! copied in becomes a database when SQLite first locks it, and a database becomes a file to be renamed or overwritten.
-//! The crate `files` drives such a conversion. It calls [`OrdinaryFiles`] to check that nobody in the cluster uses the
+//! The crate `files` drives such a conversion. It calls [`FileConversion`] to check that nobody in the cluster uses the
 //! old form, and to create or delete the database. All calls block.
 
 use std::sync::{Arc, OnceLock};
@@ -13,7 +13,7 @@ use super::catalog::Catalog;
 use super::consensus::rpc::Usage;
 use super::file_api::DatabaseFiles;
 use super::member_survey::MemberSurvey;
-use super::own_database::OwnProposals;
+use super::own_proposals::OwnProposals;
 use super::transfer::import::{Import, ImportedFrom, prepare_file};
 use litefs_py_base::transfer::TransferError;
 use litefs_py_base::{DatabaseName, Incarnation, Position};
@@ -22,6 +22,7 @@ use litefs_py_store::SqliteFile;
 
 /// The programs on this node that may have a database open while it becomes an ordinary file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+// RENAME IgnoredUsers -> IgnoredPrograms
 pub enum IgnoredUsers {
     Nobody,
     /// This process, if it is the only one with connections and does not write.
@@ -35,7 +36,8 @@ pub enum IgnoredUsers {
 /// Says whether a program on this node writes an ordinary file of this path.
 pub(crate) type IsWritten = Box<dyn Fn(&DatabaseName) -> bool + Send + Sync>;
 
-/// Knows which paths are in use as ordinary files, and moves a path between the two kinds.
+/// The steps of a conversion between an ordinary file and a database.
+// RENAME OrdinaryFiles -> FileConversion
 pub struct OrdinaryFiles {
     catalog: Arc<Catalog>,
     is_written_as_file: OnceLock<IsWritten>,
@@ -65,6 +67,7 @@ impl OrdinaryFiles {
     /// Returns the name of a node that uses this path in a way that `is_relevant` accepts, or `None` if there is none.
     /// The local programs in `except` do not count. An unreachable node is ignored. That is safe, because the log
     /// refuses that node's commits once the database is deleted.
+    // RENAME user_of -> node_using
     pub fn user_of(
         &self,
         name: &DatabaseName,
@@ -78,6 +81,7 @@ impl OrdinaryFiles {
             IgnoredUsers::PlainHandles => !database.is_used(),
             IgnoredUsers::Anybody => true,
         });
+        // An exception needs a database at this path, and then covers all local use of the path.
         if !is_excepted && is_relevant(self.usage_here(name)) {
             return Ok(Some(shared.name_or_id(shared.group.own_id())));
         }
@@ -102,6 +106,7 @@ impl OrdinaryFiles {
     /// had a commit since the position `base` (transaction number and checksum), so that no transaction is lost. It
     /// also refuses if the name belongs to another `incarnation`, that is, to a database that was deleted and created
     /// again.
+    // RENAME delete_at -> delete_if_unchanged
     pub fn delete_at(
         &self,
         name: &DatabaseName,
@@ -110,8 +115,8 @@ impl OrdinaryFiles {
     ) -> Result<bool, TransferError> {
         let shared = self.catalog.shared();
         let make_command = |id| Command::DeleteAt { id, database: name.clone(), incarnation, base };
-        // The files are taken now, because the database is gone after the deletion.
-        let files_in_use = self
+        // The handles of its files are saved now, because the database is gone after the deletion.
+        let open_files = self
             .catalog
             .find(name)
             .filter(|database| database.is_open())
@@ -126,7 +131,7 @@ impl OrdinaryFiles {
         // A program that still has the database open gets no lock any more. SQLite takes every refused lock for "busy",
         // and would retry for minutes. With an invalidated wal-index, the program gets an error at once.
         if is_deleted
-            && let Some(files) = files_in_use
+            && let Some(files) = open_files
             && let Err(error) = files.close_index()
         {
             tracing::debug!(database = %name, %error, "cannot close the wal-index of a deleted database");
@@ -135,7 +140,7 @@ impl OrdinaryFiles {
     }
 
     /// Removes a database to which nothing was committed, unless a program that `except` does not cover has it open.
-    /// `Process` covers nobody here. Returns whether the database was removed.
+    /// Unlike in [`Self::node_using`], no single process is excepted. Returns whether the database was removed.
     pub fn discard_empty(&self, name: &DatabaseName, except: IgnoredUsers) -> bool {
         let is_deleted = self.catalog.find(name).is_some_and(|database| {
             let is_needed = match except {

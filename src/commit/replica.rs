@@ -2,7 +2,7 @@
 //! before it purges its log, and sends and installs snapshots.
 //!
 //! By the time an entry arrives here, the cluster's state machine has accepted or refused its command, which is the
-//! *verdict*. [`LogEntries`] passes that to the local writer that waits for it, whose pages are in the files already.
+//! *verdict*. [`EntryApplier`] passes that to the local writer that waits for it, whose pages are in the files already.
 //! Any other accepted transaction goes into the queue of its database, and is written to the files later.
 //!
 //! Directories and ordinary files are stored in an internal database, the *tree*. To be fast, some of their changes are
@@ -14,6 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::catalog::Catalog;
+use super::consensus::propose::LocalPages;
 use super::counters::count;
 use super::database::Database;
 use super::databases::AllDatabases;
@@ -85,12 +86,12 @@ impl Replica for AllDatabases {
         at_least: u64,
     ) -> io::Result<Offered> {
         self.visibility().wait_for_fold_of(name, FOLD_TIMEOUT);
-        self.snapshot_source().offered(name, incarnation, at_least)
+        self.snapshot_source().open_for_sending(name, incarnation, at_least)
     }
 
     /// Opens this node's own copy, so that a sender can leave out the pages that this node has already.
     fn open_local_pages(&self, name: &DatabaseName) -> Option<Box<dyn Pages>> {
-        self.snapshot_source().pages_of(name)
+        self.snapshot_source().open_local_copy(name)
     }
 
     fn is_at(&self, name: &DatabaseName, incarnation: Incarnation, position: Position) -> bool {
@@ -125,17 +126,17 @@ fn to_io_error(error: StoreError) -> io::Error {
 /// Hands each applied entry to the proposer that waits for it, or to the queue of its database. Only the one thread
 /// that applies the log uses it.
 #[derive(Clone, Copy)]
-pub struct LogEntries<'a> {
+pub struct EntryApplier<'a> {
     catalog: &'a Catalog,
 }
 
-impl<'a> LogEntries<'a> {
+impl<'a> EntryApplier<'a> {
     pub(crate) fn new(catalog: &'a Catalog) -> Self {
         Self { catalog }
     }
 
-    /// Handles the next entry of the log. `effect` is what the state machine has made of its command. Slow work is
-    /// queued, not done here.
+    /// Handles the next entry of the log. `effect` is the verdict on its command, and says whether the entry only repeats
+    /// an earlier one. Slow work is queued, not done here.
     pub fn apply(self, entry: EntryId, command: Option<&Command>, effect: Option<Effect>) {
         if let (Some(command), Some(effect)) = (command, effect) {
             self.apply_command(entry, command, effect);
@@ -147,10 +148,8 @@ impl<'a> LogEntries<'a> {
     fn apply_command(self, entry: EntryId, command: &Command, effect: Effect) {
         let shared = self.catalog.shared();
         let verdict = effect.verdict();
-        // A proposal may be in the log several times, and only its first entry changes anything.
-        let is_first = !matches!(effect, Effect::Duplicate(_));
-
-        // The command's records come first, so that no reader sees a row before its file.
+        // The command's records come first. A row of its transactions may name a file that they create, and a reader
+        // of the row must find that file.
         if matches!(effect, Effect::Accepted { .. }) {
             shared.batches.apply(entry.index, command);
         }
@@ -160,30 +159,29 @@ impl<'a> LogEntries<'a> {
             shared.batches.lock().drop_folded(tree_position.txid.0);
         }
 
-        // `Proposer::decide` delivers the verdict, and does nothing if another node has proposed the command.
-        let commits = command.commits();
-        if is_first
-            && !commits.is_empty()
-            && let Verdict::Accepted { incarnation, .. } = verdict
-        {
-            self.apply_commits(entry, command, verdict, incarnation);
-        } else if is_first
-            && matches!(verdict, Verdict::Accepted { .. })
-            && let Command::Delete { id, database, .. } | Command::DeleteAt { id, database, .. } =
-                command
-        {
-            off_worker(|| self.apply_deletion(database, entry));
-            shared.proposer.decide(*id, verdict, entry);
-        } else {
-            shared.proposer.decide(command.id(), verdict, entry);
+        // A proposal may be in the log several times, and only its first entry changes anything.
+        let is_first = !matches!(effect, Effect::Duplicate(_));
+        match verdict {
+            Verdict::Accepted { incarnation, .. } if is_first && !command.commits().is_empty() => {
+                self.apply_commits(entry, command, verdict, incarnation);
+            }
+            Verdict::Accepted { .. } if is_first => {
+                if let Command::Delete { database, .. } | Command::DeleteAt { database, .. } =
+                    command
+                {
+                    off_worker(|| self.apply_deletion(database, entry));
+                }
+                shared.proposer.deliver_verdict(command.id(), verdict, entry);
+            }
+            _ => _ = shared.proposer.deliver_verdict(command.id(), verdict, entry),
         }
 
         // The leader grants no write lock of a database while a proposal for it is in flight. This ends that wait.
         shared.arbiter().proposal_finished(command.id());
     }
 
-    /// Handles an accepted command with one or more transactions. `new_incarnation` is for a transaction that creates
-    /// its database, and so names no incarnation itself.
+    /// Delivers the verdict on an accepted command with one or more transactions, and queues those that the files lack.
+    /// `new_incarnation` is for a transaction that creates its database, and so names no incarnation itself.
     fn apply_commits(
         self,
         entry: EntryId,
@@ -203,11 +201,12 @@ impl<'a> LogEntries<'a> {
         // A local writer that waits for the verdict has put the pages into the files itself, so nothing has to be
         // queued. There are two exceptions, in which `enqueue` finds out for each database whether the pages are there:
         //
-        // - The entry has the commits of several databases. After a restart, only some may still have their frames.
+        // - The entry has the commits of several databases. After a restart of the daemon, only some of them may still
+        //   have those commits in their WALs.
         // - The transaction creates its database. It is accepted even if a deletion has removed the writer's files.
-        let pages_may_be_missing = commits.len() > 1 || commits[0].incarnation.is_none();
-        let has_local_writer = shared.proposer.decide(command.id(), verdict, entry);
-        if !has_local_writer || pages_may_be_missing {
+        let is_exception = commits.len() > 1 || commits[0].incarnation.is_none();
+        let local_pages = shared.proposer.deliver_verdict(command.id(), verdict, entry);
+        if local_pages == LocalPages::MayBeMissing || is_exception {
             for commit in commits {
                 self.enqueue(entry, commit, commit.incarnation.unwrap_or(new_incarnation));
             }
@@ -247,9 +246,8 @@ impl<'a> LogEntries<'a> {
         let since = shared.now();
         let queued = Queued { entry, incarnation, new, page_size, payload, since };
         loop {
-            let database = match self.catalog.find_or_create_logged(&commit.database) {
-                Ok(database) => database,
-                Err(_logged) => stop_to_recover(),
+            let Ok(database) = self.catalog.find_or_create_or_eio(&commit.database) else {
+                stop_to_recover()
             };
             if !existed {
                 // `apply_commits` found no database in which to record the time of this commit.

@@ -3,12 +3,13 @@
 //! The node's network layer passes each request to [`Service::call`], which decodes it and hands it on:
 //!
 //! - Proposals and requests for a cluster-wide write lock go to the *arbiter*, the Raft leader's table of those locks.
-//! - The leader's recalls of locks, and questions about local programs, go to the databases.
+//! - The leader's recalls of locks, and questions about local programs and commit times, go to the databases.
 //! - A *staged* file, a transaction that is too large for a log entry, is fetched from the node that will propose it.
 //! - An *announcement* names files that another node is about to change, so that readers here can wait for the change.
 
 use std::collections::HashMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -29,6 +30,9 @@ use super::settings::LOCK_CALL_TIME;
 use litefs_py_base::{DatabaseName, NodeId};
 use litefs_py_logic::cluster::{Command, Payload};
 use litefs_py_mesh::{Call, HandlerError, Versioned};
+
+/// How long a call waits for a fetch before it is answered with `Waiting`. A request for a lock waits as long.
+const FETCH_WAIT: Duration = LOCK_CALL_TIME;
 
 /// The running fetches of staged files, by hash. Each channel gets the result of its fetch.
 pub type StagedFetches =
@@ -77,7 +81,7 @@ impl Service {
             }
             StageCall::TAG => {
                 let (sha256, len) = StageCall::read_request(request)?;
-                StageCall::write_answer(&self.stage(from, sha256, len).await?)
+                StageCall::write_answer(&self.fetch_staged_or_wait(from, sha256, len).await?)
             }
             WriterCall::TAG => {
                 // Who writes this database? The holding node is known only to the leader, and the program only to its
@@ -121,6 +125,7 @@ impl Service {
                 AnnounceRecordsCall::write_answer(&())
             }
             CommitTimeCall::TAG => {
+                // When was this database last committed to?
                 let database = self.databases.find(&CommitTimeCall::read_request(request)?);
                 CommitTimeCall::write_answer(&database.and_then(|database| database.commit_time()))
             }
@@ -144,13 +149,11 @@ impl Service {
         let is_shown = |change: &Announced| databases.announced_changes().is_shown(change);
         let announcements = &databases.announcements;
         announcements.receive(change, keys.clone(), is_shown, std::time::Instant::now());
-        // The listener returns until when the old values of these keys may be cached.
-        let cached_until = announcements.listener.get().and_then(|listener| listener(&keys));
-        if let Some(cached_until) = cached_until {
-            tokio::time::sleep_until(cached_until.into()).await;
+        if let Some(expiry) = announcements.kernel_cache_expiry(&keys) {
+            tokio::time::sleep_until(expiry.into()).await;
         }
-        // While an application runs on this node, the kernel caches all names in its directory for longer. If that has
-        // just ended, those names have to expire too.
+        // While an application runs on this node, the kernel caches all names in its directory, whatever their keys. If
+        // the application has just stopped running here, those have to expire too.
         if let Some(time_left) = databases.shared().cache_time_left() {
             tokio::time::sleep(time_left).await;
         }
@@ -158,7 +161,7 @@ impl Service {
 
     /// Fetches a staged file from the node `from`, or joins the fetch that is running already. If that takes long, it
     /// goes on in the background, and the caller gets `Waiting` and asks again.
-    async fn stage(
+    async fn fetch_staged_or_wait(
         &self,
         from: NodeId,
         sha256: [u8; 32],
@@ -179,7 +182,7 @@ impl Service {
             });
             under_way.clone()
         };
-        match timeout(LOCK_CALL_TIME, fetched.wait_for(Option::is_some)).await {
+        match timeout(FETCH_WAIT, fetched.wait_for(Option::is_some)).await {
             Ok(Ok(result)) => match result.clone() {
                 Some(Err(error)) => Err(HandlerError::failed(error)),
                 _ => Ok(Progress::Done),

@@ -39,6 +39,7 @@ impl Shared {
 
     /// The epoch in which only this node writes at this path, so that it has the newest version of each file there. If
     /// it has lost the grant without knowing that, the log refuses what it writes.
+    // RENAME own_epoch -> sole_writer_epoch
     pub(crate) fn own_epoch(&self, path: &[u8]) -> Option<u64> {
         self.epoch_here(self.applications.borrow().owner_of(path)?.1)
     }
@@ -63,6 +64,7 @@ impl Shared {
     }
 
     /// For how much longer the kernel may have names that other nodes can change now.
+    // RENAME cache_time_left -> sole_writer_cache_time_left
     pub(crate) fn cache_time_left(&self) -> Option<Duration> {
         self.cached_until.lock().and_then(|until| until.checked_duration_since(Instant::now()))
     }

@@ -3,7 +3,16 @@
 //! Reads are local, so a node can be behind in two ways: its log may not have applied an entry yet, and an applied
 //! entry may still wait in its database's queue, for example behind a local writer. A database *shows* an entry when a
 //! new reader sees it. A *barrier* waits until all databases show everything that was committed before it began, which
-//! makes the following reads linearizable. [`Visibility`] has the barrier and several narrower waits.
+//! makes the following reads linearizable. [`Visibility`] has the barrier and several narrower waits:
+//!
+//! | Method | Waits for | At its timeout |
+//! |---|---|---|
+//! | `barrier`, `barrier_of` | All that is committed, in all databases or in one | Fails |
+//! | `try_barrier_of` | The same, in one database | Returns |
+//! | `try_until_shows_txid` | One transaction of a database | Returns |
+//! | `until_directory_shows` | One entry, in the databases of an application | Has none |
+//! | `until_tree_shows_deletion` | The deletion of a database, in its directory | Fails |
+//! | `block_until_folded` | The logged changes of files, before the tree is copied | Returns false |
 //!
 //! Some callers do not run on Tokio. Their waits are spawned on the node's runtime, which has the timers.
 //!
@@ -14,13 +23,11 @@
 //! - **Applied means visible.** A transaction counts as applied only when a new reader sees it. Without this, a barrier
 //!   returns, and the read after it is stale.
 
-use std::collections::HashMap;
 use std::pin::pin;
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::OptionFuture;
-use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::catalog::Catalog;
@@ -33,7 +40,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(50);
 /// How often a database that does not exist yet is looked for.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// How often [`Visibility::wait_for_fold_of`] looks at the tree.
+/// How often [`Visibility::block_until_folded`] looks at the tree.
 const FOLD_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Why a barrier was not reached in time.
@@ -105,9 +112,8 @@ impl<'a> Visibility<'a> {
         let shared = self.catalog.shared();
         let deadline = Instant::now() + timeout;
         // A pending commit has returned on this node, so it counts as committed before the call, and has to reach the
-        // log first. A path outside of any application's directory selects all pending commits.
-        let root_path = b"";
-        let pending = OptionFuture::from(shared.pending.flush_commits_before(root_path));
+        // log first.
+        let pending = OptionFuture::from(shared.pending.flush_all_commits());
         if tokio::time::timeout_at(deadline, pending).await.is_err() {
             return Err(BarrierError::Pending);
         }
@@ -144,6 +150,7 @@ impl<'a> Visibility<'a> {
     }
 
     /// Waits until this node shows the transaction `txid` of a database, but no longer than `timeout`.
+    // RENAME until_at -> try_until_shows_txid
     pub async fn until_at(self, name: &DatabaseName, txid: u64, timeout: Duration) {
         let shared = self.catalog.shared();
         let catalog = Arc::clone(self.catalog);
@@ -169,6 +176,7 @@ impl<'a> Visibility<'a> {
     }
 
     /// Waits until this node shows all that was committed to a database before the call, but no longer than `timeout`.
+    // RENAME catch_up -> try_barrier_of
     pub async fn catch_up(self, name: &DatabaseName, timeout: Duration) {
         let shared = self.catalog.shared();
         let catalog = Arc::clone(self.catalog);
@@ -227,7 +235,11 @@ impl<'a> Visibility<'a> {
     /// For speed, some changes of files are logged as small records instead of transactions of the tree. A later
     /// transaction *folds* them into the tree's pages. Whoever copies the tree gets only its pages, and so has to wait
     /// for that. The wait ends early if there is no quorum, because the folding transaction could not be committed.
+    // RENAME wait_for_fold_of -> block_until_folded
     pub(crate) fn wait_for_fold_of(self, name: &DatabaseName, timeout: Duration) -> bool {
+        if !name.is_tree() {
+            return true;
+        }
         let shared = self.catalog.shared();
         let index = shared.applied.borrow().index;
         let deadline = std::time::Instant::now() + timeout;
@@ -236,52 +248,13 @@ impl<'a> Visibility<'a> {
             // `batches` has the records that the log has committed.
             shared.batches.lock().is_folded(index, shown.txid.0)
         };
-        while name.is_tree() && !is_folded() {
+        while !is_folded() {
             if std::time::Instant::now() >= deadline || !shared.has_recent_quorum() {
                 return false;
             }
             std::thread::sleep(FOLD_POLL_INTERVAL);
         }
         true
-    }
-}
-
-/// Lists the databases whose readers do not yet see all that the log has applied, so that a barrier need not look at
-/// thousands of others.
-///
-/// `D` is the type of a database. Each one adds and removes itself while it holds its own mutex, so no method here may
-/// call a database.
-pub struct LaggingDatabases<D> {
-    /// The lagging databases, by their slot, which is their number in the store.
-    databases: Mutex<HashMap<u64, Arc<D>>>,
-    /// The tree, lagging or not. The other databases wait for it before they show an entry, because a row may refer to
-    /// an ordinary file that was written first, and its readers must find that file.
-    tree: Mutex<Weak<D>>,
-}
-
-impl<D> LaggingDatabases<D> {
-    pub fn new() -> Self {
-        Self { databases: Mutex::default(), tree: Mutex::default() }
-    }
-
-    pub fn add(&self, slot: u64, database: &Arc<D>) {
-        self.databases.lock().insert(slot, Arc::clone(database));
-    }
-
-    pub fn remove(&self, slot: u64) {
-        self.databases.lock().remove(&slot);
-    }
-
-    pub fn all(&self) -> Vec<Arc<D>> {
-        self.databases.lock().values().cloned().collect()
-    }
-
-    pub fn set_tree(&self, tree: &Arc<D>) {
-        *self.tree.lock() = Arc::downgrade(tree);
-    }
-
-    pub fn tree(&self) -> Option<Arc<D>> {
-        self.tree.lock().upgrade()
     }
 }
 
@@ -318,19 +291,5 @@ mod tests {
         assert!(
             matches!(barrier, Err(BarrierError::NotShown { name, index: 1 }) if name == "app.db")
         );
-    }
-
-    #[test]
-    fn a_listed_database_is_kept_alive_but_the_tree_is_not() {
-        let lagging = LaggingDatabases::new();
-        let database = Arc::new("tree");
-        lagging.set_tree(&database);
-        lagging.add(3, &database);
-        lagging.remove(4);
-        drop(database);
-        assert_eq!(lagging.all(), [Arc::new("tree")]);
-        lagging.remove(3);
-        assert!(lagging.all().is_empty());
-        assert_eq!(lagging.tree(), None);
     }
 }

@@ -2,8 +2,8 @@
 //! other nodes.
 //!
 //! The crate `members` implements it on top of Raft and the TLS connections between the nodes. Tests and the simulation
-//! have their own implementations. A *staged* file is a transaction that is too large for a log entry, and is sent
-//! separately under its hash.
+//! have their own implementations, for which the default methods are meant. A *staged* file is a transaction that is
+//! too large for a log entry, and is sent separately under its hash.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -66,7 +66,7 @@ pub trait Group: Send + Sync + 'static {
     /// The other members.
     fn others(&self) -> Vec<NodeId>;
 
-    /// The members that vote, as far as this node knows.
+    /// The members that vote, as far as this node knows. By default, all do.
     fn quorum_set(&self) -> QuorumSet {
         QuorumSet::from_voters(self.others().into_iter().chain([self.own_id()]))
     }
@@ -83,13 +83,16 @@ pub trait Group: Send + Sync + 'static {
     }
 
     /// Whether this node can call `node`, as far as it knows. That says nothing about the other direction.
+    // RENAME reaches -> can_reach
     fn reaches(&self, node: NodeId) -> bool;
 
     /// Whether this node had contact within the last few seconds: with a quorum if it leads, and otherwise with the
     /// leader. Without contact, a commit on this node would not be decided soon.
+    // RENAME in_touch -> has_quorum_contact
     fn in_touch(&self) -> bool;
 
     /// For how long this node has had no such contact. The default only distinguishes "not at all" from "for ever".
+    // RENAME silence -> time_without_quorum_contact
     fn silence(&self) -> Duration {
         if self.in_touch() { Duration::ZERO } else { Duration::MAX }
     }
@@ -107,6 +110,7 @@ pub trait Group: Send + Sync + 'static {
     fn propose_here(&self, term: u64, command: Command) -> BoxFuture<'_, Result<(), GroupError>>;
 
     /// Tells the leader that a program on `node` waits for the log, so that no message to it is delayed for batching.
+    // RENAME expedite -> skip_batching_for
     fn expedite(&self, _node: NodeId) {}
 
     /// Calls another node's [`crate::Service`].

@@ -55,35 +55,40 @@ impl StagedPayload {
     ///
     /// # Errors
     /// The node cannot be reached, or cannot store the file.
-    pub async fn to_node(self, group: &SharedGroup, node: NodeId) -> Result<(), GroupError> {
+    pub async fn send_with_retries(
+        self,
+        group: &SharedGroup,
+        node: NodeId,
+    ) -> Result<(), GroupError> {
         for _ in 1..TRIES_MAX {
-            if self.transfer(group, node).await.is_ok() {
+            if self.send_once(group, node).await.is_ok() {
                 return Ok(());
             }
             tokio::time::sleep(PAUSE_BETWEEN_TRIES).await;
         }
-        self.transfer(group, node).await
+        self.send_once(group, node).await
     }
 
     /// Asks `node` to fetch the file, and waits until it has it. This needs no timeout, because the node reports an error
     /// if its fetch makes no progress.
-    async fn transfer(self, group: &SharedGroup, node: NodeId) -> Result<(), GroupError> {
-        while self.ask(group, node).await? == Progress::Waiting {}
+    async fn send_once(self, group: &SharedGroup, node: NodeId) -> Result<(), GroupError> {
+        while self.poll_fetch(group, node).await? == Progress::Waiting {}
         Ok(())
     }
 
-    /// Asks the other nodes to fetch the file. Returns false if the leader does not get it ([`Self::to_leader`]).
-    pub async fn distribute(self, group: &SharedGroup, limit: Duration) -> bool {
+    /// Sends the file to the other nodes, and then makes sure that the leader has it. The result and `silence_max` are
+    /// those of that second step ([`Self::send_to_leader`]).
+    pub async fn distribute(self, group: &SharedGroup, silence_max: Duration) -> bool {
         // A failure here is not fatal: a follower that lacks the file fetches it when it gets the log entry.
-        self.to_quorum(group).await;
-        self.to_leader(group, limit).await
+        self.send_to_all(group).await;
+        self.send_to_leader(group, silence_max).await
     }
 
-    /// Sends the file to all reachable nodes. If it takes 10 s until a quorum has the file, the slower nodes get at most
-    /// another 10 s. This also returns when all transfers have ended, with or without a quorum.
-    async fn to_quorum(self, group: &SharedGroup) {
+    /// Sends the file to all reachable nodes. Once a quorum has it, the slower nodes get as long again as the quorum
+    /// took. This also returns when all transfers have ended, with or without a quorum.
+    async fn send_to_all(self, group: &SharedGroup) {
         // A transfer yields its node if it succeeds, and `None` if it fails.
-        let send = async |node: NodeId| self.transfer(group, node).await.ok().map(|()| node);
+        let send = async |node: NodeId| self.send_once(group, node).await.ok().map(|()| node);
         let began = Instant::now();
         let quorum = group.write_quorum_set();
         let reachable = group.others().into_iter().filter(|node| group.reaches(*node));
@@ -98,16 +103,16 @@ impl StagedPayload {
     }
 
     /// Makes one call that starts the node's fetch, or waits a while for the running one.
-    async fn ask(self, group: &SharedGroup, node: NodeId) -> Result<Progress, GroupError> {
+    async fn poll_fetch(self, group: &SharedGroup, node: NodeId) -> Result<Progress, GroupError> {
         // A large file takes long to send, and must not be removed here meanwhile.
         self.keep(group);
         StageCall::call(&**group, node, &(self.sha256, self.len), CALL_TIMEOUT).await
     }
 
     /// Asks the current leader to fetch the file, and returns true when it has it. Returns false if no leader has
-    /// reported progress for `limit`.
-    pub async fn to_leader(self, group: &SharedGroup, limit: Duration) -> bool {
-        let mut deadline = Instant::now() + limit;
+    /// reported progress for `silence_max`.
+    pub async fn send_to_leader(self, group: &SharedGroup, silence_max: Duration) -> bool {
+        let mut deadline = Instant::now() + silence_max;
         let mut leadership = group.leadership();
         loop {
             let leader = leadership.borrow_and_update().leader;
@@ -117,19 +122,20 @@ impl StagedPayload {
             // Without a leader, there is nothing to retry before the leadership changes.
             let mut retry_at = deadline;
             if let Some(leader) = leader {
-                let call = self.ask(group, leader);
-                // The outer result is the deadline's, and the inner one the call's.
-                match timeout_at(deadline, unless_changed(&mut leadership, call)).await {
-                    Ok(Ok(Progress::Done)) => return true,
-                    Ok(Ok(Progress::Waiting)) => {
-                        deadline = Instant::now() + limit;
+                let call = self.poll_fetch(group, leader);
+                // The call fails if another leader is elected meanwhile.
+                let call = unless_changed(&mut leadership, call);
+                let Ok(answer) = timeout_at(deadline, call).await else { return false };
+                match answer {
+                    Ok(Progress::Done) => return true,
+                    Ok(Progress::Waiting) => {
+                        deadline = Instant::now() + silence_max;
                         continue;
                     }
-                    Ok(Err(error)) => {
+                    Err(error) => {
                         tracing::debug!(leader = leader.0, %error, "a file was not staged");
                         retry_at = deadline.min(Instant::now() + RETRY_DELAY);
                     }
-                    Err(_elapsed) => return false,
                 }
             }
             let _changed_or_elapsed = timeout_at(retry_at, leadership.changed()).await;

@@ -26,7 +26,7 @@ use super::shared::{LogMark, Shared};
 use super::state::State;
 use super::storage::Storage;
 use crate::file_api::Handle;
-use crate::visibility::LaggingDatabases;
+use crate::lagging::LaggingDatabases;
 use litefs_py_base::ports::{ByteRange, DaemonLocks, LockFile, LockKind, NoKernelCache};
 use litefs_py_base::{DatabaseName, EntryId, Incarnation};
 use litefs_py_logic::gate::{Event, Gate, LifeStage, Queued};

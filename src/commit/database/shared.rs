@@ -26,10 +26,10 @@ use tokio::time::Instant;
 
 use crate::closing::Admission;
 use crate::consensus::arbiter::Arbiter;
+use crate::consensus::caller_watch::{Caller, Callers};
 use crate::consensus::contact::{QuorumContact, SILENCE_MAX, SILENCE_POLL_INTERVAL};
 use crate::consensus::group::{Leadership, SharedGroup};
 use crate::consensus::propose::Proposer;
-use crate::consensus::wait_limit::{Caller, Callers};
 use crate::counters::Counters;
 use crate::errors::unavailable;
 use crate::long_work::LongWork;

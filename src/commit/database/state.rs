@@ -56,7 +56,7 @@ pub(crate) struct State {
     restart: RestartRecorder,
     /// The database is deleted, and its files are removed or moved away.
     are_files_removed: bool,
-    /// The database is listed in [`crate::visibility::LaggingDatabases`], because its readers are behind the log.
+    /// The database is listed in [`crate::lagging::LaggingDatabases`], because its readers are behind the log.
     is_lagging: bool,
     /// The database's last entry at the time when the log's *mark*, its commit index on disk, was last synced for an
     /// application's checkpoint. Without that sync, a power loss could leave the database file with transactions that

@@ -5,7 +5,7 @@
 //! The life of a pending commit:
 //!
 //! 1. Its database writes the commit frame, adds it to the [`PendingChanges`] of its *epoch*, and answers. An epoch is
-//!    one period in which this node has the right to run the application, and [`AllPending`] has the queue of each.
+//!    one period in which this node has the right to run the application, and [`PendingQueues`] has the queue of each.
 //! 2. [`litefs_py_logic::pending`] decides when it is sent. It goes in a *bundle*, one log entry with the other commits
 //!    and the application's *records*, which describe its changes of ordinary files.
 //! 3. The log accepts or refuses the bundle. That *verdict* goes to each [`PendingDatabase`] of the bundle, and then to

@@ -1,8 +1,13 @@
 //! What the write-behind queue of an application ([`super::PendingChanges`]) needs from the rest of its node.
 //!
-//! The queue sends an application's changes to the Raft log after its calls have returned. One log entry, a *bundle*,
-//! has a transaction for each database and a *batch* of *records*, which describe changes of ordinary files. A queue
-//! belongs to one *epoch*, a period in which this node has the right (the *grant*) to run the application.
+//! The queue sends an application's changes to the Raft log after its calls have returned. Say that the application
+//! stores an upload, and then commits to `app.db` and `jobs.db`. The queue sends one log entry, a *bundle*, with:
+//!
+//! - a transaction for each of the two databases ([`BundlePart`]), and
+//! - a *batch* of *records*, the small descriptions of how the upload's file was created and written.
+//!
+//! A queue belongs to one *epoch*, a period in which this node has the right (the *grant*) to run the application. It
+//! uses three things:
 //!
 //! - [`PendingDatabase`] is a database with commits that the log has not accepted yet, which are called *pending*.
 //! - [`RecordStore`] has the records.
@@ -40,7 +45,7 @@ pub struct BundlePart {
 
 impl BundlePart {
     /// The transaction as the log's command has it.
-    pub fn commit(&self, id: TransactionId) -> Commit {
+    pub fn to_commit(&self, id: TransactionId) -> Commit {
         Commit {
             id,
             database: self.database.clone(),
@@ -76,7 +81,8 @@ pub trait PendingDatabase: Send + Sync {
 }
 
 /// Records normally pass through the log twice: in a batch, and later when they are written into the database of
-/// directories and files ([`RecordStore::fold`]). Above this size, the batch is skipped.
+/// directories and files ([`RecordStore::fold_into_tree`]). Records that together exceed this many bytes get no batch, and are
+/// written into that database at once.
 pub(super) const BATCH_BYTES_MAX: usize = 256 << 10;
 
 /// A batch of records that is being *announced*: the other nodes are told which files it changes, so that their readers
@@ -87,18 +93,20 @@ pub struct AnnouncedBatch {
     pub announced: BoxFuture<'static, ()>,
 }
 
-/// The records that this node has made, which the crate `files` keeps. The first two methods are called with locks that
-/// every COMMIT takes, so they must not wait for long.
+/// The records that this node has made, which the crate `files` keeps.
 pub trait RecordStore: Send + Sync {
-    /// The uncommitted records of each epoch, with the directory of its application.
+    /// The uncommitted records of each epoch, with the directory of its application. It must not wait for long, because
+    /// the caller holds locks that every COMMIT takes.
     fn uncommitted(&self) -> Vec<(String, UncommittedRecords)>;
 
-    /// Makes a batch of all uncommitted records of this epoch, and announces it. Returns `None` if there are none.
+    /// Makes a batch of all uncommitted records of this epoch, and announces it. Returns `None` if there are none. Like
+    /// [`Self::uncommitted`], it must not wait for long.
     fn announce_batch(&self, epoch: u64) -> Option<AnnouncedBatch>;
 
     /// Writes all records into the internal database of directories and files, in one transaction. The content of
     /// records whose epoch has ended goes to `lost+found` instead. The future says whether the transaction has
     /// succeeded.
+    // RENAME fold -> fold_into_tree
     fn fold(self: Arc<Self>) -> BoxFuture<'static, bool>;
 
     /// Syncs the records to this node's disk, so that they survive a power loss. It blocks the thread.

@@ -46,7 +46,7 @@ impl<'a> DivergedData<'a> {
     /// the thread.
     ///
     /// # Errors
-    /// There is none of that name, or several, or they cannot be read.
+    /// The group or the database does not exist, the group has several and none is named, or the files cannot be read.
     pub fn export(
         self,
         id: &str,
@@ -75,7 +75,7 @@ impl<'a> DivergedData<'a> {
     /// Removes the group `id` permanently, and returns what it had. It blocks the thread.
     ///
     /// # Errors
-    /// There is none of that name, or it cannot be removed.
+    /// The group does not exist, or it cannot be removed.
     pub fn remove(self, id: &str) -> Result<Diverged, TransferError> {
         let group = self.find_group(id)?;
         self.store.drop_aside_group(&group).map_err(|error| store_error(&error))?;
@@ -119,7 +119,7 @@ fn describe(group: &AsideGroup) -> Diverged {
 
 /// Sets a database aside to make room for a snapshot, in such a way that it can be taken back if the snapshot is
 /// interrupted. A *lost* database, which only waits to be fetched from another node, has no data and is just removed.
-pub fn make_room_for_snapshot(
+pub fn set_aside_for_snapshot(
     catalog: &Catalog,
     database: &Arc<Database>,
 ) -> Result<(), StoreError> {

@@ -11,7 +11,7 @@ use litefs_py_store::StoreError;
 const DATABASES_PER_THREAD: usize = 32;
 const THREADS_MAX: usize = 15;
 
-/// Like [`durable`], for several databases in parallel. Each waits for the disk, and concurrent syncs cost hardly more
+/// Like [`make_durable`], for several databases in parallel. Each waits for the disk, and concurrent syncs cost hardly more
 /// than one.
 ///
 /// # Errors
@@ -21,7 +21,7 @@ pub(crate) fn all_durable(databases: &[Arc<Database>], up_to: EntryId) -> Result
     let work = || {
         let mut done = Ok(());
         while let Some(database) = databases.get(next.fetch_add(1, Ordering::Relaxed)) {
-            done = done.and(durable(database, up_to));
+            done = done.and(make_durable(database, up_to));
         }
         done
     };
@@ -36,7 +36,7 @@ pub(crate) fn all_durable(databases: &[Arc<Database>], up_to: EntryId) -> Result
 }
 
 /// Syncs a database up to an entry, so that a purge of the log drops nothing that its file lacks.
-pub(crate) fn durable(database: &Database, up_to: EntryId) -> Result<(), StoreError> {
+pub(crate) fn make_durable(database: &Database, up_to: EntryId) -> Result<(), StoreError> {
     // A database without a commit has nothing to sync. Nor has a lost one, which the next start finds missing again.
     if database.state().is_only_here() || database.state().is_lost() {
         return Ok(());

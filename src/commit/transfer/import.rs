@@ -5,9 +5,9 @@
 //! 1. [`verify_upload`] checks an uploaded file.
 //! 2. [`prepare_file`] encodes all pages as LTX, the format of transactions. A large result is *staged*: it stays in a
 //!    file, and the Raft log entry has only its hash.
-//! 3. [`Import::commit`] sends a staged file to a quorum of the nodes. Otherwise the log, and with it every COMMIT,
-//!    would wait until those nodes had fetched it. The entry is then proposed and applied like any other. If another
-//!    database of the same name is created meanwhile, the log refuses the later of the two.
+//! 3. [`Import::commit`] sends a staged file to a quorum of the nodes and to the leader. Otherwise the log, and with it
+//!    every COMMIT, would wait until those nodes had fetched it. The entry is then proposed and applied like any other.
+//!    If another database of the same name is created meanwhile, the log refuses the later of the two.
 
 use std::fs::File;
 use std::io;
@@ -48,7 +48,7 @@ const SPEED_MIN: u64 = 8 << 20;
 /// If sending the staged file to all nodes took longer than this, it is sent to all of them again. A node removes a
 /// staged file that no log entry refers to after ten minutes (`raft::staged`), so the first copies could be gone before
 /// the import is committed.
-const ROUND_TIMEOUT: Duration = Duration::from_mins(5);
+const RESEND_AFTER: Duration = Duration::from_mins(5);
 
 /// How often the import checks whether the node is stopping, or whether its readers see the database.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -97,8 +97,8 @@ pub(crate) fn prepare_file(
     let disk_failure = |error: io::Error| disk_error(database, &error);
     let name = format!("making-{id}");
     let target = LtxOutput::new(shared, file.bytes(), &name).map_err(disk_failure)?;
-    // The LTX header names the node whose program wrote the transaction. `NO_WRITER` marks a file from the mount as a
-    // copy that no program has written yet, so the daemon does not switch it to WAL mode.
+    // The LTX header names the node whose program wrote the transaction. A file from the mount keeps its journal mode
+    // now, and `NO_WRITER` keeps the daemon from switching it to WAL mode later, until a program has written to it.
     let node = if from == ImportedFrom::Mount { NO_WRITER } else { shared.group.own_id().0 };
     let as_wal = from != ImportedFrom::Mount && shared.settings.current().turn_to_wal;
     // The job publishes the progress. When the node stops, its next report fails, which interrupts the encoding.
@@ -144,10 +144,10 @@ impl<'a> Import<'a> {
         let len = payload_bytes(&payload);
         let limit =
             shared.settings.current().stall_timeout() + Duration::from_secs(len / SPEED_MIN);
-        // Distribute a large file first. The leader must have it, and need not be in the quorum that received it.
+        // Distribute a large file first. The quorum may not include the leader, so it is sent there too.
         if let Some(staged) = StagedPayload::from_payload(&payload) {
             self.stage_on_all_nodes(staged, len).await?;
-            if !staged.to_leader(&shared.group, limit).await {
+            if !staged.send_to_leader(&shared.group, limit).await {
                 return Err(unavailable(
                     self.name,
                     "no leader accepted the transaction in time; try again",
@@ -195,14 +195,14 @@ impl<'a> Import<'a> {
         let shared = self.catalog.shared();
         let group = &shared.group;
         let others = group.others();
-        let send = move |node| async move { (node, staged.to_node(group, node).await) };
+        let send = move |node| async move { (node, staged.send_with_retries(group, node).await) };
         let job = shared.work.begin(self.name);
         let report_progress = |nodes_done: usize| {
             let reported =
                 job.report(WorkStage::Sending, len * nodes_done as u64, len * others.len() as u64);
             reported.map_err(|error| unavailable(self.name, &error.to_string()))
         };
-        // A second round is needed only after a slow one: see `ROUND_TIMEOUT`.
+        // A second round is needed only after a slow one: see `RESEND_AFTER`.
         loop {
             let round_began = Instant::now();
             let mut transfers: FuturesUnordered<_> = others.iter().copied().map(send).collect();
@@ -230,7 +230,7 @@ impl<'a> Import<'a> {
                     format!("no quorum received the file ({}); try again", without.join("; "));
                 return Err(unavailable(self.name, &why));
             }
-            if round_began.elapsed() < ROUND_TIMEOUT {
+            if round_began.elapsed() < RESEND_AFTER {
                 if !without.is_empty() {
                     tracing::warn!(database = %self.name, ?without, "some nodes did not receive the imported file, and will fetch it later");
                 }

@@ -25,7 +25,7 @@ use std::time::Duration;
 use tokio::time::timeout;
 
 use super::diverged::{set_files_aside, withdraw_and_set_aside};
-use super::snapshots::install_one;
+use super::snapshots::install_and_serve;
 use crate::catalog::{Catalog, serve_when_ready};
 use crate::database::Database;
 use crate::database::installation::lock_for_install;
@@ -72,11 +72,14 @@ impl<'a> LostDatabases<'a> {
         Self { catalog }
     }
 
-    /// Compares the files with `state`, the state machine on which the log is about to be replayed. A database that is
-    /// missing or older than `state` is lost, because the log lacks the entries that would update it. Its files are set
+    /// Compares the files with `cluster_state`, the state machine on which the log is about to be replayed. A database that is
+    /// missing or older than `cluster_state` is lost, because the log lacks the entries that would update it. Its files are set
     /// aside, and it gets a placeholder.
-    pub(crate) fn check_before_replay(self, state: &cluster::State) -> Result<(), StoreError> {
-        for (name, expected) in state.databases() {
+    pub(crate) fn check_before_replay(
+        self,
+        cluster_state: &cluster::State,
+    ) -> Result<(), StoreError> {
+        for (name, expected) in cluster_state.databases() {
             // An interrupted snapshot may have set the database aside.
             let local = match self.catalog.find(name) {
                 None => self.take_back(name, expected.incarnation)?,
@@ -105,12 +108,12 @@ impl<'a> LostDatabases<'a> {
                 )?;
             }
             self.catalog.last_entries().note(name, expected.index);
-            // `log_lost` is not called yet, because the replay may still delete the database. `serve_or_set_aside`
+            // `report_lost` is not called yet, because the replay may still delete the database. `serve_or_set_aside`
             // calls it for the placeholders that remain.
             let bytes = u64::from(expected.pages) * u64::from(expected.page_size);
             self.add_placeholder(name, expected.incarnation, bytes)?;
         }
-        self.catalog.shared().applied.send_replace(state.applied());
+        self.catalog.shared().applied.send_replace(cluster_state.applied());
         Ok(())
     }
 
@@ -120,14 +123,14 @@ impl<'a> LostDatabases<'a> {
         name: &DatabaseName,
         incarnation: Incarnation,
     ) -> Result<Option<Arc<Database>>, StoreError> {
-        let Some(store) = self.catalog.store().take_back(name, incarnation)? else {
+        let Some(files) = self.catalog.store().take_back(name, incarnation)? else {
             return Ok(None);
         };
-        let last_index = store.applied().index;
+        let last_index = files.applied().index;
         tracing::info!(database = %name, "the database was restored from aside/, because the snapshot that was to replace it was interrupted");
         let database =
-            self.catalog.new_database(store, name.clone(), Some(incarnation), last_index);
-        self.catalog.adopt(Arc::clone(&database));
+            self.catalog.new_database(files, name.clone(), Some(incarnation), last_index);
+        self.catalog.insert_or_replace(Arc::clone(&database));
         Ok(Some(database))
     }
 
@@ -140,9 +143,9 @@ impl<'a> LostDatabases<'a> {
         // This comes first, so that a database that appears meanwhile is served at once.
         self.catalog.serve_new_databases();
         for database in self.catalog.all() {
-            // This is a placeholder from before the replay, so there are no files to verify.
-            if database.state().is_lost() && database.store().incarnation().is_none() {
-                self.log_lost(&database.name, "its files are missing");
+            // A placeholder has no files to verify.
+            if is_placeholder(&database) {
+                self.report_lost(&database.name, "its files are missing");
                 continue;
             }
             // This waits until the database's share of the replay is applied, and fails if the files then are wrong.
@@ -160,15 +163,17 @@ impl<'a> LostDatabases<'a> {
 
     /// Replaces a damaged database with a placeholder, and sets its files aside.
     fn replace_damaged(self, database: &Arc<Database>, why: &str) -> Result<(), StoreError> {
-        let store = database.store();
-        let bytes = u64::from(store.pages()) * u64::from(store.page_size());
+        let files = database.store();
+        let bytes = u64::from(files.pages()) * u64::from(files.page_size());
+        // The incarnation in memory is preferred, because the damaged files may name none.
         let incarnation =
-            database.state().incarnation().or(store.incarnation()).unwrap_or_default();
+            database.state().incarnation().or(files.incarnation()).unwrap_or_default();
         // The placeholder takes the name before the damaged database is closed. If the name were free in between, a log
         // entry that arrives then would create a new, empty database.
         self.add_placeholder(&database.name, incarnation, bytes)?;
+        // This closes the database to programs, and leaves its files.
         database.delete();
-        self.log_lost(&database.name, "its files are not what the log says");
+        self.report_lost(&database.name, "its files are not what the log says");
         set_files_aside(self.catalog, database, why)
     }
 
@@ -186,12 +191,12 @@ impl<'a> LostDatabases<'a> {
             self.catalog.new_database(empty_files, name.clone(), Some(incarnation), last_index);
         // The gate is the state machine that decides who may use a database. From now on it admits no program.
         database.state().lock().gate.mark_lost(bytes);
-        self.catalog.adopt(database);
+        self.catalog.insert_or_replace(database);
         Ok(())
     }
 
     /// Tells the operator that the database cannot be opened, and what happens next.
-    fn log_lost(self, name: &DatabaseName, why: &str) {
+    fn report_lost(self, name: &DatabaseName, why: &str) {
         let others = self.catalog.shared().group.others().len();
         if others == 0 {
             tracing::error!(
@@ -292,6 +297,11 @@ impl<'a> LostDatabases<'a> {
     }
 }
 
+/// Whether the database is lost and has only empty files, which name no incarnation.
+fn is_placeholder(database: &Database) -> bool {
+    database.state().is_lost() && database.store().incarnation().is_none()
+}
+
 /// Installs the fetched copy, opens it to applications and makes it durable. It blocks the thread.
 fn put_in_place(
     catalog: &Catalog,
@@ -306,7 +316,7 @@ fn put_in_place(
     let is_still_needed = || true;
     let lock = lock_for_install(database, incoming.incarnation, page_size, &is_still_needed)
         .ok_or_else(gone)?;
-    install_one(catalog, database, lock, incoming, term).map_err(io::Error::other)?;
+    install_and_serve(catalog, database, lock, incoming, term).map_err(io::Error::other)?;
     database.make_durable(entry).map_err(io::Error::other)
 }
 

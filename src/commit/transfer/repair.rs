@@ -71,7 +71,8 @@ impl<'a> PageRepair<'a> {
     /// Reads a page for a node whose own copy is corrupt. It blocks the thread.
     ///
     /// # Errors
-    /// This node has no intact copy of that page in that incarnation.
+    /// This node has no intact copy of that page in that incarnation, the disk fails, or writers block the read until
+    /// the timeout.
     pub fn page_for(
         self,
         name: &DatabaseName,

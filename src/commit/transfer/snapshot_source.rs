@@ -1,8 +1,8 @@
 //! Reads this node's databases page by page, for a Raft snapshot or for the replacement of a damaged copy.
 //!
 //! Only the pages that differ are sent, so both sides read. The sender offers a database with the checksums of its
-//! pages ([`SnapshotSource::offered`]), and the receiver looks for matching pages in what it has
-//! ([`SnapshotSource::pages_of`]). No database is copied beforehand: Raft reads through the trait [`Pages`], which
+//! pages ([`SnapshotSource::open_for_sending`]), and the receiver looks for matching pages in what it has
+//! ([`SnapshotSource::open_local_copy`]). No database is copied beforehand: Raft reads through the trait [`Pages`], which
 //! holds a read transaction.
 //!
 //! A *lost* database has damaged files, which are *set aside* (moved away and kept) while it is fetched. An
@@ -16,9 +16,9 @@ use crate::catalog::Catalog;
 use crate::retry::{retry_while_busy, wait_until};
 use litefs_py_base::{DatabaseName, Incarnation};
 use litefs_py_raft::{Offered, Pages};
-use litefs_py_store::{self as store, Snapshot};
+use litefs_py_store::{self as store, Snapshot as ReadTransaction};
 
-/// How long [`SnapshotSource::offered`] waits until the requested log entry is visible to readers on this node. It is
+/// How long [`SnapshotSource::open_for_sending`] waits until the requested log entry is visible to readers on this node. It is
 /// shorter than the asking node's timeout.
 const SHOW_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -36,7 +36,7 @@ impl<'a> SnapshotSource<'a> {
     /// The sender's side: opens a database as of the log entry `at_least` or later. The result has the checksum of each
     /// page, from which the receiver learns which pages it lacks, and a reader for those pages. Fails if this node has
     /// no sound copy of that incarnation.
-    pub(crate) fn offered(
+    pub(crate) fn open_for_sending(
         self,
         name: &DatabaseName,
         incarnation: Incarnation,
@@ -51,8 +51,7 @@ impl<'a> SnapshotSource<'a> {
         wait_until(&database.name, SHOW_TIMEOUT, "to show the requested entry", || {
             database.state().shows(at_least)
         })?;
-        // Begin a read transaction, which the store calls a `Snapshot`. `reading` keeps the mode of the attempt that
-        // succeeds.
+        // Begin a read transaction. `reading` keeps the mode of the attempt that succeeds.
         let store = Arc::clone(database.store());
         let mut reading = ReadMode::Locked;
         let begun = retry_while_busy(BUSY_TIMEOUT, || {
@@ -66,17 +65,17 @@ impl<'a> SnapshotSource<'a> {
                 store.readers().snapshot_with_sums()
             }
         });
-        let (held, sums) = begun.map_err(io::Error::other)?;
+        let (transaction, sums) = begun.map_err(io::Error::other)?;
         // The files record only the last entry that changed this database, which may be before `at_least`. The wait
         // above has shown that they are also right as of `at_least`.
-        let index = held.entry.index.max(at_least);
-        if held.incarnation != Some(incarnation) {
+        let index = transaction.entry.index.max(at_least);
+        if transaction.incarnation != Some(incarnation) {
             return Err(refused("was deleted and created again meanwhile"));
         }
-        let position = held.position;
-        let page_size = held.page_size();
+        let position = transaction.position;
+        let page_size = transaction.page_size();
 
-        let pages = Box::new(LivePages::new(store, held, reading));
+        let pages = Box::new(LivePages::new(store, transaction, reading));
         Ok(Offered { index, position, page_size, sums, pages })
     }
 
@@ -84,7 +83,7 @@ impl<'a> SnapshotSource<'a> {
     ///
     /// For a lost database, that is the copy that was set aside last, because a damaged database differs from its
     /// replacement in only a few pages. Returns `None` if this node has nothing to read.
-    pub(crate) fn pages_of(self, name: &DatabaseName) -> Option<Box<dyn Pages>> {
+    pub(crate) fn open_local_copy(self, name: &DatabaseName) -> Option<Box<dyn Pages>> {
         let served = self.catalog.find(name).filter(|database| !database.state().is_lost());
         if let Some(database) = served {
             let store = Arc::clone(database.store());
@@ -92,15 +91,15 @@ impl<'a> SnapshotSource<'a> {
             // cluster's decision. That decision may arrive only with the snapshot that is being received, so waiting
             // would deadlock.
             let begin = || store.readers().snapshot_beside_writers();
-            let (held, _) = retry_while_busy(BUSY_TIMEOUT, begin).ok()?;
-            return Some(Box::new(LivePages::new(store, held, ReadMode::BesideWriter)));
+            let (transaction, _) = retry_while_busy(BUSY_TIMEOUT, begin).ok()?;
+            return Some(Box::new(LivePages::new(store, transaction, ReadMode::BesideWriter)));
         }
         let aside = self.catalog.store().pages_aside(name).ok().flatten()?;
         Some(Box::new(SetAsidePages::new(aside)))
     }
 }
 
-/// How a database with a rollback journal is read.
+/// Whether a reader waits for writers. That matters where those lock readers out, as with a rollback journal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ReadMode {
     /// The reader takes SQLite's locks, and waits for writers.
@@ -116,20 +115,25 @@ pub const BUSY_TIMEOUT: Duration = Duration::from_secs(10);
 /// The pages of a database that this node serves.
 pub struct LivePages {
     database: Arc<store::Database>,
+    /// The incarnation at the start. Each later read transaction must find the same.
     incarnation: Option<Incarnation>,
-    /// The incarnation and the page size at the start. Each later read transaction must find the same.
+    /// The page size at the start, which must not change either.
     page_size: u32,
     /// The read transaction, or `None` while it is released.
-    held: Option<Snapshot>,
+    transaction: Option<ReadTransaction>,
     reading: ReadMode,
 }
 
 impl LivePages {
-    /// Begins with `held`, which is a read transaction of `database`.
-    pub fn new(database: Arc<store::Database>, held: Snapshot, reading: ReadMode) -> Self {
-        let incarnation = held.incarnation;
-        let page_size = held.page_size();
-        Self { database, incarnation, page_size, held: Some(held), reading }
+    /// Begins with `transaction`, which is a read transaction of `database`.
+    pub fn new(
+        database: Arc<store::Database>,
+        transaction: ReadTransaction,
+        reading: ReadMode,
+    ) -> Self {
+        let incarnation = transaction.incarnation;
+        let page_size = transaction.page_size();
+        Self { database, incarnation, page_size, transaction: Some(transaction), reading }
     }
 }
 
@@ -140,36 +144,42 @@ impl Pages for LivePages {
 
     /// Returns false if the database has no such page.
     fn read(&mut self, pgno: u32, page: &mut Vec<u8>) -> io::Result<bool> {
-        let held = self.held.as_ref().ok_or_else(|| io::Error::other("nothing is held"))?;
-        if pgno == 0 || pgno > held.pages {
+        let transaction =
+            self.transaction.as_ref().ok_or_else(|| io::Error::other("nothing is held"))?;
+        if pgno == 0 || pgno > transaction.pages {
             return Ok(false);
         }
-        held.page(pgno, page).map(|()| true).map_err(io::Error::other)
+        transaction.page(pgno, page).map(|()| true).map_err(io::Error::other)
     }
 
     /// Begins a new read transaction, at the database's present state.
     fn hold_position(&mut self) -> io::Result<()> {
-        self.held = None;
+        self.transaction = None;
         let begin = || {
             if self.reading == ReadMode::BesideWriter {
-                return self.database.readers().snapshot_beside_writers().map(|(held, _)| held);
+                return self
+                    .database
+                    .readers()
+                    .snapshot_beside_writers()
+                    .map(|(transaction, _)| transaction);
             }
             // These two only go into the header of an LTX export, which is not made here.
             let (node, timestamp_ms) = (0, 0);
             self.database.readers().snapshot(node, timestamp_ms)
         };
-        let held = retry_while_busy(BUSY_TIMEOUT, begin).map_err(io::Error::other)?;
-        if held.incarnation != self.incarnation || held.page_size() != self.page_size {
+        let transaction = retry_while_busy(BUSY_TIMEOUT, begin).map_err(io::Error::other)?;
+        if transaction.incarnation != self.incarnation || transaction.page_size() != self.page_size
+        {
             let name = self.database.name();
             return Err(io::Error::other(format!("{name} became another database meanwhile")));
         }
-        self.held = Some(held);
+        self.transaction = Some(transaction);
         Ok(())
     }
 
     /// Ends the read transaction, so that the WAL can be reset meanwhile.
     fn release_position(&mut self) {
-        self.held = None;
+        self.transaction = None;
     }
 }
 
@@ -208,12 +218,12 @@ mod tests {
         let (node, database) = TestNode::with_database();
         let source = node.databases.snapshot_source();
         let incarnation = database.state().incarnation().unwrap();
-        let mut offered = source.offered(&database.name, incarnation, 1).unwrap();
-        assert_eq!(offered.position, database.store().position());
+        let mut open_for_sending = source.open_for_sending(&database.name, incarnation, 1).unwrap();
+        assert_eq!(open_for_sending.position, database.store().position());
         let mut page = Vec::new();
-        assert!(offered.pages.read(2, &mut page).unwrap());
+        assert!(open_for_sending.pages.read(2, &mut page).unwrap());
         assert_eq!(page.len(), 4096);
-        assert!(!offered.pages.read(3, &mut page).unwrap());
-        assert!(source.offered(&database.name, Incarnation(99), 1).is_err());
+        assert!(!open_for_sending.pages.read(3, &mut page).unwrap());
+        assert!(source.open_for_sending(&database.name, Incarnation(99), 1).is_err());
     }
 }

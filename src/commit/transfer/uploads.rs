@@ -1,6 +1,6 @@
 //! Stores the resumable uploads of database files, until they are complete and can be imported.
 //!
-//! The API calls [`Uploads::begin`] with the size and the hash of a file, then [`Uploads::piece`] for each part, and at
+//! The API calls [`Uploads::begin`] with the size and the hash of a file, then [`Uploads::write_piece`] for each part, and at
 //! last [`Uploads::finish`], which passes the file to an [`UploadImporter`].
 //!
 //! ```text
@@ -32,7 +32,7 @@ use litefs_py_base::{DatabaseName, hex};
 /// How long an upload is kept without a new piece.
 const UPLOAD_TTL: Duration = Duration::from_hours(24);
 
-/// How many outcomes are remembered, for clients that did not get the answer.
+/// Outcomes are remembered for clients that did not get the answer. Above this many, all that are not in use are dropped.
 const OUTCOMES_MAX: usize = 64;
 
 /// The disk space that an import needs, as a multiple of the database's size: the upload, the staged transaction, and
@@ -150,6 +150,7 @@ impl Uploads {
     ///
     /// # Errors
     /// The piece is not the next one, it exceeds the announced size, or the disk is full. Earlier pieces are kept.
+    // RENAME piece -> write_piece
     pub fn piece(
         &self,
         id: &UploadId,

@@ -3,11 +3,12 @@
 use bytes::Bytes;
 use tokio::sync::watch;
 
+use super::proposals::{ORPHAN_CHECK_INTERVAL, ORPHANED_AFTER};
 use super::*;
 use crate::peers::Leadership;
 use crate::testing::{ME, TestGroup};
 use litefs_py_base::{Boot, Checksum, Position, SystemClock, Txid};
-use litefs_py_logic::cluster::{Commit, Payload};
+use litefs_py_logic::cluster::{Command, Commit, Payload};
 
 const OTHER: NodeId = NodeId(2);
 
@@ -163,7 +164,7 @@ async fn the_proposals_of_a_dead_node_are_settled_at_once() {
             tokio::task::yield_now().await;
         }
     };
-    timeout(10 * SETTLE_INTERVAL, settled).await.expect("it is settled");
+    timeout(10 * ORPHAN_CHECK_INTERVAL, settled).await.expect("it is settled");
     assert_eq!(abandoned(group), [command.id()]);
     running.abort();
 }

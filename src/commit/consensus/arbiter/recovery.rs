@@ -1,0 +1,200 @@
+//! How the [`Arbiter`], the leader's keeper of the cluster-wide write locks, finds out who holds them after a failure.
+//!
+//! The table of locks is only in the leader's memory, and a holder can disappear. There are three cases:
+//!
+//! | Event | Method | What happens to the locks |
+//! |---|---|---|
+//! | This node is elected | [`Arbiter::begin_term`] | All nodes *report* the locks that they hold, before any is granted. |
+//! | A node's daemon ends | [`Arbiter::handle_daemon_exit`] | They are kept for a short time, because the next daemon can continue the open transactions. That daemon reports which it needs ([`Arbiter::node_returned`]). |
+//! | A node stays silent | [`Arbiter::handle_unreachable_node`] | They are freed at once. |
+//!
+//! A wrong guess loses no data, because the log refuses a transaction that is based on a stale state.
+
+use std::collections::{BTreeSet, HashMap};
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::{Arbiter, LeaderTerm};
+use crate::consensus::rpc::{HeldCall, LockTicket, RecallCall};
+use crate::settings::{CALL_TIMEOUT, RECLAIM_TIME};
+use litefs_py_base::{DatabaseName, NodeId};
+use litefs_py_logic::cluster::{Action, CRASH_RETURN_TIME, RETURN_TIME, Ticket, WriteLocks};
+use litefs_py_mesh::Call;
+
+/// How long a new leader waits for the reports before it begins to grant locks.
+const REPORTS_WAIT: Duration = RECLAIM_TIME;
+
+/// The timeout of the call for such a report. It is longer than that wait, so a late report still reaches the table.
+const REPORT_TIMEOUT: Duration = REPORTS_WAIT.saturating_mul(2);
+
+/// The timeout of the call for a restarted daemon's report. It is as long as a planned restart may take.
+const RESTART_REPORT_TIMEOUT: Duration = RETURN_TIME;
+
+/// Why a node was asked to report its locks.
+#[derive(Clone, Copy)]
+enum ReportReason {
+    NewTerm,
+    DaemonRestarted,
+}
+
+impl Arbiter {
+    /// Begins a term that this node leads. All nodes may report the locks that they hold before any is granted.
+    pub(super) fn begin_term(self: &Arc<Self>, term: u64) {
+        let others = self.group.others();
+        let mut members: BTreeSet<NodeId> = others.iter().copied().collect();
+        members.insert(self.group.own_id());
+        let now = self.clock.now();
+        let mut table = WriteLocks::new(term, members, now + REPORTS_WAIT);
+        // The table has to know which nodes are restarting, to give their next daemons time to report.
+        for (node, exited_at) in &*self.exited_at.lock() {
+            table.handle_daemon_exit(*exited_at, *node, self.return_time(*node));
+        }
+        let own_locks = self.local_holder.upgrade().map_or_default(|holder| holder.held(term));
+        let actions = {
+            let mut leading = self.leading.lock();
+            let proposals = self.take_early_proposals(term, now);
+            for proposal in proposals.values() {
+                table.proposal_started(&proposal.database);
+            }
+            let mut actions = table.note_first_entry_applied(now);
+            // This node reports its own locks directly. The other nodes are asked below.
+            actions.extend(table.handle_report(now, self.group.own_id(), &own_locks).actions);
+            *leading = Some(LeaderTerm { term, table, waiting_calls: HashMap::new(), proposals });
+            actions
+        };
+        self.perform(term, actions);
+        let arbiter = Arc::clone(self);
+        self.runtime.spawn(async move { arbiter.abandon_orphaned(term).await });
+        for node in others {
+            let arbiter = Arc::clone(self);
+            self.runtime.spawn(async move { arbiter.collect_held_locks(term, node).await });
+        }
+    }
+
+    /// Asks a node which locks it holds from earlier leaders, and tells the table.
+    async fn collect_held_locks(&self, term: u64, node: NodeId) {
+        match HeldCall::call(&*self.group, node, &term, REPORT_TIMEOUT).await {
+            Ok(locks) => self.handle_report(term, node, locks, ReportReason::NewTerm).await,
+            // The node is dead or partitioned, so the locks that it had from earlier leaders are free. If it is alive
+            // after all, the log still refuses a commit that it makes on a stale state. The node keeps the locks that it
+            // got in this term, because a starting node can make calls before it can answer them.
+            Err(error) => {
+                tracing::debug!(node = node.0, %error, "a node did not report the locks that it holds");
+                self.with_table(term, |table, now| table.stop_awaiting_report(now, node));
+            }
+        }
+    }
+
+    /// Gives the table the locks that a node reports to hold, and recalls those that the table does not let it keep.
+    async fn handle_report(
+        &self,
+        term: u64,
+        node: NodeId,
+        reported: Vec<(DatabaseName, Ticket)>,
+        reason: ReportReason,
+    ) {
+        let mut lost = Vec::new();
+        self.with_table(term, |table, now| {
+            let answer = match reason {
+                ReportReason::NewTerm => table.handle_report(now, node, &reported),
+                ReportReason::DaemonRestarted => {
+                    table.handle_report_after_restart(now, node, &reported)
+                }
+            };
+            lost = answer.lost;
+            answer.actions
+        });
+        // Tell the node which locks it has lost. If the recall does not arrive and another node writes, the log refuses
+        // this node's next commit, which is based on a stale state.
+        for (database, ticket) in reported.into_iter().filter(|(name, _)| lost.contains(name)) {
+            tracing::info!(node = node.0, %database, "a lock was not reclaimed");
+            let request = LockTicket { term, database, ticket };
+            if let Err(error) = RecallCall::call(&*self.group, node, &request, CALL_TIMEOUT).await {
+                tracing::debug!(node = node.0, %error, "cannot tell a node that it has lost a lock");
+            }
+        }
+    }
+
+    /// Keeps a lock for the previous `leader`, which cannot report it while its daemon restarts:
+    ///
+    /// 1. A program on the leader A holds the lock, and node B waits for it.
+    /// 2. A's daemon ends, and this node is elected.
+    /// 3. B tells this node that it was waiting, which calls this method. The lock stays with A until A's next daemon has
+    ///    reported, or its time is up.
+    ///
+    /// Returns false if this node does not lead `term`, or not yet.
+    pub fn keep_for_previous_leader(
+        &self,
+        term: u64,
+        database: &DatabaseName,
+        leader: NodeId,
+    ) -> bool {
+        self.with_table(term, |table, now| {
+            table.keep_for_previous_leader(now, database, leader);
+            Vec::new()
+        })
+    }
+
+    /// Frees the locks of a node that has been silent for too long, or is no longer a member.
+    pub fn handle_unreachable_node(&self, node: NodeId) {
+        self.exited_at.lock().remove(&node);
+        self.handle_departure(node, WriteLocks::handle_unreachable_node);
+    }
+
+    /// Records that a node's daemon has ended. The node keeps its locks for its [`Self::return_time`], because the next
+    /// daemon may start soon.
+    pub fn handle_daemon_exit(&self, node: NodeId) {
+        self.exited_at.lock().entry(node).or_insert_with(|| self.clock.now());
+        let wait = self.return_time(node);
+        self.handle_departure(node, |table, now, node| table.handle_daemon_exit(now, node, wait));
+    }
+
+    /// Sets how long a node's locks are kept for its next daemon. Zero means that no daemon can resume its
+    /// applications.
+    pub fn set_return_time(&self, node: NodeId, time: Duration) {
+        self.return_times.lock().insert(node, time);
+    }
+
+    /// How long the locks of this node are kept after its daemon has ended.
+    fn return_time(&self, node: NodeId) -> Duration {
+        self.return_times.lock().get(&node).copied().unwrap_or(CRASH_RETURN_TIME)
+    }
+
+    /// Records that a node is reachable again. If its previous daemon left locks behind, the next one is asked which of
+    /// them its applications still use.
+    pub fn node_returned(self: &Arc<Self>, node: NodeId) {
+        self.exited_at.lock().remove(&node);
+        let leading = self.leading.lock();
+        let Some(leading) = leading.as_ref().filter(|leading| leading.table.awaits_return_of(node))
+        else {
+            return;
+        };
+        let arbiter = Arc::clone(self);
+        let term = leading.term;
+        self.runtime.spawn(async move {
+            match HeldCall::call(&*arbiter.group, node, &term, RESTART_REPORT_TIMEOUT).await {
+                Ok(locks) => {
+                    arbiter.handle_report(term, node, locks, ReportReason::DaemonRestarted).await;
+                }
+                Err(error) => tracing::debug!(
+                    node = node.0,
+                    %error,
+                    "a node did not report the locks that it holds"
+                ),
+            }
+        });
+    }
+
+    /// Tells the table by `step` that a node is gone, and gives up the node's undecided proposals.
+    fn handle_departure(
+        &self,
+        node: NodeId,
+        step: impl FnOnce(&mut WriteLocks, Duration, NodeId) -> Vec<Action>,
+    ) {
+        let term = self.leading.lock().as_ref().map(|leading| leading.term);
+        if let Some(term) = term {
+            self.with_table(term, |table, now| step(table, now, node));
+            self.orphan_proposals_of(node);
+        }
+    }
+}
