@@ -118,8 +118,14 @@ impl Uploads {
         }
         self.importer.must_be_free(&upload.database)?;
         // The name is free. So if this upload was imported before, that database has been removed, and the import
-        // starts anew.
-        state.outcome.send_replace(Outcome::Open);
+        // starts anew. An import that another call has started since the check above is left alone.
+        state.outcome.send_if_modified(|outcome| {
+            let is_finished = matches!(outcome, Outcome::Finished(_));
+            if is_finished {
+                *outcome = Outcome::Open;
+            }
+            is_finished
+        });
         let failed = |error: io::Error| disk_error(&upload.database, &error);
         self.remove_old().map_err(failed)?;
         // Create the upload's files, or keep the bytes that an earlier attempt has sent.
@@ -216,11 +222,11 @@ impl Uploads {
             let upload = self.read(&id)?;
             // Of several concurrent calls, only the one that changes the outcome to `Importing` starts the task.
             let must_start = state.outcome.send_if_modified(|outcome| {
-                let idle = !matches!(outcome, Outcome::Importing);
-                if idle {
+                let must_start = !matches!(outcome, Outcome::Importing | Outcome::Finished(Ok(_)));
+                if must_start {
                     *outcome = Outcome::Importing;
                 }
-                idle
+                must_start
             });
             if must_start {
                 let uploads = Arc::clone(self);
