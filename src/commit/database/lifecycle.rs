@@ -18,7 +18,7 @@ use super::monitor::StateMonitor;
 use super::shared::Shared;
 use super::storage::Storage;
 use super::wal_switch::WalSwitch;
-use crate::visibility::LaggingDatabases;
+use crate::lagging::LaggingDatabases;
 use litefs_py_base::ports::NoKernelCache;
 use litefs_py_base::{DatabaseName, Incarnation};
 use litefs_py_logic::gate::{Event, Gate, LifeStage};

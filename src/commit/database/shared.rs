@@ -21,7 +21,7 @@ use crate::closing::Admission;
 use crate::consensus::arbiter::Arbiter;
 use crate::consensus::group::{Leadership, SharedGroup};
 use crate::consensus::propose::Proposer;
-use crate::consensus::wait_limit::{Caller, Callers};
+use crate::consensus::caller_watch::{Caller, Callers};
 use crate::counters::Counters;
 use crate::errors::unavailable;
 use crate::long_work::LongWork;

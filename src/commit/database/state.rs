@@ -54,7 +54,7 @@ pub(crate) struct State {
     restart: RestartRecorder,
     /// The database is deleted, and its files are removed or moved away.
     are_files_removed: bool,
-    /// The database is listed in [`crate::visibility::LaggingDatabases`], because its readers are behind the log.
+    /// The database is listed in [`crate::lagging::LaggingDatabases`], because its readers are behind the log.
     is_lagging: bool,
     /// The database's last log entry when the Raft log's commit index was last synced for a program's checkpoint. It is
     /// reset whenever a program gets the checkpoint lock, so that each checkpoint syncs once.

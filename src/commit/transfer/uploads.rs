@@ -1,6 +1,6 @@
 //! Stores the resumable uploads of database files, until they are complete and can be imported.
 //!
-//! The API calls [`Uploads::begin`] with the size and the hash of a file, then [`Uploads::piece`] for each part, and at
+//! The API calls [`Uploads::begin`] with the size and the hash of a file, then [`Uploads::write_piece`] for each part, and at
 //! last [`Uploads::finish`], which passes the file to an [`UploadImporter`].
 //!
 //! ```text
@@ -32,7 +32,7 @@ use litefs_py_base::{DatabaseName, hex};
 /// How long an upload is kept without a new piece.
 const UPLOAD_TTL: Duration = Duration::from_hours(24);
 
-/// How many outcomes are remembered, for clients that did not get the answer.
+/// Outcomes are remembered for clients that did not get the answer. Above this many, all that are not in use are dropped.
 const OUTCOMES_MAX: usize = 64;
 
 /// The disk space that an import needs, as a multiple of the database's size: the upload, the staged transaction, and
@@ -118,8 +118,14 @@ impl Uploads {
         }
         self.importer.must_be_free(&upload.database)?;
         // The name is free. So if this upload was imported before, that database has been removed, and the import
-        // starts anew.
-        state.outcome.send_replace(Outcome::Open);
+        // starts anew. An import that another call has started since the check above is left alone.
+        state.outcome.send_if_modified(|outcome| {
+            let is_finished = matches!(outcome, Outcome::Finished(_));
+            if is_finished {
+                *outcome = Outcome::Open;
+            }
+            is_finished
+        });
         let failed = |error: io::Error| disk_error(&upload.database, &error);
         self.remove_old().map_err(failed)?;
         // Create the upload's files, or keep the bytes that an earlier attempt has sent.
@@ -150,6 +156,7 @@ impl Uploads {
     ///
     /// # Errors
     /// The piece is not the next one, it exceeds the announced size, or the disk is full. Earlier pieces are kept.
+    // RENAME piece -> write_piece
     pub fn piece(
         &self,
         id: &UploadId,
@@ -215,11 +222,11 @@ impl Uploads {
             let upload = self.read(&id)?;
             // Of several concurrent calls, only the one that changes the outcome to `Importing` starts the task.
             let must_start = state.outcome.send_if_modified(|outcome| {
-                let idle = !matches!(outcome, Outcome::Importing);
-                if idle {
+                let must_start = !matches!(outcome, Outcome::Importing | Outcome::Finished(Ok(_)));
+                if must_start {
                     *outcome = Outcome::Importing;
                 }
-                idle
+                must_start
             });
             if must_start {
                 let uploads = Arc::clone(self);
