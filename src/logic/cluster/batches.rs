@@ -1,7 +1,7 @@
 //! The changes of ordinary files that the Raft log has accepted, until the tree has them too.
 //!
-//! The *tree* is the internal database that stores directories and files. A transaction of it is costly, so the one
-//! node that may write an application's directory takes a shortcut:
+//! The *tree* is the internal database that stores directories and files. A transaction of it is costly, so the node
+//! with an application's *grant*, the sole right to write its directory, takes a shortcut:
 //!
 //! 1. The node describes each change, such as a write or a rename, as a numbered *record*. It proposes the records to
 //!    the log in a [`Batch`].
@@ -22,7 +22,6 @@ use std::sync::Arc;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::applications::Applications;
 use litefs_py_base::NodeId;
 pub use received::{LastRecord, ReceivedBatches};
 
@@ -31,21 +30,12 @@ pub use received::{LastRecord, ReceivedBatches};
 pub struct Batch {
     /// The directory of the application.
     pub directory: String,
-    /// The number of the grant, the node's right to write the directory, under which the records were made.
+    /// The number of the grant under which the records were made.
     pub epoch: u64,
     /// The number of the last record.
     pub last_number: i64,
     /// The encoded records, which only the crate `files` reads.
     pub records: Bytes,
-}
-
-impl Applications {
-    /// Whether this node still has the grant under which it made changes in this directory. Otherwise they could
-    /// replace newer work.
-    pub fn has_grant(&self, node: NodeId, directory: &str, epoch: u64) -> bool {
-        let grant = self.owner_of(directory.as_bytes()).and_then(|(_, owner)| owner.grant);
-        grant.is_some_and(|grant| grant.node == node && grant.epoch == epoch)
-    }
 }
 
 /// A batch that the log has accepted, with the index of its entry and the node that made it.

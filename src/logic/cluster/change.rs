@@ -1,9 +1,9 @@
 //! The Raft log entries that change the cluster's state without changing the content of a database.
 //!
 //! A node proposes a [`Change`] when an operator or the leader alters the membership, the certificate authority, an
-//! application or a setting. Every node applies it with [`super::State::change`], which passes it to the part of the
-//! state that it concerns. That part accepts it, or answers with [`Refused`], in the same way on every node. No clock
-//! is read then, so a change that depends on the time carries the proposer's.
+//! application or a setting. Every node applies it with [`super::State::apply_change`], which passes it to the part of
+//! the state that it concerns. That part accepts or refuses it, in the same way on every node. No clock is read then,
+//! so a change that depends on the time carries the proposer's.
 //!
 //! The order of the variants and fields is part of the format of the log. A cluster has a [`ClusterVersion`], which all
 //! its members understand, and a newer kind of change has to wait for it ([`Change::needed_version`]).
@@ -12,25 +12,26 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::applications::{ApplicationChange, OperationStep, Step};
+use super::applications::ApplicationChange;
 use super::{
     Authority, BackupClaims, Cursors, Imported, IntendedRole, LeaseChange, Node,
     WitnessRegistration,
 };
 use litefs_py_base::approvals::Approval;
-use litefs_py_base::releases::OperationAction;
 use litefs_py_base::{ClusterVersion, DatabaseName, EngineKind, Incarnation, NodeId, Position};
 
 /// A log entry that changes no database's content.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Change {
-    /// Creates a token with which one new node can join, in the role `part`.
+    /// Creates a token with which one new node can join, in the given role.
     CreateToken {
         id: String,
         secret_sha256: [u8; 32],
         /// When the token expires, in seconds since 1970.
         expires: u64,
         /// The role of the node that joins: voter or learner.
+        #[serde(rename = "part")]
+        // RENAME part -> role
         part: IntendedRole,
         /// The proposer's time, in seconds since 1970.
         now: u64,
@@ -41,12 +42,13 @@ pub enum Change {
     /// Admits a node, and uses up its token.
     Admit {
         token: String,
+        /// The SHA-256 of the public key that the node has presented.
         key_sha256: [u8; 32],
         /// The number that the proposer picked, which is higher than all that were ever assigned.
         node: NodeId,
         name: String,
-        /// The proposer's time, in seconds since 1970.
         address: String,
+        /// The proposer's time, in seconds since 1970.
         now: u64,
     },
     /// Creates or replaces what the registry has about a node, including its role.
@@ -55,16 +57,24 @@ pub enum Change {
         record: Node,
     },
     /// Replaces the certificate authority.
+    #[serde(rename = "Certify")]
+    // RENAME Certify -> ReplaceAuthority
     Certify(Authority),
     /// Changes the lease that names the primary if LiteFS is the cluster's engine.
     Lease(LeaseChange),
     /// Announces that the next transaction of a database has all of its pages in a new size.
+    #[serde(rename = "Resize")]
+    // RENAME Resize -> SetPageSize
     Resize(Resize),
     /// Changes an application.
     Application(ApplicationChange),
     /// Adds, moves or removes the witness, which decides which of two nodes may continue alone.
+    #[serde(rename = "Witness")]
+    // RENAME Witness -> SetWitness
     Witness(Option<WitnessRegistration>),
     /// Raises the cluster's version. It is proposed only while every member runs a release that knows that version.
+    #[serde(rename = "Raise")]
+    // RENAME Raise -> RaiseVersion
     Raise {
         version: ClusterVersion,
         /// The settings, webhook cursors, backup claims and approvals, which a cluster of version 4 keeps in files
@@ -76,6 +86,8 @@ pub enum Change {
     /// Records the last event that each of these webhooks has acknowledged.
     Cursors(Cursors),
     /// Adds the random numbers that leaders write into the backup, by which the cluster recognises it as its own.
+    #[serde(rename = "Claims")]
+    // RENAME Claims -> AddBackupClaims
     Claims(BackupClaims),
     /// Replaces the approval of an application, which names the *definition* (options, files and images) that the
     /// machines may run. It is refused unless its revision is one above the present one. Only root can request it.
@@ -90,31 +102,17 @@ pub enum Change {
 
 impl Change {
     /// Returns the version that the cluster must have before this change enters its log, so that every member can read
-    /// it. Settings and the like also have to wait for version 5 because the [`Self::Raise`] to it would overwrite them
-    /// with what it imports.
+    /// it.
     #[must_use]
     pub fn needed_version(&self) -> ClusterVersion {
-        // The order matters: the first arm picks out the newer kinds of the application changes in the other two.
         match self {
-            Self::Application(
-                ApplicationChange::Operation {
-                    step:
-                        OperationStep::Request {
-                            action: OperationAction::SaveState { .. } | OperationAction::Roll { .. },
-                            ..
-                        },
-                    ..
-                }
-                | ApplicationChange::Step {
-                    step: Step::EveryMachine(_) | Step::Instance(..), ..
-                },
-            ) => ClusterVersion::V6,
+            Self::Application(change) => change.needed_version(),
+            // In version 4, settings and the like are in files. `RaiseVersion` would overwrite these changes with them.
             Self::Settings(_)
             | Self::Cursors(_)
             | Self::Claims(_)
             | Self::Approve { .. }
-            | Self::Engine(_)
-            | Self::Application(ApplicationChange::Operation { .. }) => ClusterVersion::V5,
+            | Self::Engine(_) => ClusterVersion::V5,
             Self::CreateToken { .. }
             | Self::RevokeToken { .. }
             | Self::Admit { .. }
@@ -122,7 +120,6 @@ impl Change {
             | Self::Certify(_)
             | Self::Lease(_)
             | Self::Resize(_)
-            | Self::Application(ApplicationChange::Step { .. } | ApplicationChange::Drain { .. })
             | Self::Witness(_)
             | Self::Raise { .. } => ClusterVersion::V4,
         }
@@ -142,6 +139,7 @@ pub struct Resize {
 
 /// Why the state machine has refused a [`Change`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize, thiserror::Error)]
+// RENAME Refused -> ChangeRefusal
 pub enum Refused {
     #[error("a token with this id already exists")]
     TokenExists,

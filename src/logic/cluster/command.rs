@@ -1,7 +1,7 @@
 //! The Raft log entries that change databases and files, and the state machine's verdicts on them.
 //!
 //! The node on which an application commits proposes a [`Command`]. Every node applies it with
-//! [`super::State::apply`], which gives the same [`Verdict`] everywhere: accepted, or refused with a [`Refusal`].
+//! [`super::State::apply_command`], which gives the same [`Verdict`] everywhere: accepted, or refused.
 //!
 //! - A *position* is a database's transaction number (TXID) and checksum. An *incarnation* is one life of a database
 //!   name, from its creation to its deletion.
@@ -65,7 +65,7 @@ pub enum Command {
     RecordsAndCommit { batch: Batch, commit: Commit },
     /// Says that the records of all entries up to `index` have been written into the tree, so the state can drop them.
     Folded { id: TransactionId, index: u64 },
-    /// Proposes the commits that an application with write-behind has made without waiting for the log, as one
+    /// Proposes the commits that an application has made without waiting for the log (*write-behind*), as one
     /// transaction for each of their databases, and its changes of files up to the same moment. They are accepted or
     /// refused together.
     Bundle {
@@ -108,6 +108,7 @@ impl Command {
     /// Returns the transaction of a `Commit` or a `RecordsAndCommit`. Unlike those of a bundle, it can have a staged
     /// payload or create a database.
     #[must_use]
+    // RENAME commit -> single_commit
     pub fn commit(&self) -> Option<&Commit> {
         match self {
             Command::Commit(commit) | Command::RecordsAndCommit { commit, .. } => Some(commit),

@@ -46,7 +46,7 @@ pub enum DecodeError {
         "the cluster state is of version {0}, and this program knows version {FORMAT}; \
          use the version of litefs-py that wrote it, or a later one"
     )]
-    Version(u32),
+    Format(u32),
     #[error(
         "the cluster state is damaged: its checksum is {found:08x}, but should be {expected:08x}"
     )]
@@ -94,7 +94,7 @@ impl State {
         }
         let format = u32::from_be_bytes(*format);
         if !(1..=FORMAT).contains(&format) {
-            return Err(DecodeError::Version(format));
+            return Err(DecodeError::Format(format));
         }
         let expected = u32::from_be_bytes(*crc);
         let found = crc_fast::crc32_iscsi(body);
@@ -380,7 +380,7 @@ mod tests {
         assert_eq!(State::decode(&bytes), Err(DecodeError::Magic));
         let mut bytes = good.clone();
         bytes[11] = 9;
-        assert_eq!(State::decode(&bytes), Err(DecodeError::Version(9)));
+        assert_eq!(State::decode(&bytes), Err(DecodeError::Format(9)));
 
         let mut body = good[HEADER..].to_vec();
         body.push(0);

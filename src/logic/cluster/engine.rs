@@ -62,7 +62,7 @@ impl State {
 
     /// Whether the entries of this engine are refused. A cluster of version 4 refuses none, so that its log is replayed
     /// with the results that it first had.
-    pub(super) fn refuses(&self, engine: EngineKind) -> bool {
+    pub(super) fn refuses_entries_of(&self, engine: EngineKind) -> bool {
         self.version >= ClusterVersion::V5 && !self.engine().admits(engine)
     }
 

@@ -44,8 +44,8 @@ impl Digests {
         Self { entry: state.applied(), digest, recent: [digest].into() }
     }
 
-    /// Calls [`State::apply`], and updates the digest for the databases that the command names. The caller has to call
-    /// [`Self::note_applied`] afterwards, as it does after entries without a command.
+    /// Calls [`State::apply_command`], and updates the digest for the databases that the command names.
+    /// The caller has to call [`Self::note_applied`] afterwards, as it does after entries without a command.
     pub fn apply(&mut self, state: &mut State, entry: EntryId, command: &Command) -> Effect {
         let digest_of_named = |state: &State| {
             let digest = |name| Some(digest_of(name, state.database(name)?));
@@ -108,8 +108,9 @@ impl Positions {
         Self { index: state.applied().index, databases: state.databases.clone() }
     }
 
-    /// Names the databases in which two nodes with different fingerprints have diverged: those whose difference cannot
-    /// be explained by one node being behind. If a lag could explain each difference, all that differ are returned.
+    /// Names the databases in which two nodes with different fingerprints may have diverged. These are the ones whose
+    /// difference cannot be explained by one node being behind or, if there is none, all that differ.
+    // RENAME differences -> suspect_databases
     pub fn differences(&self, other: &Self) -> Vec<DatabaseName> {
         let [earlier, later] =
             if self.index <= other.index { [self, other] } else { [other, self] };

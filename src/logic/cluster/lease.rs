@@ -33,10 +33,12 @@ const TEXT_MAX: usize = 256;
 pub enum LeaseChange {
     /// Sets LiteFS's id for the cluster. The first id stays, because a second one would split the cluster.
     Identify { cluster_id: String },
-    /// Only this node may take the lease, when it is free or when its holder hands it over.
+    /// Only this node may take the lease while it is free. A handover needs the holder's session instead.
     Choose {
         node: NodeId,
         /// The name of whoever requested this node, if anybody did.
+        #[serde(rename = "asked")]
+        // RENAME asked -> requested_by
         asked: Option<String>,
     },
     /// Takes the lease for the chosen node, or for the node to which the holder gave its session.
@@ -73,6 +75,8 @@ pub struct Holder {
     /// How long the session lasts without a renewal.
     pub ttl_ms: u64,
     /// The number of the holder's [`PrimaryPeriod`]. It increases each time that a node takes the lease.
+    #[serde(rename = "tenure")]
+    // RENAME tenure -> period_number
     pub tenure: u64,
 }
 
@@ -81,6 +85,8 @@ pub struct Holder {
 pub struct Chosen {
     pub node: NodeId,
     /// The name of whoever requested this node, if anybody did.
+    #[serde(rename = "asked")]
+    // RENAME asked -> requested_by
     pub asked: Option<String>,
 }
 
@@ -104,6 +110,8 @@ pub struct PrimaryPeriod {
     /// How the previous primary's session ended. It is `None` after a handover, and for the first primary.
     pub end: Option<SessionEnd>,
     /// The name of whoever requested this node, if anybody did.
+    #[serde(rename = "asked")]
+    // RENAME asked -> requested_by
     pub asked: Option<String>,
     /// How long the lease had been free.
     pub vacant_ms: u64,
@@ -132,7 +140,8 @@ pub struct Lease {
     holder: Option<Holder>,
     vacancy: Option<Vacancy>,
     /// How often a node has taken the lease.
-    tenures: u64,
+    #[serde(rename = "tenures")]
+    primary_count: u64,
     history: VecDeque<PrimaryPeriod>,
 }
 
@@ -161,7 +170,7 @@ impl Lease {
     /// Returns how often a node has taken the lease.
     #[must_use]
     pub fn primary_count(&self) -> u64 {
-        self.tenures
+        self.primary_count
     }
 
     /// Whether this node may take or keep the lease with this session.
@@ -227,13 +236,13 @@ impl Lease {
         }
 
         // The previous primary has either handed the lease over, or left a vacancy.
-        self.tenures = self.tenures.saturating_add(1);
+        self.primary_count = self.primary_count.saturating_add(1);
         let vacancy = self.vacancy.take();
         let choice = self.chosen.take().filter(|chosen| chosen.node == node);
         let vacant_ms =
             vacancy.as_ref().map_or(0, |vacancy| now_ms.saturating_sub(vacancy.since_ms));
         self.history.push_back(PrimaryPeriod {
-            number: self.tenures,
+            number: self.primary_count,
             node,
             since_ms: now_ms,
             before: handed_over_by.or(vacancy.as_ref().map(|vacancy| vacancy.before)),
@@ -245,7 +254,7 @@ impl Lease {
             self.history.pop_front();
         }
         let session = session.to_owned();
-        self.holder = Some(Holder { node, session, ttl_ms, tenure: self.tenures });
+        self.holder = Some(Holder { node, session, ttl_ms, tenure: self.primary_count });
         self.chosen = Some(Chosen { node, asked: None });
         Ok(())
     }
@@ -255,8 +264,8 @@ impl Lease {
         let numbers = self.history.iter().map(|period| period.number);
         self.history.len() <= HISTORY_MAX
             && numbers.is_sorted()
-            && self.history.back().map_or(0, |last| last.number) == self.tenures
-            && self.holder.as_ref().is_none_or(|holder| holder.tenure == self.tenures)
+            && self.history.back().map_or(0, |last| last.number) == self.primary_count
+            && self.holder.as_ref().is_none_or(|holder| holder.tenure == self.primary_count)
             && (self.holder.is_none() || self.vacancy.is_none())
     }
 }

@@ -43,6 +43,7 @@ pub struct Node {
     /// The `host:port` at which other nodes reach it. It is empty for a node that is leaving.
     pub address: String,
     /// The role that the node should have.
+    // RENAME part -> role
     pub part: IntendedRole,
 }
 
@@ -65,11 +66,11 @@ impl Node {
 struct StoredNode(String, String, IntendedRole);
 
 impl From<StoredNode> for Node {
-    fn from(StoredNode(name, address, part): StoredNode) -> Self {
-        if address.is_empty() && part != IntendedRole::Removed {
+    fn from(StoredNode(name, address, role): StoredNode) -> Self {
+        if address.is_empty() && role != IntendedRole::Removed {
             return Self::leaving(name);
         }
-        Self { name, address, part }
+        Self { name, address, part: role }
     }
 }
 
@@ -86,6 +87,8 @@ pub struct Token {
     /// When the token expires, in seconds since 1970.
     pub expires: u64,
     /// The role that the new node gets.
+    #[serde(rename = "part")]
+    // RENAME part -> role
     pub part: IntendedRole,
     pub state: TokenState,
 }
@@ -202,7 +205,7 @@ impl Registry {
                 self.authority = Some(authority.clone());
                 Ok(())
             }
-            // `State::change` handles the others itself.
+            // `State::apply_change` handles the others itself.
             _ => Ok(()),
         }
     }

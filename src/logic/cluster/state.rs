@@ -5,14 +5,15 @@
 //! accepted or refused, and the caller writes the accepted pages to the files. The state also has everything else that
 //! the nodes must agree on, such as members, settings and applications.
 //!
-//! An entry is a [`Command`] about the content of databases and files ([`State::apply`]), or a [`Change`] of anything
-//! else ([`State::change`]). Commands involve two more ideas:
+//! An entry is a [`Command`] about the content of databases and files ([`State::apply_command`]), or a [`Change`] of
+//! anything else ([`State::apply_change`]).
 //!
-//! - An application's directory may be written only by the node that has its *grant*, the right to run it. Each new
-//!   grant has a higher number, its *epoch*.
-//! - The *tree* is the internal database of directories and ordinary files. A change of those files can also arrive as
-//!   a *record*, in a [`Batch`]. The state keeps the batch until a transaction of the tree has made the same changes,
-//!   which [`Command::Folded`] announces.
+//! An application's directory may be written only by the node that has its *grant*, the right to run it. Each new grant
+//! has a higher number, its *epoch*.
+//!
+//! Ordinary files are stored in the *tree*, an internal database. A transaction of the tree is costly, so a node with a
+//! grant logs its changes of files as *records*, in a [`Batch`]. It later *folds* them, which means that it writes them
+//! into the tree in one transaction. The state keeps the batch until [`Command::Folded`] says that this has happened.
 //!
 //! # Rules
 //!
@@ -95,8 +96,8 @@ impl Effect {
 /// # Life cycle
 ///
 /// A cluster begins with the default state, or with [`Self::with_databases`] if it was converted. Each committed entry
-/// then goes, in the order of the log, to one of [`Self::apply`], [`Self::change`] and [`Self::skip`]. [`Self::encode`]
-/// stores the state in a snapshot or beside the log, and [`Self::decode`] continues from there.
+/// then goes, in the order of the log, to [`Self::apply_command`], [`Self::apply_change`] or [`Self::skip`].
+/// [`Self::encode`] stores the state in a snapshot or beside the log, and [`Self::decode`] continues from there.
 ///
 /// # Invariants
 ///
@@ -107,7 +108,7 @@ impl Effect {
 /// - While an application has a grant, changes in its directory are accepted only from that node, and only if they
 ///   were made in the present epoch.
 /// - No database and no batch names an entry after [`Self::applied`], and the batches are in the order of the log.
-/// - The version never falls. The fields after it have their defaults while it is 4.
+/// - The version never falls. In the oldest, 4, the state has no settings, cursors, claims, approvals or engine.
 ///
 /// The order of the fields is part of the stored format.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -246,11 +247,14 @@ impl State {
     ///
     /// # Errors
     /// The change was refused.
+    // RENAME change -> apply_change
     pub fn change(&mut self, entry: EntryId, change: &Change) -> Result<(), Refused> {
         self.applied = entry;
         match change {
             Change::Engine(engine) => self.record_engine(*engine),
-            Change::Lease(_) if self.refuses(EngineKind::Litefs) => Err(Refused::OtherEngine),
+            Change::Lease(_) if self.refuses_entries_of(EngineKind::Litefs) => {
+                Err(Refused::OtherEngine)
+            }
             Change::Lease(change) => self.lease.change(change),
             Change::Resize(resize) => self.resize(resize),
             Change::Application(change) => self.change_application(entry.index, change),
@@ -334,6 +338,7 @@ impl State {
     ///
     /// A repeated transaction id gets the same verdict, and an id whose verdict is forgotten is refused. So nothing is
     /// ever applied twice.
+    // RENAME apply -> apply_command
     pub fn apply(&mut self, entry: EntryId, command: &Command) -> Effect {
         self.applied = entry;
         let id = command.id();
@@ -364,7 +369,7 @@ impl State {
     /// batch. Returns the incarnation for [`Effect::Accepted`].
     fn execute(&mut self, index: u64, command: &Command) -> Result<Incarnation, Refusal> {
         // A cluster that replicates with LiteFS, and not with the built-in engine, accepts no commands.
-        if self.refuses(EngineKind::Embedded) {
+        if self.refuses_entries_of(EngineKind::Embedded) {
             return Err(Refusal::Engine);
         }
         let id = command.id();
@@ -499,7 +504,7 @@ impl State {
         }
     }
 
-    /// Whether [`Self::apply`] could have produced this state. Used to validate what was read from disk.
+    /// Whether the log could have produced this state. Used to validate what was read from disk.
     pub(super) fn is_consistent(&self) -> bool {
         self.lease.is_consistent()
             && self.batches.is_consistent(self.applied.index)

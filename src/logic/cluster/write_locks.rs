@@ -9,6 +9,9 @@
 //! next transaction needs no request. The leader *recalls* it when another node wants it. Nodes are served in the order
 //! of their requests, and the leader's own node gets no priority.
 //!
+//! An application outlives its node's daemon, so the node keeps its locks while that restarts. [`restart`] has the
+//! methods for this.
+//!
 //! # What the nodes do
 //! - Every request has a [`Ticket`] that is higher than all earlier ones of its node. A node uses a grant only if it is
 //!   still waiting with that ticket, and otherwise releases it.
@@ -17,19 +20,6 @@
 //!   hold the lock by that ticket.
 //! - The actions for one node are delivered in order. Requests and releases may be delayed, duplicated or reordered,
 //!   and their tickets identify the stale ones.
-//!
-//! # When a node's daemon restarts
-//!
-//! An application and its open transaction outlive the daemon, so the node's locks should too.
-//!
-//! 1. [`WriteLocks::handle_daemon_exit`] gives each lock that the node holds a deadline. Until then it is not recalled.
-//! 2. The next daemon reports the locks that it still needs ([`WriteLocks::handle_report_after_restart`]). Its other
-//!    locks are freed at once, and without a report all are freed at the deadline.
-//!
-//! If the daemon ends before it has reported to this leader, as the previous leader's daemon has after a crash, the
-//! table does not know its locks. Writers do not wait for such a node, and it gets back only the locks that are still
-//! free. The exception is a lock for which another node was already queuing under the previous leader: it was evidently
-//! in use, so [`WriteLocks::keep_for_previous_leader`] treats it as in step 1.
 //!
 //! # Rules
 //!
@@ -44,25 +34,19 @@
 //! the data: the log accepts a transaction only if it was made on the database's latest state, and the node fails its
 //! local writer when another node's commit arrives.
 
+mod restart;
+
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+pub use self::restart::{CRASH_RETURN_TIME, RETURN_TIME};
 use litefs_py_base::{Boot, DatabaseName, NodeId};
 
 /// How long a lock is not recalled from a node that had to wait for it, so that it does not move on while SQLite sleeps
 /// between two retries. This is a little more than twice the 100 ms that SQLite's busy handler sleeps at most.
 pub const RESERVATION: Duration = Duration::from_millis(250);
-
-/// How long a node keeps its locks during a planned restart of its daemon. The application's connections outlive the
-/// daemon, and the next daemon resumes its transaction. A busy machine needs more than a second to start it, and other
-/// writers usually have a busy timeout of 5 s.
-pub const RETURN_TIME: Duration = Duration::from_secs(4);
-
-/// How long a node keeps its locks after a crash of its daemon. Including the election, writers on other nodes wait for
-/// less than half a second.
-pub const CRASH_RETURN_TIME: Duration = Duration::from_millis(400);
 
 /// Identifies one request of a node. It increases with every request, also across restarts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -70,12 +54,6 @@ pub struct Ticket {
     /// The number of the daemon's start on its node.
     pub boot: Boot,
     pub number: u64,
-}
-
-impl Ticket {
-    /// Stands for the ticket of a lock that the previous leader may have granted to itself. Only that node knows the
-    /// real one.
-    const UNKNOWN: Self = Self { boot: Boot(0), number: 0 };
 }
 
 /// What the leader has to tell a node.
@@ -114,7 +92,9 @@ pub struct WriteLocksStatus {
     pub term: u64,
     /// Whether the leader has applied its own term's first entry.
     pub first_entry_applied: bool,
-    /// The nodes that have not reported their locks yet (`WriteLocks::unreported`).
+    /// The nodes that have not reported their locks yet.
+    #[serde(rename = "unheard")]
+    // RENAME unheard -> unreported
     pub unheard: Vec<NodeId>,
     pub databases: Vec<LockStatus>,
 }
@@ -127,13 +107,13 @@ struct Holder {
     /// The lock is not recalled before this time.
     reserved_until: Duration,
     recalled: bool,
-    /// While the node's daemon restarts, the time at which the lock is freed unless the next daemon reports it.
-    free_at: Option<Duration>,
+    /// Set while the node's daemon restarts. The lock is freed at this time, unless the next daemon has reported it.
+    restart_deadline: Option<Duration>,
 }
 
 impl Holder {
     fn new(node: NodeId, ticket: Ticket, reserved_until: Duration) -> Self {
-        Self { node, ticket, reserved_until, recalled: false, free_at: None }
+        Self { node, ticket, reserved_until, recalled: false, restart_deadline: None }
     }
 }
 
@@ -162,7 +142,7 @@ impl Lock {
         self.queue.retain(|waiter| !(waiter.node == node && matches(waiter.ticket)));
     }
 
-    /// Frees the lock if its holder's daemon has not returned in time. If the table [is open](WriteLocks::is_open),
+    /// Frees the lock if its holder's daemon has not restarted in time. If the table [is open](WriteLocks::is_open),
     /// this then adds the grant and the recall that are due to `actions`.
     fn advance(
         &mut self,
@@ -171,7 +151,8 @@ impl Lock {
         database: &DatabaseName,
         actions: &mut Vec<Action>,
     ) {
-        self.holder.take_if(|holder| holder.free_at.is_some_and(|free_at| free_at <= now));
+        self.holder
+            .take_if(|holder| holder.restart_deadline.is_some_and(|deadline| deadline <= now));
         if is_open {
             self.grant_if_free(now, database, actions);
             self.recall_if_due(now, database, actions);
@@ -215,7 +196,7 @@ impl Lock {
     /// node is restarting.
     fn recall_time(&self) -> Option<Duration> {
         let holder = self.holder?;
-        let is_restarting = holder.free_at.is_some();
+        let is_restarting = holder.restart_deadline.is_some();
         if self.queue.is_empty() || holder.recalled || is_restarting {
             return None;
         }
@@ -224,12 +205,7 @@ impl Lock {
 
     /// Returns the next time at which a timer of this lock expires.
     fn next_tick(&self) -> Option<Duration> {
-        self.holder.and_then(|holder| holder.free_at).or_else(|| self.recall_time())
-    }
-
-    /// Whether a report may win this lock, because nobody is known for certain to hold it.
-    fn is_free_or_unknown(&self) -> bool {
-        self.holder.is_none_or(|holder| holder.ticket == Ticket::UNKNOWN)
+        self.holder.and_then(|holder| holder.restart_deadline).or_else(|| self.recall_time())
     }
 
     fn is_held_by(&self, node: NodeId, ticket: Ticket) -> bool {
@@ -245,9 +221,9 @@ pub struct WriteLocks {
     /// The nodes whose reports the leader is still waiting for.
     unreported: BTreeSet<NodeId>,
     report_deadline: Duration,
-    /// The nodes whose daemon ended before it reported its locks, with the time until which the next daemon is
-    /// expected. Unlike `unreported`, they do not keep the table from granting locks.
-    returning: BTreeMap<NodeId, Duration>,
+    /// The nodes whose daemon ended before it reported its locks, each with the deadline for its restart. Unlike
+    /// `unreported`, they do not keep the table from granting locks.
+    unreported_restarts: BTreeMap<NodeId, Duration>,
     locks: BTreeMap<DatabaseName, Lock>,
 }
 
@@ -261,7 +237,7 @@ impl WriteLocks {
             first_entry_applied: false,
             unreported,
             report_deadline,
-            returning: BTreeMap::new(),
+            unreported_restarts: BTreeMap::new(),
             locks: BTreeMap::new(),
         }
     }
@@ -300,6 +276,7 @@ impl WriteLocks {
     /// and repeats the report if it is not sure that it was answered.
     ///
     /// The first node that reports a lock gets it. Once the reporting period is over, reports no longer win locks.
+    /// Within it, a delayed repetition can win back a lock that its node has released. The next recall corrects that.
     pub fn handle_report(
         &mut self,
         now: Duration,
@@ -375,109 +352,14 @@ impl WriteLocks {
     /// stops waiting for its report. If it is still running, it requests the locks again.
     pub fn handle_unreachable_node(&mut self, now: Duration, node: NodeId) -> Vec<Action> {
         self.unreported.remove(&node);
-        self.returning.remove(&node);
+        self.unreported_restarts.remove(&node);
         for lock in self.locks.values_mut() {
             lock.remove_node(node, |_| true);
         }
         self.advance_all(now)
     }
 
-    /// Handles a node whose daemon has ended and may restart soon. The node keeps its locks for `wait`, but has to
-    /// repeat the requests that were waiting.
-    pub fn handle_daemon_exit(
-        &mut self,
-        now: Duration,
-        node: NodeId,
-        wait: Duration,
-    ) -> Vec<Action> {
-        let deadline = now.saturating_add(wait);
-        if self.unreported.remove(&node) {
-            self.returning.insert(node, deadline);
-        }
-        for lock in self.locks.values_mut() {
-            lock.queue.retain(|waiter| waiter.node != node);
-            if let Some(holder) = lock.holder.as_mut().filter(|holder| holder.node == node) {
-                holder.free_at.get_or_insert(deadline);
-            }
-        }
-        self.advance_all(now)
-    }
-
-    /// Makes the node of the previous `leader` the holder of a free lock, until its daemon has restarted or is overdue.
-    ///
-    /// Call this when a node says that it was queuing for the lock when that daemon ended. So somebody held the lock.
-    /// If no other node reports it, the previous leader had granted it to itself, and an application there may be in
-    /// the middle of a transaction.
-    pub fn keep_for_previous_leader(
-        &mut self,
-        now: Duration,
-        database: &DatabaseName,
-        leader: NodeId,
-    ) {
-        if let Some(&deadline) = self.returning.get(&leader)
-            && deadline > now
-        {
-            let lock = self.locks.entry(database.clone()).or_default();
-            // The unknown ticket lets the report of a real holder replace this guess.
-            lock.holder.get_or_insert(Holder {
-                free_at: Some(deadline),
-                ..Holder::new(leader, Ticket::UNKNOWN, now)
-            });
-        }
-    }
-
-    /// Whether this node's next daemon should be asked for its locks.
-    #[must_use]
-    pub fn awaits_return_of(&self, node: NodeId) -> bool {
-        let mut holders = self.locks.values().filter_map(|lock| lock.holder);
-        self.returning.contains_key(&node)
-            || holders.any(|holder| holder.node == node && holder.free_at.is_some())
-    }
-
-    /// Handles the report of a restarted daemon, which lists the locks that the applications on its node still hold.
-    /// The node's other locks are freed.
-    pub fn handle_report_after_restart(
-        &mut self,
-        now: Duration,
-        node: NodeId,
-        reported: &[(DatabaseName, Ticket)],
-    ) -> LockReportAnswer {
-        // If this is the node's first report to this leader, it gets the reported locks that nobody else has taken.
-        if self.returning.remove(&node).is_some() {
-            for (database, ticket) in reported {
-                let lock = self.locks.entry(database.clone()).or_default();
-                if lock.is_free_or_unknown() {
-                    lock.holder = Some(Holder::new(node, *ticket, now));
-                }
-            }
-        }
-
-        // Of the locks that were kept for the node, free those that it does not report, and let the others go on.
-        for (database, lock) in &mut self.locks {
-            let Some(holder) = lock.holder.as_mut().filter(|holder| holder.node == node) else {
-                continue;
-            };
-            let was_kept = holder.free_at.is_some();
-            if was_kept && !reported.contains(&(database.clone(), holder.ticket)) {
-                lock.holder = None;
-            } else {
-                holder.free_at = None;
-                // An earlier recall may have been lost in the restart.
-                holder.recalled = false;
-            }
-        }
-
-        // Tell the node which of the reported locks it does not hold now.
-        let mut lost = Vec::new();
-        for (database, ticket) in reported {
-            if !self.locks.get(database).is_some_and(|lock| lock.is_held_by(node, *ticket)) {
-                lost.push(database.clone());
-            }
-        }
-        LockReportAnswer { lost, actions: self.advance_all(now) }
-    }
-
-    /// Stops waiting for the report of a node that has not answered the question for it. The node keeps the requests
+    /// Stops waiting for the report of a node that the leader has asked for it in vain. The node keeps the requests
     /// that it has made to this leader, and the grants for them.
     pub fn stop_awaiting_report(&mut self, now: Duration, node: NodeId) -> Vec<Action> {
         self.unreported.remove(&node);

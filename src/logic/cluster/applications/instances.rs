@@ -2,8 +2,8 @@
 //!
 //! An *instance* is the application's processes on one machine. The *guard*, which supervises them there, may run them
 //! only while it has a [`Grant`] from the leader, and has to keep renewing that. Here each machine has a grant of its
-//! own, and all of them may write. But a node whose grant has expired is *fenced*: its writes are refused until its
-//! guard reports that the instance is gone.
+//! own, and all of them may write. But the writes of a node whose grant has expired are blocked until its guard reports
+//! that the instance is gone.
 //!
 //! One instance is the *active* one. It has the floating IP address, and runs the services that must exist only once in
 //! the cluster. It stays active until its grant ends, so two instances are never active together.
@@ -25,7 +25,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::table::{Application, Applications, Goal, Grant};
+use super::{Application, Applications, Goal, Grant};
 use litefs_py_base::applications::{ApplicationState, InstanceStatus};
 use litefs_py_base::releases::{Release, ReleaseKind, ReleaseOutcome};
 use litefs_py_base::{NodeId, TransactionId};
@@ -65,29 +65,42 @@ pub struct Instances {
 /// A change that concerns the instance of one node.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum InstanceStep {
-    /// Lets the node start an instance. `first` is the node's next transaction: its writes are accepted from that one
-    /// on, and earlier ones are refused, because they may stem from an earlier grant.
-    Grant { first: TransactionId, definition: Option<String>, is_active: bool },
+    /// Lets the node start an instance. Its writes are accepted from `first_transaction` on, because earlier ones may
+    /// stem from an earlier grant.
+    Grant {
+        #[serde(rename = "first")]
+        first_transaction: TransactionId,
+        definition: Option<String>,
+        is_active: bool,
+    },
     /// The guard has stopped its instance, and starts one of this definition under the same grant.
     Redefine(Option<String>),
-    /// The instance passes its health check, and serves clients. `release` is the number of the release that this
-    /// proves. It is 0 if the instance is outdated, or its release is proven already.
-    Ready { release: u64 },
+    /// The instance passes its health check, and serves clients. It has the number of the release that this proves, or
+    /// [`Self::NO_RELEASE`] if the instance is outdated, or its release is proven already.
+    Ready {
+        #[serde(rename = "release")]
+        proven_release: u64,
+    },
     /// The instance no longer passes its check.
     Unready,
     /// The instance becomes the active one.
     Activate,
     /// The instance has to stop.
     Stop,
-    /// The guard gives up its grant, because the instance's processes and the floating address are gone. This has
-    /// nothing to do with a release of the application.
-    Release { failure: Option<String> },
+    /// The guard gives up its grant, because the instance's processes and the floating address are gone.
+    #[serde(rename = "Release")]
+    GiveUpGrant { failure: Option<String> },
     /// The guard has not renewed its grant. Its instance may still exist.
     Expire,
     /// The node may replace its outdated instance.
     BeginTurn,
     /// The node has finished or given up that replacement.
     EndTurn,
+}
+
+impl InstanceStep {
+    /// Stands for no release in [`Self::Ready`]. Releases are numbered from 1.
+    pub(super) const NO_RELEASE: u64 = 0;
 }
 
 impl Instances {
@@ -119,13 +132,13 @@ impl Application {
         let Some(mut instances) = self.instances.take() else { return };
         let mut becomes_active = false;
         match step {
-            InstanceStep::Grant { first, definition, is_active } => {
+            InstanceStep::Grant { first_transaction, definition, is_active } => {
                 let grant = Grant { node, epoch: index, is_ready: false, is_pinned: false };
                 let definition = definition.clone();
                 instances
                     .by_node
                     .insert(node, Instance { grant, definition, goal: InstanceGoal::Run });
-                self.record_grant(*first);
+                self.record_grant(*first_transaction);
                 becomes_active = *is_active;
             }
             InstanceStep::Redefine(definition) => {
@@ -135,9 +148,9 @@ impl Application {
                 });
                 self.note_version_of(node);
             }
-            InstanceStep::Ready { release } => {
+            InstanceStep::Ready { proven_release } => {
                 instances.update(node, |instance| instance.grant.is_ready = true);
-                instances.proven_release = instances.proven_release.max(*release);
+                instances.proven_release = instances.proven_release.max(*proven_release);
             }
             InstanceStep::Unready => {
                 instances.update(node, |instance| instance.grant.is_ready = false);
@@ -146,7 +159,7 @@ impl Application {
             InstanceStep::Stop => {
                 instances.update(node, |instance| instance.goal = InstanceGoal::Stop);
             }
-            InstanceStep::Release { failure } => {
+            InstanceStep::GiveUpGrant { failure } => {
                 instances.remove(node);
                 if let Some(why) = failure {
                     self.note_failure(node, why);
@@ -154,14 +167,15 @@ impl Application {
             }
             InstanceStep::Expire => {
                 instances.remove(node);
-                self.fence(node);
+                self.block_writes(node);
             }
             InstanceStep::BeginTurn => instances.turn = Some(node),
             InstanceStep::EndTurn => instances.turn = None,
         }
         if becomes_active {
-            // This completes a planned move of the active role. A pinned role does not return to a preferred node.
-            let is_pinned = self.end_move_on(node);
+            // If a move of the active role was planned, it is complete.
+            let is_pinned = self.would_be_pinned_on(node);
+            self.planned_move = None;
             instances.update(node, |instance| instance.grant.is_pinned = is_pinned);
             instances.active = Some(node);
         }
@@ -177,10 +191,15 @@ impl Application {
 impl Applications {
     /// Whether this is the definition that all instances are meant to have. If no release names a definition, no
     /// instance counts as outdated.
-    pub(super) fn is_present_definition(&self, name: &str, definition: Option<&String>) -> bool {
+    pub(super) fn is_current_definition(&self, name: &str, definition: Option<&String>) -> bool {
         let release = self.history(name).and_then(|history| history.approved_release());
-        let present = release.and_then(|release| release.definition.as_ref());
-        present.is_none_or(|present| Some(present) == definition)
+        let current = release.and_then(|release| release.definition.as_ref());
+        current.is_none_or(|current| Some(current) == definition)
+    }
+
+    /// Whether this instance has the definition that all are meant to have.
+    pub(super) fn is_up_to_date(&self, name: &str, instance: &Instance) -> bool {
+        self.is_current_definition(name, instance.definition.as_ref())
     }
 
     /// Returns the release that the machines are meant to run, if no instance of it has been ready yet. Only one
@@ -215,9 +234,7 @@ impl Applications {
                 None if self.drained().contains(node) => ApplicationState::Stopped,
                 None => ApplicationState::Waiting,
             };
-            let is_outdated = instance.is_some_and(|instance| {
-                !self.is_present_definition(name, instance.definition.as_ref())
-            });
+            let is_outdated = instance.is_some_and(|instance| !self.is_up_to_date(name, instance));
             let epoch = instance.map(|instance| instance.grant.epoch);
             (*node, InstanceStatus { state, epoch, is_outdated })
         };

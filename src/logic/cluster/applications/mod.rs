@@ -14,9 +14,13 @@
 //! | [`Operation`] | An addition, update, rollback or restore that is under way, with [`steps`] as its transitions |
 //! | [`History`] | The releases that operations have made, to which a [`Rollback`] can return |
 
+mod application;
+mod change;
+mod conflict;
 mod history;
 mod instances;
 mod operation;
+mod rollback;
 mod scheduler;
 mod steps;
 mod table;
@@ -24,12 +28,14 @@ mod table;
 mod tests;
 mod trials;
 
-pub use history::{Destination, History, NoRollback, Rollback, oldest_kept};
+pub use application::{Application, Goal, Grant, Guard, Move};
+pub use change::{ApplicationChange, Step};
+pub use conflict::Conflict;
+pub use history::History;
 pub use instances::{Instance, InstanceGoal, InstanceStep, Instances};
 pub use operation::{Operation, OperationStep, Worker};
+pub use rollback::{Destination, NoRollback, Rollback, oldest_kept};
 pub use scheduler::{Decision, FenceConfirmation, Report, Scheduler};
 pub use steps::OperationConflict;
+pub use table::Applications;
 pub(super) use table::with_histories;
-pub use table::{
-    Application, ApplicationChange, Applications, Conflict, Goal, Grant, Guard, Move, Step,
-};

@@ -95,7 +95,8 @@ pub enum OperationStep {
     /// A request of a process. `machine` is the name of its node.
     Request { worker: Worker, machine: String, action: OperationAction },
     /// Raises the operation's [`Exposure`], before the new release starts or when clients turn out to have reached it.
-    Start(Exposure),
+    #[serde(rename = "Start")]
+    RaiseExposure(Exposure),
     /// The new release has passed its first check. In a rolling update, all its instances have.
     Pass,
     /// The new release has failed.
@@ -122,12 +123,16 @@ pub struct Operation {
     pub fetched: BTreeSet<NodeId>,
     /// Where the data from before the operation are: in the backup, in a copy on the machine of `origin`, or still with
     /// the original. It is `None` if they were not saved.
+    #[serde(rename = "before")]
+    // RENAME before -> saved_in
     pub before: Option<Before>,
     /// Why the last attempt to bring the data back has failed.
-    pub(super) trouble: Option<String>,
-    /// What the application was doing when the operation paused it.
-    pub(super) found: StateAtPause,
-    pub(super) data: DataState,
+    #[serde(rename = "trouble")]
+    pub(super) last_revert_error: Option<String>,
+    #[serde(rename = "found")]
+    pub(super) state_at_pause: StateAtPause,
+    #[serde(rename = "data")]
+    pub(super) data_state: DataState,
     pub(super) exposure: Exposure,
     /// The application's definition before the operation.
     pub(super) earlier_definition: Option<String>,
@@ -135,7 +140,8 @@ pub struct Operation {
     pub(super) earlier_version: Option<String>,
     /// How often a machine had been given the right to run the application when the new release was approved. From the
     /// count since then, the leader sees that a release keeps losing its machines.
-    pub(super) earlier_grants: u64,
+    #[serde(rename = "earlier_grants")]
+    pub(super) grant_count_at_approval: u64,
 }
 
 impl Operation {
@@ -149,12 +155,12 @@ impl Operation {
             offer: None,
             fetched: BTreeSet::new(),
             before: None,
-            trouble: None,
-            found: StateAtPause::Working,
-            data: DataState::Untouched,
+            last_revert_error: None,
+            state_at_pause: StateAtPause::Working,
+            data_state: DataState::Untouched,
             exposure: Exposure::NotStarted,
             earlier_version: None,
-            earlier_grants: 0,
+            grant_count_at_approval: 0,
         }
     }
 
@@ -182,8 +188,8 @@ impl Operation {
     /// Returns why the data cannot be brought back: the last attempt has failed, or the operation is stuck and the
     /// backup does not have them. `None` means that no obstacle is known.
     pub fn obstacle(&self) -> Option<String> {
-        if self.trouble.is_some() {
-            return self.trouble.clone();
+        if self.last_revert_error.is_some() {
+            return self.last_revert_error.clone();
         }
         if !self.is_stuck() {
             return None;
@@ -207,47 +213,59 @@ impl Operation {
         }
     }
 
+    /// Whether the earlier data are in the backup or in a copy.
+    pub(super) fn has_saved_data(&self) -> bool {
+        matches!(self.before, Some(Before::Backup { .. } | Before::Copy))
+    }
+
     /// Decides how much is undone if the operation fails now. Data go back only if no client can have changed them
     /// since they were saved, and earlier software never gets data that later software may have migrated.
+    /// It does not apply to a rolling update, which never restores data.
     pub fn revert_scope(&self) -> RevertScope {
-        let has_saved_data = self.can_revert_on(self.origin);
-        let has_changed_data = self.data != DataState::Untouched;
-
-        // Before the trial, only the worker can have changed the data.
         if !self.is_on_trial() {
-            // An update only adds directories, so the earlier release can run even if nothing was saved. But setting
-            // the data back to a time leaves a mixture of old and new files if it stops halfway.
-            let sets_data_back = self.release.data_from_ms.is_some();
-            let needs_restore = self.data == DataState::Inherited
-                || (has_changed_data && (has_saved_data || sets_data_back));
-            return if needs_restore {
-                RevertScope::DefinitionAndData
-            } else {
-                RevertScope::Definition
-            };
+            self.revert_scope_before_trial()
+        } else if self.release.kind == ReleaseKind::Add {
+            self.revert_scope_of_addition()
+        } else {
+            self.revert_scope_on_trial()
         }
+    }
 
-        // An addition has only copied the original's data. The original can run again, unless clients have written to
-        // the copy.
-        let is_unseen_by_clients = self.exposure != Exposure::Exposed;
-        if self.release.kind == ReleaseKind::Add {
-            let has_original = self.before == Some(Before::Original);
-            return if has_original && is_unseen_by_clients {
-                RevertScope::Definition
-            } else {
-                RevertScope::Nothing
-            };
+    /// The new release has not been started, so only the worker can have changed the data.
+    fn revert_scope_before_trial(&self) -> RevertScope {
+        // Setting the data back to a time leaves a mixture of old and new files if it stops halfway. The worker of an
+        // update only adds directories to the data, so the earlier release can run even if nothing was saved.
+        let sets_data_back = self.release.data_from_ms.is_some();
+        let needs_restore = match self.data_state {
+            DataState::Untouched => false,
+            DataState::Changed => self.has_saved_data() || sets_data_back,
+            DataState::Inherited => true,
+        };
+        if needs_restore { RevertScope::DefinitionAndData } else { RevertScope::Definition }
+    }
+
+    /// An addition has only copied the original's data. The original can run again, unless clients have written to the
+    /// copy.
+    fn revert_scope_of_addition(&self) -> RevertScope {
+        let has_original = self.before == Some(Before::Original);
+        if has_original && self.exposure != Exposure::Exposed {
+            RevertScope::Definition
+        } else {
+            RevertScope::Nothing
         }
+    }
 
+    /// An update, rollback or restore has put its release into effect.
+    fn revert_scope_on_trial(&self) -> RevertScope {
         // New software may migrate the data as soon as it starts.
         let may_be_migrated = self.exposure != Exposure::NotStarted
             && self.offer.as_ref().is_some_and(|offer| offer.changes_software);
-        if self.found != StateAtPause::Working {
+        if self.state_at_pause != StateAtPause::Working {
             // There is no working release to return to.
             RevertScope::Nothing
-        } else if !has_changed_data && !may_be_migrated {
+        } else if self.data_state == DataState::Untouched && !may_be_migrated {
             RevertScope::Definition
-        } else if is_unseen_by_clients && has_saved_data {
+        } else if self.exposure != Exposure::Exposed && self.has_saved_data() {
             cov_mark::hit!(data_may_go_back);
             RevertScope::DefinitionAndData
         } else {

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::operation::{Operation, OperationStep, Worker};
-use super::table::{Application, Applications};
+use super::{Application, Applications};
 use litefs_py_base::releases::WORKER_LEASE_MS;
 
 /// A worker exits within this time after its lease has run out.
@@ -82,7 +82,8 @@ impl Trials {
 
 /// Returns why a release that is on trial gets no further grant, or `None` if it may get one.
 pub(super) fn failure(operation: &Operation, application: &Application) -> Option<String> {
-    let is_lost = application.grants >= operation.earlier_grants.saturating_add(GRANTS_MAX);
+    let is_lost =
+        application.grants >= operation.grant_count_at_approval.saturating_add(GRANTS_MAX);
     let reported = application.last_failure.as_ref().map(|(_, why)| why.clone());
     reported.or_else(|| is_lost.then(|| "its machines keep losing their leases".to_owned()))
 }

@@ -16,7 +16,8 @@
 //!
 //! While the node's tree is at TXID 4, it must not use the batch, which builds on TXID 5. At TXID 5 it needs the batch,
 //! even if the state has dropped it already. Only from TXID 6 on can it forget the batch. [`ReceivedBatches`] keeps
-//! track of these two TXIDs for each batch.
+//! track of these two TXIDs for each batch. It also remembers each node's newest record in each application's
+//! directory ([`LastRecord`]).
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -30,14 +31,14 @@ use litefs_py_base::{DatabaseName, NodeId};
 struct ReceivedBatch {
     logged: Arc<LoggedBatch>,
     /// The TXID of the tree at this entry of the log. The batch belongs only on top of that tree or a later one.
-    tree_txid: u64,
+    base_txid: u64,
     /// The TXID of a tree that has the records, once the log has said that they are folded.
     folded_txid: Option<u64>,
 }
 
 impl ReceivedBatch {
-    fn is_in_tree(&self, txid: u64) -> bool {
-        self.folded_txid.is_some_and(|folded| folded <= txid)
+    fn is_in_tree(&self, local_txid: u64) -> bool {
+        self.folded_txid.is_some_and(|folded| folded <= local_txid)
     }
 }
 
@@ -56,16 +57,16 @@ pub struct ReceivedBatches {
     /// The newest record of each node in each directory. It stays here when its batch is dropped.
     last_records: BTreeMap<NodeId, BTreeMap<String, LastRecord>>,
     /// The TXID of the tree according to the log.
-    tree_txid: u64,
+    logged_tree_txid: u64,
     /// The oldest TXID of a tree that the remaining batches complete. An older tree needs batches that were dropped.
-    needed_txid: u64,
+    oldest_usable_txid: u64,
 }
 
 impl ReceivedBatches {
     /// Follows a command that the log has accepted as the entry `index`.
     pub fn apply(&mut self, index: u64, command: &Command) {
         if let Some(commit) = command.commit().filter(|commit| commit.database.is_tree()) {
-            self.tree_txid = commit.new.txid.0;
+            self.logged_tree_txid = commit.new.txid.0;
         }
         if let Some(batch) = command.batch() {
             self.add(Arc::new(LoggedBatch {
@@ -85,10 +86,10 @@ impl ReceivedBatches {
         let tree = state.database(&DatabaseName::tree());
         let tree_txid = tree.map_or(0, |tree| tree.position.txid.0);
         // The tree's TXID goes back only if the snapshot comes from another history, in which nothing here is valid.
-        if tree_txid < self.needed_txid {
+        if tree_txid < self.oldest_usable_txid {
             *self = Self::default();
         }
-        self.tree_txid = tree_txid;
+        self.logged_tree_txid = tree_txid;
         // All batches before the state's first one are folded. If the state has none, all are.
         let first_index = state.batches().next().map_or(u64::MAX, |first| first.index);
         self.note_folded(first_index.saturating_sub(1));
@@ -100,39 +101,39 @@ impl ReceivedBatches {
     }
 
     fn add(&mut self, logged: Arc<LoggedBatch>) {
-        let tree_txid = self.tree_txid;
+        let tree_txid = self.logged_tree_txid;
         let record = LastRecord { number: logged.batch.last_number, tree_txid };
-        // An overtaken batch can arrive after one with later records, so keep the highest number.
+        // A node's proposals can overtake each other on their way to the leader, so keep the highest number.
         let by_directory = self.last_records.entry(logged.node).or_default();
         let newest = by_directory.entry(logged.batch.directory.clone()).or_insert(record);
         if newest.number < record.number {
             *newest = record;
         }
-        self.list.push_back(ReceivedBatch { logged, tree_txid, folded_txid: None });
+        self.list.push_back(ReceivedBatch { logged, base_txid: tree_txid, folded_txid: None });
     }
 
     /// Records that the log's present tree has the batches up to the entry `index`.
     fn note_folded(&mut self, index: u64) {
         for batch in self.list.iter_mut().take_while(|batch| batch.logged.index <= index) {
-            batch.folded_txid.get_or_insert(self.tree_txid);
+            batch.folded_txid.get_or_insert(self.logged_tree_txid);
         }
     }
 
-    /// Returns the batches after the entry `index` that go on top of the tree with this TXID. `None` means that this
-    /// tree is too old by now, so the caller has to begin again with the newest one.
-    pub fn on_top_of(&self, txid: u64, index: u64) -> Option<Vec<Arc<LoggedBatch>>> {
-        if txid < self.needed_txid {
+    /// Returns the batches that go on top of the tree with this TXID, leaving out those up to the entry `after_index`.
+    /// `None` means that this tree is too old by now, so the caller has to begin again with the newest one.
+    pub fn on_top_of(&self, local_txid: u64, after_index: u64) -> Option<Vec<Arc<LoggedBatch>>> {
+        if local_txid < self.oldest_usable_txid {
             return None;
         }
-        let first = self.list.partition_point(|batch| batch.logged.index <= index);
-        let usable = self.list.range(first..).take_while(|batch| batch.tree_txid <= txid);
+        let first = self.list.partition_point(|batch| batch.logged.index <= after_index);
+        let usable = self.list.range(first..).take_while(|batch| batch.base_txid <= local_txid);
         Some(usable.map(|batch| Arc::clone(&batch.logged)).collect())
     }
 
     /// Drops the batches that the tree with this TXID has. Call this once the node's own tree has reached that TXID.
-    pub fn drop_folded(&mut self, txid: u64) {
-        while let Some(dropped) = self.list.pop_front_if(|batch| batch.is_in_tree(txid)) {
-            self.needed_txid = self.needed_txid.max(dropped.folded_txid.unwrap_or(0));
+    pub fn drop_folded(&mut self, local_txid: u64) {
+        while let Some(dropped) = self.list.pop_front_if(|batch| batch.is_in_tree(local_txid)) {
+            self.oldest_usable_txid = self.oldest_usable_txid.max(dropped.folded_txid.unwrap_or(0));
         }
     }
 
@@ -143,9 +144,9 @@ impl ReceivedBatches {
     }
 
     /// Whether the tree with this TXID is known to have all batches up to the entry `index`.
-    pub fn is_folded(&self, index: u64, txid: u64) -> bool {
+    pub fn is_folded(&self, index: u64, local_txid: u64) -> bool {
         let mut earlier = self.list.iter().take_while(|batch| batch.logged.index <= index);
-        earlier.all(|batch| batch.is_in_tree(txid))
+        earlier.all(|batch| batch.is_in_tree(local_txid))
     }
 
     /// Returns the newest record that the log has from this node in this directory.

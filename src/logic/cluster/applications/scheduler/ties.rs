@@ -18,13 +18,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use super::{Scheduler, step_change};
-use crate::cluster::applications::table::{
-    Application, ApplicationChange, Applications, FAILURES_MAX, Goal, Grant, Move, Step,
+use crate::cluster::applications::application::FAILURES_MAX;
+use crate::cluster::applications::{
+    Application, ApplicationChange, Applications, Goal, Grant, Move, Step,
 };
 use litefs_py_base::NodeId;
 
 /// A group leaves a machine on which one of its applications has been unable to start for this long.
-const STRANDED_DELAY: Duration = Duration::from_secs(10);
+const BLOCKED_DELAY: Duration = Duration::from_secs(10);
 
 /// For each application, the names of those to which its guards have tied it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
@@ -40,7 +41,7 @@ pub(super) struct Partners<'a> {
 
 impl Ties {
     /// Records the ties that a guard of the application `name` has reported.
-    pub fn note(&mut self, name: &str, tied_to: &BTreeSet<String>) {
+    pub fn record(&mut self, name: &str, tied_to: &BTreeSet<String>) {
         if tied_to.is_empty() {
             self.by_name.remove(name);
         } else {
@@ -54,11 +55,13 @@ impl Ties {
 
     /// Finds the partners of an application, by following the ties in both directions.
     pub fn partners<'a>(&self, apps: &'a Applications, name: &str) -> Partners<'a> {
-        // An application with `instances` runs on every machine. It needs no partners, and is nobody's partner.
-        let runs_everywhere = |application: &Application| application.instances.is_some();
+        // An application that runs on every machine needs no partners, and is nobody's partner.
         let mut group = BTreeSet::from([name]);
-        let mut unvisited =
-            if apps.get(name).is_some_and(runs_everywhere) { Vec::new() } else { vec![name] };
+        let mut unvisited = if apps.get(name).is_some_and(Application::runs_on_every_machine) {
+            Vec::new()
+        } else {
+            vec![name]
+        };
         while let Some(member) = unvisited.pop() {
             let outgoing = self.by_name.get(member).into_iter().flatten();
             let incoming = self.by_name.iter().filter(|(_, tied_to)| tied_to.contains(member));
@@ -72,30 +75,22 @@ impl Ties {
             *other != name
                 && group.contains(other.as_str())
                 && application.goal == Goal::Run
-                && !runs_everywhere(application)
+                && !application.runs_on_every_machine()
         };
         Partners { all: apps.all().filter(is_partner).collect() }
     }
 }
 
 impl<'a> Partners<'a> {
-    /// Returns the partners that have a grant and are not being moved, each with its name and its grant.
-    pub fn staying(&self) -> impl Iterator<Item = (&'a String, &'a Application, Grant)> {
-        let staying = self.all.iter().filter(|(_, application)| !application.is_ending());
-        staying.filter_map(|(name, application)| Some((*name, *application, application.grant?)))
+    /// Returns the partners that have a grant and have not been told to give it up, each with its name and its grant.
+    pub fn running(&self) -> impl Iterator<Item = (&'a String, &'a Application, Grant)> {
+        let running = self.all.iter().filter(|(_, application)| !application.is_ending());
+        running.filter_map(|(name, application)| Some((*name, *application, application.grant?)))
     }
 
-    /// Returns the oldest grant of a partner that is not being moved.
+    /// Returns the oldest grant of the [running](Self::running) partners.
     pub fn oldest_grant(&self) -> Option<Grant> {
-        self.staying().map(|(_, _, grant)| grant).min_by_key(|grant| grant.epoch)
-    }
-
-    /// Returns the changes that take the partners along with a move.
-    pub fn follow(&self, planned: Move) -> Vec<ApplicationChange> {
-        let elsewhere = self.staying().filter(|(_, _, grant)| grant.node != planned.to);
-        elsewhere
-            .map(|(name, partner, _)| step_change(name, partner, Step::Move(planned)))
-            .collect()
+        self.running().map(|(_, _, grant)| grant).min_by_key(|grant| grant.epoch)
     }
 }
 
@@ -107,7 +102,11 @@ impl Scheduler {
         name: &str,
         planned: Move,
     ) -> Vec<ApplicationChange> {
-        self.ties.partners(apps, name).follow(planned)
+        let partners = self.ties.partners(apps, name);
+        let elsewhere = partners.running().filter(|(_, _, grant)| grant.node != planned.to);
+        elsewhere
+            .map(|(name, partner, _)| step_change(name, partner, Step::Move(planned)))
+            .collect()
     }
 
     /// Returns the node to which a running application, which has `grant`, has to move so that its whole group runs on
@@ -130,32 +129,53 @@ impl Scheduler {
             return follows.then_some(older.node);
         }
 
-        // This application has the oldest grant, so it moves only for a partner that cannot run on this machine.
-        let stranded: Vec<_> = partners
+        self.node_for_blocked_partners(now, apps, name, application, grant, partners)
+    }
+
+    /// Returns a node to which the application with its group's oldest grant should take the group, because some
+    /// partners cannot run on the present one. Returns `None` if all can, or no node is better.
+    fn node_for_blocked_partners(
+        &self,
+        now: Duration,
+        apps: &Applications,
+        name: &str,
+        application: &Application,
+        grant: Grant,
+        partners: &Partners<'_>,
+    ) -> Option<NodeId> {
+        let blocked: Vec<_> = partners
             .all
             .iter()
             .filter(|(partner_name, partner)| {
-                self.is_stranded(now, partner_name, partner, grant.node)
+                self.is_blocked_on(now, partner_name, partner, grant.node)
             })
             .collect();
-        let (_, first_stranded) = stranded.first()?;
+        let (_, first_blocked) = blocked.first()?;
+        let suits_application =
+            |node| !self.has_fault(name, node) && self.is_available(now, name, node);
+        // Skipping the nodes on which the first of them has failed keeps it from moving the group for ever.
+        let suits_blocked_partners = |node| {
+            first_blocked.failures_on(node) == 0
+                && blocked.iter().all(|(name, partner)| self.can_run(now, name, partner, node))
+        };
         apps.standbys(application).into_iter().find(|node| {
-            // Skipping the machines on which the partner has failed keeps the group from moving for ever.
-            first_stranded.failures_on(*node) == 0
-                && !self.has_fault(name, *node)
-                && self.is_available(now, name, *node)
+            suits_application(*node)
+                && suits_blocked_partners(*node)
                 && self.partner_unable_to_follow(now, partners, *node).is_none()
-                && stranded
-                    .iter()
-                    .all(|(partner_name, partner)| self.can_run(now, partner_name, partner, *node))
         })
     }
 
     /// Whether a partner cannot run on `node`, where its group is. Either it keeps failing there, or it cannot start
-    /// there, and its grant (or the lack of one) has not changed for [`STRANDED_DELAY`].
-    fn is_stranded(&self, now: Duration, name: &str, partner: &Application, node: NodeId) -> bool {
+    /// there, and its grant (or the lack of one) has not changed for [`BLOCKED_DELAY`].
+    fn is_blocked_on(
+        &self,
+        now: Duration,
+        name: &str,
+        partner: &Application,
+        node: NodeId,
+    ) -> bool {
         let has_waited = self.grant_periods.get(name).is_some_and(|period| {
-            period.grant == partner.grant && now.saturating_sub(period.since) >= STRANDED_DELAY
+            period.grant == partner.grant && now.saturating_sub(period.since) >= BLOCKED_DELAY
         });
         let works_there = partner.grant.is_some_and(|grant| grant.node == node && grant.is_ready);
         let keeps_failing_there = !works_there && partner.failures_on(node) >= FAILURES_MAX;
@@ -169,7 +189,7 @@ impl Scheduler {
         partners: &Partners<'a>,
         node: NodeId,
     ) -> Option<&'a String> {
-        let mut serving = partners.staying().filter(|(_, _, grant)| grant.is_ready);
+        let mut serving = partners.running().filter(|(_, _, grant)| grant.is_ready);
         serving
             .find(|(name, partner, _)| !self.can_run(now, name, partner, node))
             .map(|(name, ..)| name)

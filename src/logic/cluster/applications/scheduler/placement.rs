@@ -1,0 +1,213 @@
+//! Chooses the node on which an application runs: for its next start, and for a move while it is running.
+//!
+//! A *guard* supervises the application on one machine, and the *holder* is the one whose node has the *grant*, the
+//! right to run it. Another node is considered if both of these are true:
+//!
+//! - It is a *candidate*: the log lists its guard, with a version that is new enough ([`Application::candidates`]).
+//! - It is *available*: its guard has just reported that it could start the application.
+//!
+//! Such a node is a last resort if an operator has *drained* it, or if it has a *fault*, which is trouble with its disk
+//! or with the floating IP address. *Partners* are applications that must share a machine, and so move together. The
+//! methods about them are in [`super::ties`].
+
+use std::time::Duration;
+
+use super::ties::Partners;
+use super::{FAULT_DELAY, Scheduler};
+use crate::cluster::applications::application::FAILURES_MAX;
+use crate::cluster::applications::{Application, Applications, Conflict, Goal, Grant, Move};
+use litefs_py_base::NodeId;
+
+/// An application returns to its preferred node when the guard there has been available for this long.
+const RETURN_DELAY: Duration = Duration::from_secs(10);
+
+impl Scheduler {
+    /// Returns the best node for the next grant, other than the holder. The node `asking` wins among equals, which
+    /// saves waiting for another guard's report.
+    pub(super) fn best_node(
+        &self,
+        now: Duration,
+        apps: &Applications,
+        name: &str,
+        asking: Option<NodeId>,
+    ) -> Option<NodeId> {
+        let application = apps.get(name)?;
+        let last_failed = application.last_failure.as_ref().map(|(node, _)| *node);
+        let partners = self.ties.partners(apps, name);
+        let group = || partners.all.iter().map(|(_, partner)| *partner).chain([application]);
+        // An application without a grant joins its running partners, so that they can reach each other. Otherwise a
+        // node qualifies if all running partners could follow there.
+        let partners_grant =
+            if application.grant.is_none() { partners.oldest_grant() } else { None };
+        let suits_partners = |node: &NodeId| match partners_grant {
+            Some(grant) => grant.node == *node,
+            None => self.partner_unable_to_follow(now, &partners, *node).is_none(),
+        };
+
+        // Each part of the rank is a drawback of the node, the most important one first. The lowest rank wins.
+        let rank = |node: &NodeId| {
+            let partners_unable_to_run = partners
+                .all
+                .iter()
+                .filter(|(partner_name, partner)| !self.can_run(now, partner_name, partner, *node))
+                .count();
+            let has_fault = self.has_fault(name, *node);
+            let is_drained = apps.drained().contains(node);
+            let is_no_move_target =
+                group().all(|app| app.planned_move.is_none_or(|planned| planned.to != *node));
+            let failures = application.failures_on(*node).min(FAILURES_MAX);
+            // Machines that have reached `FAILURES_MAX` take turns in the order of their ids, beginning after the one
+            // that failed last.
+            let has_had_its_turn = last_failed.is_some_and(|last| *node <= last);
+            let place_in_rotation = (failures == FAILURES_MAX).then_some((has_had_its_turn, *node));
+            let is_not_preferred = !group().any(|app| app.prefers(*node));
+            let running_applications =
+                apps.all().filter(|(_, other)| other.holder() == Some(*node)).count();
+            // Partners all have to make the same choice, so for them it must not matter who asks.
+            let is_not_asking = partners.all.is_empty() && asking != Some(*node);
+            (
+                partners_unable_to_run,
+                has_fault,
+                is_drained,
+                is_no_move_target,
+                failures,
+                place_in_rotation,
+                is_not_preferred,
+                running_applications,
+                is_not_asking,
+            )
+        };
+        let available = application.candidates().filter(|node| self.is_available(now, name, *node));
+        available.filter(suits_partners).min_by_key(rank)
+    }
+
+    /// Whether the application runs on this node, or could move there now.
+    pub(super) fn can_run(
+        &self,
+        now: Duration,
+        name: &str,
+        application: &Application,
+        node: NodeId,
+    ) -> bool {
+        application.holder() == Some(node)
+            || (application.candidates().any(|candidate| candidate == node)
+                && self.is_available(now, name, node))
+    }
+
+    /// Returns the node to which a running application should move, if any. The reasons are its partners, its preferred
+    /// node, a drained holder, and a fault of the holder.
+    pub(super) fn move_target(
+        &self,
+        now: Duration,
+        apps: &Applications,
+        name: &str,
+        application: &Application,
+        grant: Grant,
+    ) -> Option<NodeId> {
+        let partners = self.ties.partners(apps, name);
+        if let Some(target) = self.node_for_group(now, apps, name, application, grant, &partners) {
+            return Some(target);
+        }
+
+        // For all other reasons, the only possible target is the best other node, and it must have no fault.
+        let target =
+            self.best_node(now, apps, name, None).filter(|node| !self.has_fault(name, *node))?;
+        let target_steady_for = self.steady_for(now, name, target)?;
+        let returns_to_preferred = application.prefers(target)
+            && !stays_in_place(grant, &partners)
+            && target_steady_for >= RETURN_DELAY;
+
+        // A fault is timed from the reports that this leader has seen. For a disk, the node's own timing counts too, so
+        // that a new leader need not wait again.
+        let has_lasting_fault = self.has_fault(name, grant.node)
+            && self.steady_for(now, name, grant.node).is_some_and(|time| time >= FAULT_DELAY);
+        let escapes_fault = (has_lasting_fault && target_steady_for >= FAULT_DELAY)
+            || self.has_worse_disk(name, grant.node, target);
+
+        // Only a fault moves an application to a drained machine, or away from data that it keeps outside the mount.
+        let is_drained = |node| apps.drained().contains(&node);
+        let moves_voluntarily = !is_drained(target)
+            && (returns_to_preferred || is_drained(grant.node))
+            && self.check_movable(apps, name).is_ok();
+        (moves_voluntarily || escapes_fault).then_some(target)
+    }
+
+    /// Returns how long the guard has been available, without a fault beginning or ending on its machine.
+    fn steady_for(&self, now: Duration, name: &str, node: NodeId) -> Option<Duration> {
+        Some(now.saturating_sub(self.last_report(name, node)?.steady_since?))
+    }
+
+    /// Plans the move that an operator has requested, to the node `requested` or else to the best one. Returns `None`
+    /// if the application already runs there.
+    pub fn plan_move(
+        &self,
+        now: Duration,
+        apps: &Applications,
+        (name, application): (&str, &Application),
+        requested: Option<NodeId>,
+    ) -> Result<Option<Move>, Conflict> {
+        if let Some(operation) = apps.operation(name)
+            && application.goal == Goal::Pause
+        {
+            return Err(Conflict::Operation(operation.release.kind));
+        }
+        if application.goal != Goal::Run {
+            return Err(Conflict::Stopped);
+        }
+        if requested.is_some() && requested == application.holder() && !application.is_ending() {
+            return Ok(None);
+        }
+        self.check_movable(apps, name)?;
+        let best =
+            || self.best_node(now, apps, name, None).filter(|node| !apps.drained().contains(node));
+        let target = requested.or_else(best).ok_or(Conflict::NoStandby)?;
+        apps.check_standby(application, target)?;
+        if !self.is_available(now, name, target) {
+            return Err(Conflict::NoGuard);
+        }
+        let partners = self.ties.partners(apps, name);
+        if let Some(partner) = self.partner_unable_to_follow(now, &partners, target) {
+            return Err(Conflict::Partner(partner.clone()));
+        }
+        Ok(Some(Move { to: target, is_requested: true }))
+    }
+
+    /// Fails if a planned move would leave data outside the mount behind, of this application or of one that moves
+    /// with it.
+    pub fn check_movable(&self, apps: &Applications, name: &str) -> Result<(), Conflict> {
+        let has_grant = apps.get(name).is_some_and(|application| application.grant.is_some());
+        let partners = self.ties.partners(apps, name);
+        let partner_names = partners.running().map(|(name, ..)| name.as_str());
+        let mut moving = has_grant.then_some(name).into_iter().chain(partner_names);
+        match moving.find_map(|name| self.data_outside_mount.get_key_value(name)) {
+            Some((name, path)) => {
+                Err(Conflict::LeftBehind { name: name.clone(), path: path.clone() })
+            }
+            None => Ok(()),
+        }
+    }
+
+    /// Whether a move to `target`, or to any node if that is `None`, is worth retrying soon: there is an undrained
+    /// candidate for it, but none is available. A guard is listed a moment before its node has caught up, and stays
+    /// listed while that node restarts.
+    pub fn awaits_standby(
+        &self,
+        now: Duration,
+        apps: &Applications,
+        name: &str,
+        target: Option<NodeId>,
+    ) -> bool {
+        let mut standbys = apps.get(name).map_or_default(|application| apps.standbys(application));
+        standbys.retain(|node| target.is_none_or(|target| target == *node));
+        !standbys.is_empty() && !standbys.iter().any(|node| self.is_available(now, name, *node))
+    }
+}
+
+/// Whether the application with this grant stays where it is, even if it prefers another node. It does if its grant or
+/// a partner's is *pinned* (by an operator's choice, or a failure elsewhere), or a partner is on its preferred node.
+fn stays_in_place(grant: Grant, partners: &Partners<'_>) -> bool {
+    grant.is_pinned
+        || partners.running().any(|(_, partner, partner_grant)| {
+            partner_grant.is_pinned || partner.prefers(partner_grant.node)
+        })
+}

@@ -1,0 +1,227 @@
+//! What the leader does about a report of a *standby*: a guard whose node has no *grant*, the right to run the
+//! application.
+//!
+//! A *guard* supervises the *instance* (the application's processes) on one machine. The log is changed one step at a
+//! time, and the report is handled again after each. A standby gets a grant in these steps:
+//!
+//! 1. It installs the approved *definition*, which describes what the guards run.
+//! 2. The log *lists* it as able to run the application (`Step::Join`).
+//! 3. Nobody has the grant, and [`Scheduler::best_node`] picks this guard from the list. An application that runs on
+//!    every machine has a grant for each, and [`Scheduler::may_start_instance`] decides instead.
+//! 4. Its node *fences* the files that are open in the application's directory: it makes their handles unusable for
+//!    writing, in case an earlier instance has left some. It confirms that in the next report.
+//! 5. The log gives the node the grant (`Step::Grant`).
+//!
+//! An update, rollback or restore (an *operation*) puts its result on *trial* until the first passed health check. The
+//! log has to know before step 4 whether clients can reach an instance on trial.
+
+use std::time::Duration;
+
+use super::{
+    Availability, Decision, FenceConfirmation, REPORT_AGE_MAX, Report, Scheduler, backoff,
+    step_change,
+};
+use crate::cluster::applications::operation::{Exposure, Operation, OperationStep};
+use crate::cluster::applications::{
+    Application, Applications, Conflict, Goal, InstanceStep, Move, Step, trials,
+};
+use litefs_py_base::NodeId;
+use litefs_py_base::applications::InstanceReport;
+
+/// After a change of its definition, an application waits this long for its previous machine, even if another one is
+/// ready sooner.
+const PREVIOUS_MACHINE_DELAY: Duration = Duration::from_millis(700);
+
+impl Scheduler {
+    /// Handles the report of a guard without a grant.
+    pub(super) fn handle_standby_report(
+        &mut self,
+        now: Duration,
+        apps: &Applications,
+        application: &Application,
+        report: &Report,
+    ) -> Result<Decision, Conflict> {
+        if apps.is_outdated(&report.name, report.revision) {
+            self.record_report(now, report, Availability::Unavailable);
+            return Ok(Decision::Wait);
+        }
+        if let Some(flag) = report.first_difference(application) {
+            return Self::adopt_options(apps, application, report, flag);
+        }
+
+        // A machine that may still have processes of the application gets no grant, because they could write under it.
+        let is_idle = matches!(report.instance, InstanceReport::Idle { .. });
+        let availability = if is_idle && report.is_fit {
+            Availability::Available
+        } else {
+            Availability::Unavailable
+        };
+        self.record_report(now, report, availability);
+
+        let propose = |step| Decision::Change(step_change(&report.name, application, step));
+        if report.is_leaving {
+            let is_listed = application.guards.contains_key(&report.node);
+            return Ok(if is_listed { propose(Step::Leave(report.node)) } else { Decision::Wait });
+        }
+        if let Some(step) = self.step_to_update_list(now, apps, application, report) {
+            return Ok(propose(step));
+        }
+
+        // Since its last grant expired, the log refuses this node's writes. That ends once the instance is gone and the
+        // node has fenced its open files.
+        if is_idle && application.is_fenced(report.node) {
+            return Ok(match valid_confirmation(application, report) {
+                Some(confirmation) => propose(Step::Unfence(confirmation.first)),
+                None => Decision::Fence,
+            });
+        }
+
+        let may_start = application.goal == Goal::Run
+            && match &application.instances {
+                Some(instances) => {
+                    self.may_start_instance(now, apps, application, instances, report)
+                }
+                None => self.may_take_over(now, apps, application, report),
+            };
+        Ok(if may_start {
+            Self::advance_to_grant(apps, application, report)
+        } else {
+            Decision::Wait
+        })
+    }
+
+    /// Returns the step that brings the log's list of guards up to date for this guard, if it needs one.
+    fn step_to_update_list(
+        &self,
+        now: Duration,
+        apps: &Applications,
+        application: &Application,
+        report: &Report,
+    ) -> Option<Step> {
+        let listed = application.guards.get(&report.node);
+        if self.should_be_listed(now, apps, application, report) {
+            (listed != Some(&report.guard)).then(|| Step::Join(report.node, report.guard.clone()))
+        } else {
+            listed.is_some().then_some(Step::Leave(report.node))
+        }
+    }
+
+    /// Whether this standby belongs on the log's list of guards. A machine with a *fault*, which is trouble with its
+    /// disk or with the floating IP address, does only as the last resort.
+    fn should_be_listed(
+        &self,
+        now: Duration,
+        apps: &Applications,
+        application: &Application,
+        report: &Report,
+    ) -> bool {
+        if !report.has_fault() {
+            return true;
+        }
+        if let Some(instances) = &application.instances {
+            // As one of several instances, a machine is useful without the floating address. With a faulty disk, it is
+            // wanted only while no instance is ready.
+            return !report.has_disk_fault || instances.ready().next().is_none();
+        }
+        let name = &report.name;
+        application.grant.is_none()
+            && self.best_node(now, apps, name, None).is_none_or(|best| self.has_fault(name, best))
+    }
+
+    /// Whether this guard gets the grant of an application that runs on one machine at a time.
+    fn may_take_over(
+        &mut self,
+        now: Duration,
+        apps: &Applications,
+        application: &Application,
+        Report { name, node, revision, .. }: &Report,
+    ) -> bool {
+        if application.grant.is_some()
+            || self.best_node(now, apps, name, Some(*node)) != Some(*node)
+        {
+            return false;
+        }
+        let has_failed_here = application.failures_on(*node) > 0;
+        if has_failed_here
+            && self.track_grant_age(now, name, application) < backoff(application.failure_count())
+        {
+            return false;
+        }
+        // A guard that was started by hand has no definition, and so never waits for one to be installed.
+        let has_definition = revision.is_some();
+        !(has_definition && self.awaits_previous_machine(now, name, application, *node))
+    }
+
+    /// Whether the node `asking` should leave the grant to the machine on which the application ran before.
+    ///
+    /// A new definition takes all guards off the list, and each returns when it has installed it. The planned move
+    /// names the previous machine. If its guard is alive but not listed yet, `asking` waits for up to
+    /// [`PREVIOUS_MACHINE_DELAY`], so that an update does not move the application.
+    fn awaits_previous_machine(
+        &self,
+        now: Duration,
+        name: &str,
+        application: &Application,
+        asking: NodeId,
+    ) -> bool {
+        let Some(Move { to: previous, .. }) = application.planned_move else { return false };
+        let is_alive = self
+            .last_report(name, previous)
+            .is_some_and(|report| now.saturating_sub(report.received_at) <= REPORT_AGE_MAX);
+        let waiting_since =
+            self.last_report(name, asking).and_then(|report| report.steady_since).unwrap_or(now);
+        is_alive
+            && !application.guards.contains_key(&previous)
+            && now.saturating_sub(waiting_since) < PREVIOUS_MACHINE_DELAY
+    }
+
+    /// Returns the next decision for a guard that has been chosen for a grant.
+    fn advance_to_grant(
+        apps: &Applications,
+        application: &Application,
+        report: &Report,
+    ) -> Decision {
+        let name = &report.name;
+        let propose = |step| Decision::Change(step_change(name, application, step));
+        let trial = apps.operation(name).filter(|operation| operation.is_on_trial());
+        if let Some(operation) = trial
+            && let Some(step) = Self::step_before_trial_grant(application, operation, report)
+        {
+            return Decision::Change(apps.operation_change(name, step));
+        }
+        let Some(confirmation) = valid_confirmation(application, report) else {
+            return Decision::Fence;
+        };
+        if !application.runs_on_every_machine() {
+            return propose(Step::Grant(confirmation.first));
+        }
+        // Of the instances on all machines, only the *active* one runs the services that must exist once in the
+        // cluster. An instance on trial is made the active one, so that the trial covers those services too.
+        let step = InstanceStep::Grant {
+            first_transaction: confirmation.first,
+            definition: report.definition.clone(),
+            is_active: trial.is_some(),
+        };
+        propose(Step::Instance(report.node, step))
+    }
+
+    /// Returns what has to be logged before an application on trial gets a grant: that the trial has failed, or whether
+    /// clients will be able to reach the instance. Returns `None` if it may get the grant now.
+    fn step_before_trial_grant(
+        application: &Application,
+        operation: &Operation,
+        report: &Report,
+    ) -> Option<OperationStep> {
+        if let Some(why) = trials::failure(operation, application) {
+            return Some(OperationStep::Fail { why });
+        }
+        // The log records the furthest exposure so far, in the order `NotStarted`, `Held`, `Exposed`.
+        let exposure = if report.holds_clients { Exposure::Held } else { Exposure::Exposed };
+        (exposure > operation.exposure).then_some(OperationStep::RaiseExposure(exposure))
+    }
+}
+
+/// Returns the node's confirmation that it has fenced its open files, unless the application has changed since.
+fn valid_confirmation(application: &Application, report: &Report) -> Option<FenceConfirmation> {
+    report.fenced.filter(|confirmation| confirmation.index == application.index)
+}

@@ -1,0 +1,116 @@
+//! What the leader decides about applications because time has passed.
+//!
+//! A *guard* supervises an application on one machine. It may run it only while its node has the *grant*, which it
+//! renews by reporting to the leader. [`Scheduler::tick`] expires the grant of a silent guard, moves an application for
+//! which [`super::placement`] has a better node, and times out *operations* (updates, rollbacks and restores).
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use super::{Scheduler, step_change};
+use crate::cluster::applications::{
+    Application, ApplicationChange, Applications, Goal, Grant, Move, Step,
+};
+
+/// Failures are forgotten when an instance has been ready for this long.
+const STABLE_TIME: Duration = Duration::from_mins(1);
+
+impl Scheduler {
+    /// Returns the changes that are due because time has passed. There is at most one for each application.
+    pub fn tick(&mut self, now: Duration, apps: &Applications) -> Vec<ApplicationChange> {
+        self.forget_obsolete(apps);
+
+        // The timeouts of operations come first.
+        let mut changes = Vec::new();
+        for (name, operation) in apps.operations() {
+            let step =
+                self.trials.due_step(self.timers_start, now, name, operation, apps.get(name));
+            changes.extend(step.map(|step| apps.operation_change(name, step)));
+        }
+
+        // Then each application's own change, and last the moves of its partners, which must share its machine.
+        let mut partner_moves = Vec::new();
+        for (name, application) in apps.all() {
+            if let Some(change) = self.due_for_instances(now, apps, name, application) {
+                changes.push(change);
+                continue;
+            }
+            let Some(step) = self.due_step(now, apps, name, application) else { continue };
+            if let Step::Move(planned) = step {
+                partner_moves.extend(self.partner_moves(apps, name, planned));
+            }
+            changes.push(step_change(name, application, step));
+        }
+        changes.append(&mut partner_moves);
+
+        // Keep the first change of each application. The others were decided on the state that it replaces.
+        let mut changed_names = BTreeSet::new();
+        changes
+            .retain(|change| change.name().is_none_or(|name| changed_names.insert(name.clone())));
+        changes
+    }
+
+    /// Drops the memory of applications, grants and operations that the log no longer has.
+    fn forget_obsolete(&mut self, apps: &Applications) {
+        self.last_reports.retain(|(name, _), _| apps.get(name).is_some());
+        self.grant_periods.retain(|name, _| apps.get(name).is_some());
+        let epochs: BTreeSet<u64> =
+            apps.all().flat_map(|(_, app)| app.all_grants()).map(|grant| grant.epoch).collect();
+        self.expired.retain(|epoch| epochs.contains(epoch));
+        self.replacement_pending_since.retain(|name, _| apps.get(name).is_some());
+        self.ties.forget_removed(apps);
+        self.trials.forget_ended(apps);
+    }
+
+    /// Returns the most urgent step that time has made due for an application: an expiry, the removal of a silent guard
+    /// from the list, the clearing of old failures, or a move.
+    fn due_step(
+        &mut self,
+        now: Duration,
+        apps: &Applications,
+        name: &str,
+        application: &Application,
+    ) -> Option<Step> {
+        let grant_age = self.track_grant_age(now, name, application);
+        if let Some(grant) = application.grant
+            && self.expire_if_silent(now, name, application, grant)
+        {
+            return Some(Step::Expire);
+        }
+        let mut listed = application.guards.keys();
+        if let Some(node) = listed.find(|node| self.is_gone(now, name, application, **node)) {
+            return Some(Step::Leave(*node));
+        }
+        // Only a leader of litefs-py 0.2 gave up on a failing application. This version keeps trying.
+        if application.goal == Goal::GiveUp {
+            return Some(Step::Start { reset_version: false });
+        }
+        // The application is being stopped or moved already.
+        if application.is_ending() {
+            return None;
+        }
+        let grant = application.active_grant()?;
+        let is_ready = application.all_grants().all(|grant| grant.is_ready);
+        if is_ready && grant_age >= STABLE_TIME && application.last_failure.is_some() {
+            return Some(Step::ClearFailures);
+        }
+        let target = self.move_target(now, apps, name, application, grant)?;
+        Some(Step::Move(Move { to: target, is_requested: false }))
+    }
+
+    /// Marks the grant as expired if its holder is gone, so that it is never renewed again. Returns whether it is
+    /// marked, by this call or an earlier one.
+    pub(super) fn expire_if_silent(
+        &mut self,
+        now: Duration,
+        name: &str,
+        application: &Application,
+        grant: Grant,
+    ) -> bool {
+        if self.is_gone(now, name, application, grant.node) {
+            cov_mark::hit!(silent_grant_expires);
+            self.expired.insert(grant.epoch);
+        }
+        self.expired.contains(&grant.epoch)
+    }
+}

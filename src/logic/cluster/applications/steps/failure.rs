@@ -1,0 +1,129 @@
+//! Undoes a failed operation, as far as that is safe.
+//!
+//! An *operation* is an addition, update, rollback or restore of an application, which a process called the *worker*
+//! drives. It pauses the application, saves its data, and then puts a new *release* on *trial*: it approves the new
+//! *definition* (what the machines run) and starts it, while clients are held back. After a failure,
+//! [`Operation::revert_scope`] picks one of three ways out:
+//!
+//! | Scope | When | The release enters the history as |
+//! |---|---|---|
+//! | `Definition` | The earlier release can run on the data as they are. | `TakenBack` |
+//! | `DefinitionAndData` | The data may have changed, but not through clients. | `TakenBack`, once they are back |
+//! | `Nothing` | The earlier data cannot safely come back, or nothing worked before. | `Failed`, and stays in effect |
+//!
+//! While a worker brings the saved data back, the operation is in the phase `Reverting`. It is *stuck* if it has no
+//! worker then.
+
+use super::Transition;
+use crate::cluster::applications::Goal;
+use crate::cluster::applications::operation::{Operation, RevertScope, StateAtPause};
+use litefs_py_base::releases::{OperationPhase, ReleaseOutcome};
+
+impl Transition<'_> {
+    /// Handles the failure of an operation, and undoes as much of it as is safe. Returns the operation, in the phase
+    /// `Reverting`, if the saved data still have to be restored.
+    pub(super) fn fail(&mut self, mut operation: Operation, why: &str) -> Option<Operation> {
+        // The application has not been touched, so the operation is dropped without an entry in the history.
+        if operation.phase == OperationPhase::Preparing {
+            return None;
+        }
+        operation.release.failure = Some(why.to_owned());
+
+        // Clients have been writing throughout a rolling update, so the data stay, and only the definition goes back.
+        if operation.is_rolling() {
+            self.approve(operation.earlier_definition.clone());
+            self.unpause(&operation);
+            self.end(operation, ReleaseOutcome::TakenBack);
+            return None;
+        }
+
+        match operation.revert_scope() {
+            RevertScope::Nothing => {
+                self.end(operation, ReleaseOutcome::Failed);
+                None
+            }
+            RevertScope::Definition => {
+                // Before its trial, the new definition has been neither approved nor started.
+                if operation.is_on_trial() {
+                    self.revert_definition(&operation);
+                    self.unpause_or_halt(&operation);
+                } else {
+                    self.unpause(&operation);
+                }
+                self.end(operation, ReleaseOutcome::TakenBack);
+                None
+            }
+            RevertScope::DefinitionAndData => {
+                if operation.is_on_trial() {
+                    self.revert_definition(&operation);
+                }
+                self.begin_reverting(&mut operation);
+                Some(operation)
+            }
+        }
+    }
+
+    /// Enters the phase `Reverting`, in which the application is paused until a worker has restored the saved data.
+    fn begin_reverting(&mut self, operation: &mut Operation) {
+        operation.phase = OperationPhase::Reverting;
+        // Without saved data, no worker can help, so the operation is stuck at once.
+        if !operation.has_saved_data() {
+            operation.worker = None;
+        }
+        if let Some(application) = &mut self.application
+            && application.goal == Goal::Run
+        {
+            application.stop_with_goal(Goal::Pause);
+        }
+    }
+
+    /// Handles the expiry of the worker's lease. Returns the operation if it goes on without that worker.
+    pub(super) fn lose_worker(&mut self, mut operation: Operation) -> Option<Operation> {
+        use OperationPhase::{Changing, Paused, Preparing, Reverting, Rolling, Trial, Verifying};
+        operation.worker = None;
+        match operation.phase {
+            // The leader judges a trial by itself. Nobody is left to verify, so the next `Pass` ends the operation.
+            Trial | Verifying => {
+                operation.phase = Trial;
+                Some(operation)
+            }
+            // The leader also finishes a rolling update by itself, and a revert waits for another worker.
+            Rolling | Reverting => Some(operation),
+            Preparing | Paused | Changing => {
+                self.fail(operation, "its command has ended, or cannot reach the cluster")
+            }
+        }
+    }
+
+    /// Ends a stuck operation without restoring the data. Its release counts as in effect, because its changes of the
+    /// data stay. But the earlier definition is the approved one, so the history records the release with that.
+    pub(super) fn abandon(&mut self, mut operation: Operation) {
+        let earlier_software = self.history.present().map(|release| release.software.clone());
+        operation.release.software = earlier_software.unwrap_or_default();
+        operation.release.definition.clone_from(&operation.earlier_definition);
+        self.unpause(&operation);
+        self.end(operation, ReleaseOutcome::Failed);
+    }
+
+    /// Brings back the definition and the application's version that [`Self::begin_trial`] has replaced.
+    fn revert_definition(&mut self, operation: &Operation) {
+        if operation.offer.is_some() {
+            self.approve_for_all_at_once(operation.earlier_definition.clone());
+        }
+        if let Some(application) = &mut self.application {
+            application.version.clone_from(&operation.earlier_version);
+        }
+    }
+
+    /// Like [`Self::unpause`], but halts the application if the update has overwritten its program in place. The
+    /// earlier definition only names the program's path, so it would start the code that has just failed.
+    pub(super) fn unpause_or_halt(&mut self, operation: &Operation) {
+        let saved = self.history.saved.get(&operation.release.number);
+        let must_halt = operation.state_at_pause != StateAtPause::Stopped
+            && saved.is_some_and(|state| state.is_code_replaced);
+        match &mut self.application {
+            Some(application) if must_halt => application.stop_with_goal(Goal::Halt),
+            _ => self.unpause(operation),
+        }
+    }
+}

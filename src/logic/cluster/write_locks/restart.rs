@@ -1,0 +1,142 @@
+//! Keeps a node's write locks while its daemon restarts, because an application and its open transaction outlive it.
+//!
+//! The leader's table, [`WriteLocks`], says which node holds the lock of each database, and by which request (its
+//! [`Ticket`]). A new leader fills the table from the nodes' *reports* of the locks that they hold.
+//!
+//! 1. A daemon ends ([`WriteLocks::handle_daemon_exit`]). Each lock of its node gets a *restart deadline*. Until then,
+//!    the lock is not recalled for another node. At the deadline, it is freed.
+//! 2. The next daemon reports the locks that it still needs ([`WriteLocks::handle_report_after_restart`]). The node
+//!    keeps those, and its other locks are freed at once.
+//!
+//! # If the daemon has never reported to this leader
+//!
+//! This happens when the leader's own daemon crashes, and another node is elected. The new table does not know that
+//! node's locks, and writers do not wait for it. So in step 2, it gets only the locks that are still free.
+//! [`WriteLocks::keep_for_previous_leader`] protects those that it probably holds.
+
+use std::time::Duration;
+
+use super::{Action, Holder, Lock, LockReportAnswer, Ticket, WriteLocks};
+use litefs_py_base::{Boot, DatabaseName, NodeId};
+
+/// The `grace` of [`WriteLocks::handle_daemon_exit`] for a planned restart. A busy machine needs more than a second to
+/// start the next daemon, and other writers usually have a busy timeout of 5 s.
+// RENAME RETURN_TIME -> PLANNED_RESTART_GRACE
+pub const RETURN_TIME: Duration = Duration::from_secs(4);
+
+/// The `grace` after a crash. Including the election, writers on other nodes wait for less than half a second.
+// RENAME CRASH_RETURN_TIME -> CRASH_RESTART_GRACE
+pub const CRASH_RETURN_TIME: Duration = Duration::from_millis(400);
+
+impl Ticket {
+    /// Stands for the ticket of a lock that the previous leader may have granted to itself. Only that node knows the
+    /// real one.
+    const UNKNOWN: Self = Self { boot: Boot(0), number: 0 };
+}
+
+impl Lock {
+    /// Whether a report may win this lock, because nobody is known for certain to hold it.
+    pub(super) fn is_free_or_unknown(&self) -> bool {
+        self.holder.is_none_or(|holder| holder.ticket == Ticket::UNKNOWN)
+    }
+}
+
+impl WriteLocks {
+    /// Handles a node whose daemon has ended and may restart soon. The node keeps its locks for `grace`, but has to
+    /// repeat the requests that were waiting.
+    pub fn handle_daemon_exit(
+        &mut self,
+        now: Duration,
+        node: NodeId,
+        grace: Duration,
+    ) -> Vec<Action> {
+        let deadline = now.saturating_add(grace);
+        if self.unreported.remove(&node) {
+            self.unreported_restarts.insert(node, deadline);
+        }
+        for lock in self.locks.values_mut() {
+            lock.queue.retain(|waiter| waiter.node != node);
+            if let Some(holder) = lock.holder.as_mut().filter(|holder| holder.node == node) {
+                holder.restart_deadline.get_or_insert(deadline);
+            }
+        }
+        self.advance_all(now)
+    }
+
+    /// Makes the previous `leader` the holder of a free lock, until the restart deadline of its node.
+    ///
+    /// Call this when a node says that it was queuing for the lock when the previous leader's daemon ended. Then
+    /// somebody held the lock. If no other node reports it, the previous leader had granted it to itself, and an
+    /// application there may be in the middle of a transaction.
+    pub fn keep_for_previous_leader(
+        &mut self,
+        now: Duration,
+        database: &DatabaseName,
+        leader: NodeId,
+    ) {
+        if let Some(&deadline) = self.unreported_restarts.get(&leader)
+            && deadline > now
+        {
+            let lock = self.locks.entry(database.clone()).or_default();
+            // The unknown ticket lets the report of a real holder replace this guess.
+            lock.holder.get_or_insert(Holder {
+                restart_deadline: Some(deadline),
+                ..Holder::new(leader, Ticket::UNKNOWN, now)
+            });
+        }
+    }
+
+    /// Whether this node's next daemon should be asked for its locks.
+    #[must_use]
+    // RENAME awaits_return_of -> awaits_restart_of
+    pub fn awaits_return_of(&self, node: NodeId) -> bool {
+        let mut holders = self.locks.values().filter_map(|lock| lock.holder);
+        self.unreported_restarts.contains_key(&node)
+            || holders.any(|holder| holder.node == node && holder.restart_deadline.is_some())
+    }
+
+    /// Handles the report of a restarted daemon, which lists the locks that the applications on its node still hold.
+    /// The node's other locks are freed.
+    pub fn handle_report_after_restart(
+        &mut self,
+        now: Duration,
+        node: NodeId,
+        reported: &[(DatabaseName, Ticket)],
+    ) -> LockReportAnswer {
+        // If this is the node's first report to this leader, it gets the reported locks that nobody else has taken.
+        // The leader has not waited for this report, so the reporting period of `handle_report` does not apply.
+        if self.unreported_restarts.remove(&node).is_some() {
+            for (database, ticket) in reported {
+                let lock = self.locks.entry(database.clone()).or_default();
+                if lock.is_free_or_unknown() {
+                    lock.holder = Some(Holder::new(node, *ticket, now));
+                }
+            }
+        }
+
+        // Free the locks from before the restart that the node does not report. A lock without a restart deadline is
+        // one that it has won just above, or since the restart.
+        for (database, lock) in &mut self.locks {
+            let Some(holder) = lock.holder.as_mut().filter(|holder| holder.node == node) else {
+                continue;
+            };
+            let is_from_before_restart = holder.restart_deadline.is_some();
+            if is_from_before_restart && !reported.contains(&(database.clone(), holder.ticket)) {
+                lock.holder = None;
+            } else {
+                holder.restart_deadline = None;
+                // An earlier recall may have been lost in the restart.
+                holder.recalled = false;
+            }
+        }
+
+        // Tell the node which of the reported locks it does not hold now.
+        let mut lost = Vec::new();
+        for (database, ticket) in reported {
+            if !self.locks.get(database).is_some_and(|lock| lock.is_held_by(node, *ticket)) {
+                lost.push(database.clone());
+            }
+        }
+        LockReportAnswer { lost, actions: self.advance_all(now) }
+    }
+}
