@@ -66,7 +66,7 @@ impl Accounts {
         )
     }
 
-    /// The home directories of all users that are not system accounts.
+    /// The home directories of the users from [`FIRST_PERSON`] on, which includes `nobody`.
     pub fn homes_of_persons(&self) -> impl Iterator<Item = &PathBuf> {
         self.0.iter().filter(|account| account.number >= FIRST_PERSON).map(|account| &account.home)
     }
@@ -81,6 +81,7 @@ impl Accounts {
 
     /// Finds the account with this number. Returns `None` also for root, nobody and systemd's dynamic users, whose
     /// numbers need no translation between machines.
+    // RENAME numbered -> translatable
     pub fn numbered(&self, number: u32) -> Option<&Account> {
         let is_fixed = number == 0 || number == NOBODY || DYNAMIC_NUMBERS.contains(&number);
         if is_fixed {
@@ -89,7 +90,7 @@ impl Accounts {
         self.0.iter().find(|account| account.number == number)
     }
 
-    /// Returns the names of these numbers, and skips those that [`Self::numbered`] does not find.
+    /// Returns the names of these numbers, and skips those that [`Self::translatable`] does not find.
     pub fn names_of(&self, numbers: impl IntoIterator<Item = u32>) -> BTreeSet<String> {
         numbers.into_iter().filter_map(|number| Some(self.numbered(number)?.name.clone())).collect()
     }

@@ -53,6 +53,7 @@ pub fn iso8601_basic(ms: i64) -> String {
 
 /// Formats seconds since 1970 as `2026-11-28 22:43:37 UTC`.
 #[must_use]
+// RENAME utc_seconds -> format_utc_seconds
 pub fn utc_seconds(seconds: u64) -> String {
     let ms = i64::try_from(seconds.saturating_mul(1000)).unwrap_or(i64::MAX);
     format!("{} UTC", whole_seconds(civil_time_at(ms, Offset::UTC), ' '))
@@ -71,6 +72,7 @@ pub fn format_duration(seconds: u64) -> String {
 
 /// Formats milliseconds since 1970 as `2026-11-28 23:43:37.123 +01:00`. A whole second has no fraction.
 #[must_use]
+// RENAME with_offset -> format_with_offset
 pub fn with_offset(ms: i64, offset: Offset) -> String {
     let at = civil_time_at(ms, offset);
     let fraction = match at.millisecond() {

@@ -61,6 +61,7 @@ impl Incarnation {
     /// name, that replaces them, and the pages that are equal are not transferred again.
     ///
     /// No real database has the incarnation 0, because entry 0 is the one that founds the Raft group.
+    // RENAME UNNAMED -> UNASSIGNED
     pub const UNNAMED: Self = Self(0);
 
     /// Whether local files of this incarnation belong to another database than that of `current`. They must then be

@@ -72,6 +72,7 @@ pub fn default_section(text: &str) -> impl Iterator<Item = &str> {
 }
 
 /// The lines that are neither empty nor comments, without the white space around them.
+// RENAME lines -> content_lines
 pub fn lines(text: &str) -> impl Iterator<Item = &str> {
     let trimmed = text.split(['\r', '\n']).map(|line| line.trim_matches(is_padding));
     trimmed.filter(|line| !line.is_empty() && !line.starts_with('#'))

@@ -8,13 +8,15 @@
 //!    does the same. These commits are the *group*, and their frames are *pending*.
 //! 2. No program may learn of them yet. So the daemon, which serves the files through FUSE, holds back the system call
 //!    with which each COMMIT ends, and each read of a pending frame. For each such [`FrameRequest`], it asks
-//!    [`GroupProgress::verdict`] whether to answer.
+//!    [`GroupProgress::answer`] whether to answer.
 //! 3. The daemon proposes the commits to the log. When the log accepts them, the requests succeed.
 //!
 //! If the log refuses the proposal, or does not decide in time, the group is *withdrawn*: the daemon appends frames
 //! that undo it. A reader whose snapshot includes the group gets the last committed pages in place of the group's
 //! frames, so reads go on without a quorum. A proposal that was only late may still be accepted afterwards, which
 //! [`WithdrawnProposal`] tracks.
+//!
+//! A commit that changes the first page may join a group only if [`changes_only_counters`].
 
 use std::ops::RangeInclusive;
 
@@ -66,9 +68,11 @@ pub enum FrameRequest {
 
 /// The answer to a [`FrameRequest`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+// RENAME FrameVerdict -> FrameAnswer
 pub enum FrameVerdict {
-    /// The request waits.
+    // RENAME Undecided -> Wait
     Undecided,
+    // RENAME Committed -> Proceed
     Committed,
     /// A read gets the committed page instead. Any other request fails.
     Withdrawn,
@@ -89,6 +93,7 @@ pub struct GroupProgress {
 
 impl GroupProgress {
     /// Decides whether a request about this frame succeeds, fails or has to wait.
+    // RENAME verdict -> answer
     pub fn verdict(&self, request: FrameRequest, frame: u32) -> FrameVerdict {
         let has_frame =
             |group: &WithdrawnGroup| (group.base_frame + 1..=group.last_frame).contains(&frame);
@@ -121,7 +126,7 @@ impl GroupProgress {
 
 /// Whether a commit that changes the database's first page from `before` to `after` may join a group. The next writer
 /// reads that page before it has the write lock. So the database may only grow, and the page may differ only in the
-/// counters of its header ("Database File Format", 1.3).
+/// counters and the free list of its header ("Database File Format", 1.3).
 pub fn changes_only_counters(before: &[u8], after: &[u8]) -> bool {
     const PAGE_COUNT: std::ops::Range<usize> = 28..32;
     // Bytes 24 to 39 are the change counter, the page count and the free list, and 92 to 99 the version numbers.

@@ -8,22 +8,20 @@
 //! For example, a program creates `app.db`, which is an empty file. SQLite locks it, which makes it an empty database
 //! on this node alone. The first commit then makes it a database on all nodes.
 //!
-//! ```text
-//!            SQLite locks an empty file                  its first commit
-//!   File  ---------------------------->  EmptyDatabase  ---------------->  Database
-//!    ^ |  <----------------------------                                     ^  |
-//!    | |    its first page is not SQLite's, or another node fills the file  |  |
-//!    | +--------------------------------------------------------------------+  |
-//!    |      SQLite locks a file of valid pages that nobody else has locked     |
-//!    +-------------------------------------------------------------------------+
-//!           a program writes it, or locks it for writing, without SQLite, while nobody uses it
-//! ```
+//! | From | To | Cause |
+//! |---|---|---|
+//! | `File` | `EmptyDatabase` | SQLite locks an empty file. |
+//! | `File` | `Database` | SQLite locks a file of valid pages that nobody else has locked. |
+//! | `EmptyDatabase` | `Database` | SQLite begins the first commit. |
+//! | `EmptyDatabase` | `File` | It is written without SQLite, or its first page is not SQLite's. |
+//! | `Database` | `File` | A program writes or write-locks it without SQLite, while nobody uses it. |
 //!
 //! Before a lock or a write, the crates `files` and `mount` observe the form, pass the [`Call`] to [`Form::step`], and
-//! carry out the resulting [`Step`]. [`Reach`] covers a related question: whether a connection to a database can see
-//! the WAL beside it.
+//! carry out the resulting [`Step`].
 
-use serde::{Deserialize, Serialize};
+mod directory_proof;
+
+pub use directory_proof::{Evidence, Reach};
 
 use crate::sqlite::DatabaseHeader;
 use crate::sqlite::locks::{PENDING, SHARED_FIRST, SHARED_SIZE};
@@ -106,6 +104,7 @@ pub enum Call {
     /// The program writes anything else at the beginning of the file. SQLCipher does that.
     OtherHeader,
     /// The program writes further on, or changes the size.
+    // RENAME Change -> WriteOrTruncate
     Change,
 }
 
@@ -165,28 +164,9 @@ impl Form {
                 (Call::SqliteLock, Content::Pages, FileUse::Unused) => Step::ToDatabase,
                 _ => Step::Stay,
             },
-            // The order of these arms matters: each applies only to what the arms above have left.
-            Self::EmptyDatabase(file_use, database_use) => match (call, file_use, database_use) {
-                // A write beyond the header belongs to the transaction of the connection that holds the lock.
-                (Call::Change, _, DatabaseUse::Locked) => Step::Stay,
-                // Somebody has used the name as an ordinary file meanwhile. The connections that hold a lock here have
-                // seen it empty, so the call fails, and they have to begin again.
-                (_, FileUse::Used, DatabaseUse::Locked) => Step::Refuse,
-                // It is used as a file and no connection holds a lock, or it gets a header that is not SQLite's.
-                (_, FileUse::Used, _) | (Call::OtherHeader, ..) => Step::ToFile,
-                (Call::SqliteLock, ..) => Step::Stay,
-                // The call is not SQLite's, which locks before it writes and takes no other write lock. No connection
-                // holds a lock, so the name can become a file.
-                (_, _, DatabaseUse::Unused) | (Call::OtherWriteLock, _, DatabaseUse::Idle) => {
-                    Step::ToFile
-                }
-                // SQLite writes the first page, which begins the first commit.
-                (Call::SqliteHeader, FileUse::BeingConverted, _) => Step::Wait,
-                (Call::SqliteHeader, FileUse::Unused, _) => Step::ToDatabase,
-                // A connection holds a lock, so the name cannot become a file for the other program.
-                (Call::OtherWriteLock, ..) => Step::Refuse,
-                (Call::Change, ..) => Step::Stay,
-            },
+            Self::EmptyDatabase(file_use, database_use) => {
+                step_of_empty_database(call, file_use, database_use)
+            }
             // No SQLite connection uses the database, and another program writes it or locks it, as `cp` over it does.
             Self::Database(DatabaseUse::Unused) if call != Call::SqliteLock => Step::ToFile,
             // Such a program (Turso) would write its commits into a log of its own, which is not replicated.
@@ -196,46 +176,37 @@ impl Form {
     }
 }
 
-/// Whether the SQLite connection behind a file handle is known to see the database's directory.
-///
-/// If only the database file is bind-mounted into a container, SQLite in WAL mode creates its WAL inside the container,
-/// and its commits reach no node. The mount detects that from the order of SQLite's calls (`sqlite3PagerSharedLock`,
-/// pager.c):
-///
-/// 1. SQLite takes the SHARED lock. The handle is now [`Reach::Unproven`].
-/// 2. It looks for a journal and a WAL. The mount gets those lookups only if the connection sees the directory, and
-///    they make the handle [`Reach::Trusted`].
-/// 3. It asks for the size of the file, and only then learns the journal mode from the first page. In WAL mode, a
-///    handle that is still unproven is refused the size, and cannot change the file.
-///
-/// With a rollback journal no proof is needed, because each write shows whether its journal is on the mount.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub enum Reach {
-    /// The handle has not locked, or has no need to prove anything.
-    #[default]
-    Trusted,
-    /// The handle has asked for SHARED, and its process has not looked beside the file since.
-    Unproven,
-}
-
-/// What changes the [`Reach`] of a handle.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub enum Evidence {
-    /// The handle asks for SHARED, and its lock owner does not hold that lock yet.
-    BeginsToRead,
-    /// The handle gets SHARED while the database has a rollback journal. Nobody else can change the mode until it
-    /// unlocks.
-    ReadsWithJournal,
-    /// The handle's process looks for a file beside the database.
-    LooksBeside,
-}
-
-impl Reach {
-    /// Returns the reach of a handle after this evidence.
-    pub fn after(evidence: Evidence) -> Self {
-        match evidence {
-            Evidence::BeginsToRead => Self::Unproven,
-            Evidence::ReadsWithJournal | Evidence::LooksBeside => Self::Trusted,
+/// Decides what has to happen before `call` on a [`Form::EmptyDatabase`].
+fn step_of_empty_database(call: Call, file_use: FileUse, database_use: DatabaseUse) -> Step {
+    if file_use == FileUse::Used {
+        // Somebody has used the name as an ordinary file meanwhile.
+        return match (database_use, call) {
+            (DatabaseUse::Unused | DatabaseUse::Idle, _) => Step::ToFile,
+            // The write belongs to the transaction of the connection that holds the lock.
+            (DatabaseUse::Locked, Call::Change) => Step::Stay,
+            // That connection has seen the database empty, so it has to begin again.
+            (DatabaseUse::Locked, _) => Step::Refuse,
+        };
+    }
+    // SQLite locks before it writes, so a write while no handle has ever locked comes from another program.
+    let has_connection = database_use != DatabaseUse::Unused;
+    match call {
+        Call::SqliteLock => Step::Stay,
+        // The first page begins the first commit.
+        Call::SqliteHeader if has_connection => {
+            if file_use == FileUse::BeingConverted {
+                Step::Wait
+            } else {
+                Step::ToDatabase
+            }
+        }
+        Call::Change if has_connection => Step::Stay,
+        // The name cannot become a file for another program while a connection holds a lock.
+        Call::OtherWriteLock if database_use == DatabaseUse::Locked => Step::Refuse,
+        // The call is not SQLite's. A foreign header makes the name a file even while it is locked: the holder of the
+        // lock is then the writer itself (SQLCipher), and its locks move to the file.
+        Call::SqliteHeader | Call::Change | Call::OtherWriteLock | Call::OtherHeader => {
+            Step::ToFile
         }
     }
 }

@@ -54,9 +54,11 @@ const PAUSE_MIN: Duration = Duration::from_millis(1);
 pub enum Waiter {
     /// A system call of the application, such as a sync, or a change that must not overtake the commits. The caller may
     /// hold a lock that the next commit needs, so waiting for more commits is useless.
+    // RENAME Operation -> SystemCall
     Operation,
     /// The application's response to a client, which is held back until a quorum has the commits before it. The
     /// application goes on meanwhile.
+    // RENAME Answer -> Response
     Answer,
 }
 
@@ -98,15 +100,15 @@ pub struct Bundle {
 }
 
 impl Bundle {
-    /// Creates an empty bundle, whose first commit is going to be the change `number`.
-    fn new(number: u64, since: Duration) -> Self {
+    /// Creates an empty bundle, whose first commit is going to be `change_number`.
+    fn new(change_number: u64, since: Duration) -> Self {
         Self {
             databases: BTreeMap::new(),
             bytes: 0,
             since,
             commits: 0,
-            first_commit: number,
-            last_commit: number,
+            first_commit: change_number,
+            last_commit: change_number,
             last_change: 0,
         }
     }
@@ -129,12 +131,15 @@ impl Bundle {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
 pub struct Progress {
     /// A quorum has all commits up to this change number.
+    // RENAME committed -> commits_safe_up_to
     pub committed: u64,
     /// A quorum has all changes up to this change number, both commits and changes of files.
+    // RENAME settled -> changes_safe_up_to
     pub settled: u64,
     /// Whether the log has refused a bundle, after which no later commit will be committed.
     pub is_refused: bool,
     /// Each record up to this record number is *decided*: it is committed, or it has been given up as lost.
+    // RENAME decided_record -> records_decided_up_to
     pub decided_record: i64,
     /// How many attempts to send records without a commit have failed. A waiter gives up when this rises.
     pub record_failures: u64,
@@ -196,10 +201,10 @@ struct Burst {
 pub struct Pending {
     /// The change number of the newest change.
     newest_change: u64,
-    /// A [`Waiter::Operation`] waits for the commits up to this change number.
-    wanted_by_operation: u64,
-    /// A [`Waiter::Answer`] waits for the commits up to this change number.
-    wanted_by_answer: u64,
+    /// A [`Waiter::SystemCall`] waits for the commits up to this change number.
+    wanted_by_system_call: u64,
+    /// A [`Waiter::Response`] waits for the commits up to this change number.
+    wanted_by_response: u64,
     /// A system call waits for the records up to this record number.
     wanted_record: i64,
     record_sending: RecordSending,
@@ -213,7 +218,7 @@ pub struct Pending {
 }
 
 impl Pending {
-    /// Continues after a restart of the daemon, with its last change number and its last [`Progress::settled`].
+    /// Continues after a restart of the daemon, with its last change number and its last [`Progress::changes_safe_up_to`].
     pub fn resume(newest_change: u64, settled: u64) -> Self {
         Self {
             newest_change,
@@ -285,14 +290,15 @@ impl Pending {
         sent.last_commit = self.newest_change;
     }
 
-    /// Notes that `waiter` is going to wait for the commits up to the change `number`, so that they are sent sooner.
-    /// Returns the value that [`Progress::committed`] has to reach for that, which is the last commit of their bundle.
-    /// Returns `None` if none of them is pending.
-    pub fn want(&mut self, number: u64, waiter: Waiter) -> Option<u64> {
-        let commit = self.bundles().rfind(|bundle| bundle.first_commit <= number)?.last_commit;
+    /// Notes that `waiter` is going to wait for the commits up to `change_number`, so that they are sent sooner.
+    /// Returns the value that [`Progress::commits_safe_up_to`] has to reach for that, which is the last commit of their
+    /// bundle. Returns `None` if none of them is pending.
+    pub fn want(&mut self, change_number: u64, waiter: Waiter) -> Option<u64> {
+        let commit =
+            self.bundles().rfind(|bundle| bundle.first_commit <= change_number)?.last_commit;
         let wanted = match waiter {
-            Waiter::Operation => &mut self.wanted_by_operation,
-            Waiter::Answer => &mut self.wanted_by_answer,
+            Waiter::Operation => &mut self.wanted_by_system_call,
+            Waiter::Answer => &mut self.wanted_by_response,
         };
         *wanted = commit.max(*wanted);
         Some(commit)
@@ -317,12 +323,12 @@ impl Pending {
         // The bundle could not leave before it existed, or before the previous one was accepted.
         let earliest = unsent.since.max(accepted_at);
         let is_call_waiting =
-            unsent.first_commit <= self.wanted_by_operation || self.is_record_wanted();
+            unsent.first_commit <= self.wanted_by_system_call || self.is_record_wanted();
         if is_call_waiting || unsent.bytes > bytes_max / 2 {
             return Some(earliest);
         }
-        let is_answer_waiting = unsent.first_commit <= self.wanted_by_answer;
-        if !is_answer_waiting {
+        let is_response_waiting = unsent.first_commit <= self.wanted_by_response;
+        if !is_response_waiting {
             return Some(earliest + SEND_DELAY);
         }
 
@@ -388,14 +394,15 @@ impl Pending {
         self.unsent = None;
     }
 
-    /// Notes that a quorum has all changes up to this change number, which advances [`Progress::settled`].
-    pub fn settle(&mut self, number: u64) {
-        self.progress.settled = self.progress.settled.max(number);
+    /// Notes that a quorum has all changes up to this change number, which advances [`Progress::changes_safe_up_to`].
+    // RENAME settle -> note_changes_safe
+    pub fn settle(&mut self, change_number: u64) {
+        self.progress.settled = self.progress.settled.max(change_number);
     }
 
     /// Notes that a system call is going to wait for the records up to this record number, which exists already.
-    pub fn want_record(&mut self, number: i64) {
-        self.wanted_record = self.wanted_record.max(number);
+    pub fn want_record(&mut self, record_number: i64) {
+        self.wanted_record = self.wanted_record.max(record_number);
     }
 
     /// Whether a system call waits for a record that is not decided yet.
@@ -452,6 +459,7 @@ impl Pending {
 
     /// Notes that no uncommitted record is left, for example because a transaction has taken them along. Their numbers
     /// are not known here, so this advances to the highest one that a system call waits for.
+    // RENAME decide_all_records -> decide_wanted_records
     pub fn decide_all_records(&mut self) {
         self.decide_records(self.wanted_record);
     }

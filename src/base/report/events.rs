@@ -181,6 +181,7 @@ pub struct EventFilter {
 
 impl EventFilter {
     /// Whether events about this database pass.
+    // RENAME has_database -> passes_database
     pub fn has_database(&self, name: &DatabaseName) -> bool {
         if name.is_tree() {
             return self.databases.iter().any(|pattern| pattern == name.as_str());
@@ -190,6 +191,7 @@ impl EventFilter {
     }
 
     /// Whether events of this type pass.
+    // RENAME has_type -> passes_type
     pub fn has_type(&self, event_type: EventType) -> bool {
         (self.types.is_empty() && event_type != EventType::Incident)
             || event_type == EventType::State

@@ -178,6 +178,7 @@ pub struct ProblemDescription {
     /// The usual level.
     pub level: SafetyLevel,
     /// What the problem means for the owner, as a sentence.
+    // RENAME meaning -> consequence
     pub meaning: &'static str,
     /// The usual next step. `SUBJECT` stands for the problem's subject.
     next_step: &'static str,

@@ -16,8 +16,8 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// What to restore into the cluster. Without `at` and `position`, the newest state is restored.
-// At most one of `at`, `position` and `state` may be given, or the restore fails. The newest state is restored if none of
-// the three is. The node passes the fields on as options of `litefs-py restore`.
+// `state` can stand in for either. Giving more than one of the three fails.
+// The node passes the fields on as options of `litefs-py restore`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct RestoreRequest {
@@ -61,9 +61,9 @@ pub struct RestoredState {
     pub position: String,
     /// When the state was backed up, in milliseconds since 1970.
     pub time_ms: i64,
-    // The three `undo_` fields say how to undo the restore. For a database, request `undo_position` as `position`. For
-    // a file or a directory, request `undo_entry` as `at`, in the form `entry:NUMBER`. `undo_at` is the time of that same
-    // entry. They are `None` if the replaced content was not backed up.
+    // The fields whose names begin with `undo_` say how to undo the restore. For a database, request `undo_position` as
+    // `position`. For a file or a directory, request `undo_entry` as `at`, in the form `entry:NUMBER`. `undo_at` is the
+    // time of that same entry. They are `None` if the replaced content was not backed up.
     /// The position that was replaced. Restore to it to undo this restore.
     pub undo_position: Option<String>,
     /// The index of the log entry as of which a file or a directory was restored.
@@ -71,7 +71,6 @@ pub struct RestoredState {
     /// The time to restore to in order to undo the restore of a file or a directory.
     pub undo_at: Option<String>,
     /// The entry of the log that this time stands for. `entry:NUMBER` names it wherever a time can be given.
-    // "This time" is `undo_at`, and the log is the Raft log.
     #[serde(default)]
     pub undo_entry: Option<u64>,
     /// What the restore has not done, such as bringing back the code of that time.
@@ -105,7 +104,6 @@ pub struct BackupContents {
     // These are directory entries, and have nothing to do with the log.
     pub entries: Vec<BackupEntry>,
     /// Why this state is older than the one that was asked for, or null if it is not.
-    // The reason is a text for the user.
     #[serde(default)]
     pub older: Option<String>,
     /// The daily, weekly, monthly and named states, the oldest first.

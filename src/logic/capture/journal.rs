@@ -77,59 +77,43 @@ pub struct JournalCommit {
     pub pages_before: u32,
 }
 
-impl JournalCommit {
-    /// Returns the pages that may differ from the committed ones, in ascending order. `pages` is the new size according
-    /// to the header, limited to the size of the file. The result has the written pages, those that were truncated and
-    /// added again, and the new ones. SQLite need not write a new page that it put on the free list, and such a page
-    /// reads as zeros. The *lock page*, which has the bytes that SQLite locks and never holds data, is never included.
-    pub fn changed(&self, pages: u32) -> impl Iterator<Item = u32> {
-        // From this page on, all pages count as changed, whether they were written or not.
-        let first_new = self.pages_before.saturating_add(1);
-        let all_from = self.truncated_from.map_or(first_new, |page| page.min(first_new));
-        let written = self.dirty.iter().copied();
-        let written = written.take_while(move |page| *page < all_from && *page <= pages);
-        let lock_page = lock_page(self.page_size);
-        written.chain(all_from..=pages).filter(move |page| *page != lock_page)
-    }
-}
-
 /// Follows the operations on a database and its journal during one hold of the write lock.
 #[derive(Debug)]
 pub struct JournalCapture {
     shape: DatabaseShape,
     /// A copy of the journal's header, as it is in the file.
-    head: [u8; HEADER_SIZE],
+    journal_header: [u8; HEADER_SIZE],
     /// Watches the journal's writes for a transaction over several databases, which is refused.
-    scan: SuperJournalScan,
+    super_journal_scan: SuperJournalScan,
     /// The bytes of the database that were written.
     dirty: Ranges,
     /// The smallest size in bytes to which the database was truncated.
     truncated_to: Option<u64>,
     /// Bytes 16 and 17 of the database, which hold its page size. Each is `None` until this hold has written it.
-    size_bytes: [Option<u8>; 2],
+    page_size_bytes: [Option<u8>; 2],
     /// The page size in the journal's header.
     journal_page_size: Option<u32>,
-    /// Whether the commit point has passed.
-    committed: bool,
+    /// Whether the journal has ended after writes to the database, by a commit or by a rollback.
+    has_ended: bool,
 }
 
 impl JournalCapture {
     /// Begins a capture when RESERVED is taken, or EXCLUSIVE to play back a hot journal. `journal` has the first bytes
     /// of the existing journal, of which 28 suffice. It is empty if there is no journal.
     pub fn begin(shape: DatabaseShape, journal: &[u8]) -> Self {
-        let mut head = [0; HEADER_SIZE];
-        for (to, from) in head.iter_mut().zip(journal) {
+        let mut journal_header = [0; HEADER_SIZE];
+        for (to, from) in journal_header.iter_mut().zip(journal) {
             *to = *from;
         }
         Self {
             shape,
-            head,
-            scan: SuperJournalScan::default(),
+            journal_header,
+            super_journal_scan: SuperJournalScan::default(),
             dirty: Ranges::default(),
             truncated_to: None,
-            size_bytes: [None; 2],
-            journal_page_size: JournalHeader::parse(&head).map(|header| header.page_size),
-            committed: false,
+            page_size_bytes: [None; 2],
+            journal_page_size: JournalHeader::parse(&journal_header).map(|header| header.page_size),
+            has_ended: false,
         }
     }
 
@@ -142,8 +126,8 @@ impl JournalCapture {
     }
 
     /// Whether the journal's header has its magic, so that SQLite could play the journal back.
-    fn is_live(&self) -> bool {
-        self.head.starts_with(&MAGIC)
+    fn has_valid_header(&self) -> bool {
+        self.journal_header.starts_with(&MAGIC)
     }
 
     /// Handles a write to the database that is about to be carried out.
@@ -156,23 +140,23 @@ impl JournalCapture {
         if data.is_empty() {
             return JournalEvent::Pass;
         }
-        if self.committed {
+        if self.has_ended {
             return JournalEvent::Refuse(Refusal::SecondTransaction);
         }
-        if !self.is_live() {
+        if !self.has_valid_header() {
             return JournalEvent::Refuse(Refusal::NoJournal);
         }
         // If the write covers the page size in the database's header, check the new value before accepting the write.
-        let mut size_bytes = self.size_bytes;
-        for (byte_offset, byte) in (16..).zip(&mut size_bytes) {
+        let mut page_size_bytes = self.page_size_bytes;
+        for (byte_offset, byte) in (16..).zip(&mut page_size_bytes) {
             if (offset..end).contains(&byte_offset) {
                 *byte = data.get((byte_offset - offset) as usize).copied();
             }
         }
-        if let Some(size) = written_page_size(size_bytes).filter(|size| !is_page_size(*size)) {
+        if let Some(size) = written_page_size(page_size_bytes).filter(|size| !is_page_size(*size)) {
             return JournalEvent::Refuse(Refusal::UnknownPageSize(size));
         }
-        self.size_bytes = size_bytes;
+        self.page_size_bytes = page_size_bytes;
         self.dirty.insert(offset..end);
         JournalEvent::Pass
     }
@@ -180,7 +164,7 @@ impl JournalCapture {
     /// Handles a truncation of the database. One after the commit point, as in VACUUM, is not a transaction, because
     /// the header already has the committed size.
     pub fn db_truncate(&mut self, len: u64) -> JournalEvent {
-        if self.is_live() && !self.committed {
+        if self.has_valid_header() && !self.has_ended {
             self.truncated_to = Some(self.truncated_to.map_or(len, |to| to.min(len)));
         }
         JournalEvent::Pass
@@ -189,34 +173,42 @@ impl JournalCapture {
     /// Handles a write to the journal. If SQLite's write arrives in pieces, the commit point is the first piece that
     /// invalidates the header, and a super-journal record is refused at its last piece.
     pub fn journal_write(&mut self, offset: u64, data: &[u8]) -> JournalEvent {
-        if let Some(record) = self.scan.write(offset, data) {
+        if let Some(record) = self.super_journal_scan.write(offset, data) {
             let name = String::from_utf8_lossy(&record.name).into_owned();
             return JournalEvent::Refuse(Refusal::SuperJournal { name });
         }
-        let was_live = self.is_live();
+        let had_valid_header = self.has_valid_header();
         // Apply the part of the write that falls into the header to the copy of it.
-        if let Some(to) = usize::try_from(offset).ok().and_then(|at| self.head.get_mut(at..)) {
+        if let Some(to) =
+            usize::try_from(offset).ok().and_then(|at| self.journal_header.get_mut(at..))
+        {
             for (to, from) in to.iter_mut().zip(data) {
                 *to = *from;
             }
         }
-        if let Some(header) = JournalHeader::parse(&self.head) {
+        if let Some(header) = JournalHeader::parse(&self.journal_header) {
             self.journal_page_size = Some(header.page_size);
         }
-        if was_live && !self.is_live() { self.journal_ends() } else { JournalEvent::Pass }
+        if had_valid_header && !self.has_valid_header() {
+            self.journal_ends()
+        } else {
+            JournalEvent::Pass
+        }
     }
 
     /// Handles a truncation of the journal.
     pub fn journal_truncate(&mut self, len: u64) -> JournalEvent {
-        let was_live = self.is_live();
+        let had_valid_header = self.has_valid_header();
         // What the truncation cuts off the header counts as zeros in the copy.
-        if let Some(gone) = usize::try_from(len).ok().and_then(|at| self.head.get_mut(at..)) {
+        if let Some(gone) =
+            usize::try_from(len).ok().and_then(|at| self.journal_header.get_mut(at..))
+        {
             gone.fill(0);
         }
-        self.scan = SuperJournalScan::default();
+        self.super_journal_scan = SuperJournalScan::default();
         match len {
             0 => self.journal_ends(),
-            _ if was_live && !self.is_live() => self.journal_ends(),
+            _ if had_valid_header && !self.has_valid_header() => self.journal_ends(),
             _ => JournalEvent::Pass,
         }
     }
@@ -229,20 +221,22 @@ impl JournalCapture {
     /// Handles the operation that ends the journal, and remembers if it was the commit point.
     fn journal_ends(&mut self) -> JournalEvent {
         let event = self.event_at_end();
-        self.committed |= matches!(event, JournalEvent::CommitPoint(_));
+        self.has_ended |= matches!(event, JournalEvent::CommitPoint(_));
         event
+    }
+
+    /// Returns the page size that this transaction has written, or else the one that the database had before. After a
+    /// rollback in an empty database neither may exist, but the journal's header has the size too.
+    fn page_size(&self) -> Option<u32> {
+        written_page_size(self.page_size_bytes).or(self.shape.page_size).or(self.journal_page_size)
     }
 
     /// Returns what the end of the journal would mean now, without recording it.
     pub fn event_at_end(&self) -> JournalEvent {
-        if self.committed {
+        if self.has_ended {
             return JournalEvent::Empty;
         }
-        // The page size is the one that this transaction has written, or else the one that the database had before.
-        let old_page_size = self.shape.page_size;
-        let page_size = written_page_size(self.size_bytes).or(old_page_size);
-        // After a rollback in an empty database, neither may exist, but the journal's header has the size too.
-        let page_size = page_size.or(self.journal_page_size);
+        let page_size = self.page_size();
         if self.dirty.is_empty() && self.truncated_to.is_none() {
             return JournalEvent::Empty;
         }
@@ -261,7 +255,7 @@ impl JournalCapture {
             dirty.extend(first..=last);
         }
         // A new page size renumbers the pages, so all of them count as new.
-        let is_resized = old_page_size.is_some_and(|old_size| old_size != page_size);
+        let is_resized = self.shape.page_size.is_some_and(|old_size| old_size != page_size);
         let truncated_from =
             if is_resized { Some(1) } else { self.truncated_to.and_then(|len| page_of(len).ok()) };
         JournalEvent::CommitPoint(JournalCommit {
@@ -270,6 +264,25 @@ impl JournalCapture {
             truncated_from,
             pages_before: self.shape.pages,
         })
+    }
+}
+
+impl JournalCommit {
+    /// Returns the pages that may differ from the committed ones, in ascending order. `pages_after` is the new size
+    /// according to the header, limited to the size of the file. The result has the written pages, those that were
+    /// truncated and added again, and the new ones. SQLite need not write a new page that it put on the free list, and
+    /// such a page reads as zeros. The *lock page*, which has the bytes that SQLite locks and never holds data, is
+    /// never included.
+    ///
+    /// For example, if page 2 of 5 is written and the database grows to 7 pages, the result is 2, 6 and 7.
+    pub fn changed(&self, pages_after: u32) -> impl Iterator<Item = u32> {
+        // From this page on, all pages count as changed, whether they were written or not.
+        let first_new = self.pages_before.saturating_add(1);
+        let all_from = self.truncated_from.map_or(first_new, |page| page.min(first_new));
+        let written = self.dirty.iter().copied();
+        let written = written.take_while(move |page| *page < all_from && *page <= pages_after);
+        let lock_page = lock_page(self.page_size);
+        written.chain(all_from..=pages_after).filter(move |page| *page != lock_page)
     }
 }
 

@@ -12,6 +12,8 @@
 //! A capture does no I/O, except that it reads earlier writes through [`ReadAt`]. After an error or a refusal, the
 //! operation fails with EIO, and none of the hold's later operations is carried out.
 
+mod after_commit;
+mod error;
 #[cfg(feature = "fuzzing")]
 pub mod fuzzing;
 mod journal;
@@ -20,9 +22,10 @@ mod spilled;
 mod view;
 mod wal;
 
+pub use error::CaptureError;
 pub use journal::{DatabaseShape, JournalCapture, JournalCommit, JournalEvent, Refusal};
 pub use view::ReadAt;
-pub use wal::{CaptureError, WalCapture, WalEvent, WalTransaction};
+pub use wal::{WalCapture, WalEvent, WalTransaction};
 
 #[cfg(test)]
 mod tests;

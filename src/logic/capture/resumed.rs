@@ -1,9 +1,11 @@
 //! Rebuilds a [`WalCapture`] from the WAL after a restart of the daemon, for an application that has kept the write
 //! lock meanwhile.
 
+use super::after_commit::CommitFrame;
+use super::error::CaptureError;
 use super::spilled::has_no_salts;
 use super::view::{ReadAt, View};
-use super::wal::{CaptureError, CommitFrame, Link, WalCapture, header_of};
+use super::wal::{LastFrameHeader, Link, WalCapture, read_frame_header};
 use crate::sqlite::wal::{FrameHeader, HEADER_SIZE, WalHeader};
 use crate::sqlite::{Salts, WalTip};
 
@@ -20,16 +22,17 @@ impl WalCapture {
         old: Option<Salts>,
     ) -> Result<Self, CaptureError> {
         let mut capture = Self::begin(tip);
-        capture.last_header = None;
+        capture.last_frame_header = LastFrameHeader::Unknown;
         let view = View::new(wal, 0, &[]).ok_or(CaptureError::TooFar { offset: 0 })?;
-        if capture.base.is_none() {
+        if capture.committed_end.is_none() {
             // The writer may have restarted the WAL, with salts that only the WAL header has (`walFrames`, wal.c).
             let mut header = [0; HEADER_SIZE];
             let whole = view.fill(0, &mut header)?;
             let header = WalHeader::parse(if whole { &header } else { &[] });
-            capture.base = header.ok().filter(|header| Some(header.salts) != old).map(|h| h.tip());
+            capture.committed_end =
+                header.ok().filter(|header| Some(header.salts) != old).map(|h| h.tip());
         }
-        let Some(base) = capture.base else { return Ok(capture) };
+        let Some(base) = capture.committed_end else { return Ok(capture) };
         let mut end = base;
         // Stop before a commit frame that was never acknowledged. The kernel repeats the write that completes it.
         while let Some((header, next)) = capture.follow(&view, &end)?
@@ -38,11 +41,11 @@ impl WalCapture {
             capture.chain.push(Link { page: header.page, checksum: header.checksum });
             end = next;
         }
-        while let Some(header) = frame_header(&view, &base, capture.begun + 1)?
+        while let Some(header) = frame_header(&view, &base, capture.frames_begun + 1)?
             && header.page != 0
             && (header.salts == base.salts || has_no_salts(&header))
         {
-            capture.begun += 1;
+            capture.frames_begun += 1;
         }
         Ok(capture)
     }
@@ -58,11 +61,11 @@ impl WalCapture {
         first: u32,
     ) -> Result<Self, CaptureError> {
         let mut capture = Self::begin(Some(tip));
-        capture.last_header = None;
+        capture.last_frame_header = LastFrameHeader::Unknown;
         let view = View::new(wal, 0, &[]).ok_or(CaptureError::TooFar { offset: 0 })?;
         if let Some(header) = frame_header(&view, &WalTip { frame: 0, ..tip }, tip.frame)? {
             let spilled_from = has_no_salts(&header).then_some(first);
-            capture.committed = Some(CommitFrame { header, spilled_from });
+            capture.commit_frame = Some(CommitFrame { header, spilled_from });
         }
         Ok(capture)
     }
@@ -75,5 +78,5 @@ fn frame_header(
     number: u32,
 ) -> Result<Option<FrameHeader>, CaptureError> {
     let Some(frame) = base.frame.checked_add(number) else { return Ok(None) };
-    header_of(view, base.page_size, frame)
+    read_frame_header(view, base.page_size, frame)
 }

@@ -13,8 +13,10 @@
 //! SQLite 3.55 writes a frame's page before its header, so nothing shows when a frame without a checksum is complete.
 //! But it rewrites all headers, and its commit is found by the chain of checksums like any other.
 
+use super::after_commit::CommitFrame;
+use super::error::CaptureError;
 use super::view::View;
-use super::wal::{CaptureError, CommitFrame, WalCapture, WalTransaction, header_of};
+use super::wal::{WalCapture, WalTransaction, read_frame_header};
 use crate::sqlite::Salts;
 use crate::sqlite::wal::{FrameHeader, HEADER_SIZE, WalTip, frame_offset, frame_size};
 
@@ -31,28 +33,31 @@ impl WalCapture {
         base: WalTip,
     ) -> Result<Option<WalTransaction>, CaptureError> {
         let page_size = base.page_size;
-        while let Some(next) = base.frame.checked_add(self.begun + 1)
+        while let Some(next) = base.frame.checked_add(self.frames_begun + 1)
             && (view.start()..view.end()).contains(&frame_offset(page_size, next))
         {
-            self.begun += 1;
+            self.frames_begun += 1;
         }
         let frames_before = |at: u64| at.saturating_sub(HEADER_SIZE as u64) / frame_size(page_size);
         for number in frames_before(view.start()) + 1..=frames_before(view.end()) {
             let Ok(number) = u32::try_from(number) else { return Ok(None) };
-            if number <= base.frame || (number - base.frame > self.begun && !self.is_alone) {
+            if number <= base.frame
+                || (number - base.frame > self.frames_begun && !self.is_exclusive_writer)
+            {
                 continue;
             }
             if !self.completes(view, page_size, number) {
                 continue;
             }
-            let Some(header) = header_of(view, page_size, number)? else { continue };
-            let counts = has_no_salts(&header) || (self.is_alone && header.salts == base.salts);
+            let Some(header) = read_frame_header(view, page_size, number)? else { continue };
+            let counts =
+                has_no_salts(&header) || (self.is_exclusive_writer && header.salts == base.salts);
             if header.commit == 0 || header.page == 0 || !counts {
                 continue;
             }
             let mut pages = Vec::with_capacity((number - base.frame) as usize);
             for frame in base.frame + 1..=number {
-                let written = header_of(view, page_size, frame)?.filter(|written| {
+                let written = read_frame_header(view, page_size, frame)?.filter(|written| {
                     written.page != 0 && (written.salts == base.salts || has_no_salts(written))
                 });
                 pages.push(written.ok_or(CaptureError::Gap { frame })?.page);
@@ -60,10 +65,10 @@ impl WalCapture {
             // SQLite stores the checksum for the next frame in the wal-index, where the daemon reads it. If the writer
             // dies before that, any value will do.
             let checksum = self.end_of_chain(base).checksum;
-            self.forget_chain();
+            self.chain = Vec::new();
             let tip = WalTip { frame: number, checksum, pages: header.commit, ..base };
             let frame = CommitFrame { header, spilled_from: Some(base.frame + 1) };
-            return Ok(Some(self.commit(base, tip, frame, pages.into_iter())));
+            return Ok(Some(self.record_commit(base, tip, frame, pages.into_iter())));
         }
         Ok(None)
     }

@@ -2,21 +2,20 @@
 //!
 //! The daemon sees those writes through its FUSE mount, and has to replicate each transaction before it becomes
 //! visible. It creates a [`WalCapture`] for each *hold*, the time for which an application has the write lock, and
-//! passes every write to [`WalCapture::write`] before carrying it out. The capture recognises the *commit point*, the
+//! passes every write to [`WalCapture::on_write`] before carrying it out. The capture recognises the *commit point*, the
 //! write that the daemon withholds until the cluster has committed the transaction.
 //!
 //! Each frame's checksum continues that of the frame before, so the valid frames form a *chain*. A [`WalTip`] is a
 //! place in it: a frame's number, with the salts and the checksum that the next frame has to continue. The writes of an
 //! ordinary transaction are:
 //!
-//! 1. The WAL's header, if SQLite restarts the WAL (`write_header`).
-//! 2. The frames, each of which extends the chain (`write_frames`). A write into the chain, as after a rollback to a
+//! 1. The WAL's header, if SQLite restarts the WAL (`on_wal_header_write`).
+//! 2. The frames, each of which extends the chain (`on_frame_write`). A write into the chain, as after a rollback to a
 //!    savepoint, cuts it off at the first byte that changes.
 //! 3. The commit frame, whose header has the database's new size. The write that completes it is the commit point,
-//!    because SQLite's recovery would then consider the transaction committed (file format 4.1 and 4.4). That is the
-//!    write of the frame's page, or of its header since SQLite 3.55, which writes the page first (`walWriteOneFrame`,
-//!    wal.c).
-//! 4. Perhaps *padding*: copies of the commit frame up to the end of a sector (`write_padding`).
+//!    because SQLite's recovery would then consider the transaction committed (file format 4.1 and 4.4). SQLite writes
+//!    a frame's header first, but its page first since 3.55 (`walWriteOneFrame`, wal.c).
+//! 4. Perhaps *padding*: copies of the commit frame up to the end of a sector ([`super::after_commit`]).
 //!
 //! There are two cases without usable checksums, whose commit point [`super::spilled`] finds. A transaction that has
 //! outgrown SQLite's cache *spills* pages into the WAL, and may then write frames whose salts and checksum are zero,
@@ -28,10 +27,12 @@
 
 use std::io;
 
+use super::after_commit::CommitFrame;
+use super::error::CaptureError;
 use super::view::{ReadAt, View};
 use crate::sqlite::wal::{
-    Checksum, FRAME_HEADER_SIZE, FrameHeader, HEADER_SIZE, WalError, WalHeader, WalTip,
-    frame_offset, frame_size,
+    Checksum, FRAME_HEADER_SIZE, FrameHeader, HEADER_SIZE, WalHeader, WalTip, frame_offset,
+    frame_size,
 };
 use crate::sqlite::{is_page_size, lock_page};
 
@@ -70,30 +71,38 @@ pub(super) struct Link {
     pub checksum: Checksum,
 }
 
+/// Which frame's header was written last.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum LastFrameHeader {
+    NoneYet,
+    Frame(u32),
+    /// The daemon has restarted during the transaction.
+    Unknown,
+}
+
 /// Follows the writes to the WAL during one hold of the write lock.
 #[derive(Debug)]
 pub struct WalCapture {
-    /// The last committed frame, or frame 0 of a WAL that was restarted in this hold. It is `None` while the WAL has no
-    /// valid header.
-    pub(super) base: Option<WalTip>,
-    /// The valid frames that follow `base`.
+    /// The last committed frame, or frame 0 of a WAL that was restarted in this hold. The commit point moves it to the
+    /// end of this hold's transaction. It is `None` while the WAL has no valid header.
+    pub(super) committed_end: Option<WalTip>,
+    /// The valid frames that follow `committed_end`.
     pub(super) chain: Vec<Link>,
-    /// The commit frame of this hold's transaction, once the commit point has passed.
-    pub(super) committed: Option<CommitFrame>,
-    /// How many frames after `base` the writer has begun to write in this hold, without a gap. [`super::spilled`] needs
-    /// it to tell this transaction's frames from older ones, which no checksum does there.
-    pub(super) begun: u32,
-    /// The number of the frame whose header was written last, for [`Self::completes`]. It is `Some(0)` if there is none
-    /// yet, and `None` if it is unknown because the daemon has restarted during the transaction.
-    pub(super) last_header: Option<u32>,
+    /// The commit frame of this hold's transaction. It is `None` until the commit point.
+    pub(super) commit_frame: Option<CommitFrame>,
+    /// How many frames after `committed_end` the writer has begun to write, without a gap. Only [`super::spilled`] counts
+    /// and reads them, to tell this transaction's frames from older ones.
+    pub(super) frames_begun: u32,
+    /// [`Self::completes`] needs this for frames without a checksum.
+    pub(super) last_frame_header: LastFrameHeader,
     /// Whether the writer uses `locking_mode=EXCLUSIVE` ([`Self::set_exclusive_writer`]).
-    pub(super) is_alone: bool,
+    pub(super) is_exclusive_writer: bool,
     /// The end of the furthest write since the WAL's header was last changed.
     written_to: u64,
     /// The page size that the WAL had when the capture began.
     page_size: Option<u32>,
     /// The page of the frame that [`Self::read_next_frame`] has read last.
-    page_buffer: Vec<u8>,
+    pub(super) page_buffer: Vec<u8>,
 }
 
 impl WalCapture {
@@ -103,34 +112,34 @@ impl WalCapture {
     pub fn begin(tip: Option<WalTip>) -> Self {
         Self {
             page_size: tip.map(|tip| tip.page_size).filter(|size| *size != 0),
-            base: tip.filter(|tip| tip.frame != 0),
+            committed_end: tip.filter(|tip| tip.frame != 0),
             chain: Vec::new(),
-            committed: None,
-            begun: 0,
-            last_header: Some(0),
-            is_alone: false,
+            commit_frame: None,
+            frames_begun: 0,
+            last_frame_header: LastFrameHeader::NoneYet,
+            is_exclusive_writer: false,
             written_to: 0,
             page_buffer: Vec::new(),
         }
     }
 
     /// Begins the capture of the same writer's next transaction, which may already have written a part of its first
-    /// frame.
+    /// frame. [`Self::set_exclusive_writer`] is not carried over, because the caller repeats it before each write.
     #[must_use]
     pub fn next(&self) -> Self {
-        Self { last_header: self.last_header, ..Self::begin(self.base) }
+        Self { last_frame_header: self.last_frame_header, ..Self::begin(self.committed_end) }
     }
 
     /// Declares that the writer has exclusive use of the database. No lock announces its transactions, and only its own
     /// memory has the checksum that they continue. So every commit frame that it completes counts, whatever its
     /// checksum is.
     pub fn set_exclusive_writer(&mut self) {
-        self.is_alone = true;
+        self.is_exclusive_writer = true;
     }
 
     /// Returns the end of the committed frames and their padding, or `None` if the WAL has no valid header yet.
     pub fn tip(&self) -> Option<WalTip> {
-        self.base
+        self.committed_end
     }
 
     /// Whether the wal-index, which says that the WAL ends at `live`, has frames that this capture did not see
@@ -138,7 +147,7 @@ impl WalCapture {
     pub fn has_missed_commit(&self, live: Option<WalTip>) -> bool {
         let Some(live) = live else { return false };
         // Other salts mean that the WAL was restarted, so none of its frames are known.
-        let known = self.base.filter(|base| base.salts == live.salts);
+        let known = self.committed_end.filter(|base| base.salts == live.salts);
         live.frame > known.map_or(0, |base| base.frame)
     }
 
@@ -146,16 +155,18 @@ impl WalCapture {
     /// only while no frame is half written. The frames of a ROLLBACK have no commit size, and frames from before this
     /// hold are not looked at.
     pub fn has_unrecognised_commit(&self, wal: &dyn ReadAt) -> Result<bool, CaptureError> {
-        if self.committed.is_some() {
+        if self.commit_frame.is_some() {
             return Ok(false);
         }
         // A view with an empty write reads the WAL as it is.
-        let (Some(base), Some(view)) = (self.base, View::new(wal, 0, &[])) else {
+        let (Some(base), Some(view)) = (self.committed_end, View::new(wal, 0, &[])) else {
             return Ok(false);
         };
         let is_written = |frame: &u32| frame_offset(base.page_size, *frame) < self.written_to;
         for frame in (base.frame.saturating_add(1)..u32::MAX).take_while(is_written) {
-            if header_of(&view, base.page_size, frame)?.is_some_and(|header| header.commit != 0) {
+            if read_frame_header(&view, base.page_size, frame)?
+                .is_some_and(|header| header.commit != 0)
+            {
                 return Ok(true);
             }
         }
@@ -163,6 +174,7 @@ impl WalCapture {
     }
 
     /// Decides what a write means, before it is carried out. `wal` holds what was written before it.
+    // RENAME write -> on_write
     pub fn write(
         &mut self,
         wal: &dyn ReadAt,
@@ -175,8 +187,10 @@ impl WalCapture {
         let view = View::new(wal, offset, data).ok_or(CaptureError::TooFar { offset })?;
         let event = self.classify(&view)?;
         self.written_to = self.written_to.max(view.end());
-        if let Some(frame) = self.base.and_then(|base| last_header_in(&view, base.page_size)) {
-            self.last_header = Some(frame);
+        if let Some(frame) =
+            self.committed_end.and_then(|base| last_header_in(&view, base.page_size))
+        {
+            self.last_frame_header = LastFrameHeader::Frame(frame);
         }
         Ok(event)
     }
@@ -185,15 +199,15 @@ impl WalCapture {
     fn classify(&mut self, view: &View) -> Result<WalEvent, CaptureError> {
         let offset = view.start();
         if offset < HEADER_SIZE as u64 {
-            self.write_header(view)?;
+            self.on_wal_header_write(view)?;
         }
         if view.end() <= HEADER_SIZE as u64 {
-            let repeats = self.committed.is_some();
+            let repeats = self.commit_frame.is_some();
             return Ok(if repeats { WalEvent::Repeat } else { WalEvent::Pass });
         }
 
         // The write reaches into the frames. Check that their positions can be computed.
-        let base = self.base.ok_or(CaptureError::NoHeader)?;
+        let base = self.committed_end.ok_or(CaptureError::NoHeader)?;
         if !is_page_size(base.page_size) {
             return Err(CaptureError::UnknownPageSize(base.page_size));
         }
@@ -201,57 +215,57 @@ impl WalCapture {
             return Err(CaptureError::TooFar { offset });
         }
 
-        // After the commit point, only the checksums of a spilled transaction and padding may be written.
-        if let Some(committed) = self.committed {
-            if committed.is_checksum_rewrite(view, &base)? {
-                return Ok(WalEvent::Repeat);
-            }
-            if let Some(offset) = first_frame_change(view, end_of(&base))? {
-                return Err(CaptureError::SecondTransaction { offset });
-            }
-            return self.write_padding(view, base, committed);
+        match self.commit_frame {
+            None => self.on_write_before_commit(view, base),
+            Some(commit_frame) => self.on_write_after_commit(view, base, commit_frame),
         }
+    }
 
-        // Before it, look for a commit frame: first by the chain of checksums, and then for one without a checksum.
-        // Either call sets `self.committed` if it finds one.
-        let mut transaction = self.write_frames(view, base)?;
+    /// Looks for a commit frame: first by the chain of checksums, and then for one without a checksum. `base` is the
+    /// frame after which the open transaction begins.
+    fn on_write_before_commit(
+        &mut self,
+        view: &View,
+        base: WalTip,
+    ) -> Result<WalEvent, CaptureError> {
+        let mut transaction = self.on_frame_write(view, base)?;
         if transaction.is_none() {
             transaction = self.spilled_commit(view, base)?;
         }
         let Some(transaction) = transaction else { return Ok(WalEvent::Pass) };
-        // The same write may go on with padding. If it goes on with a second transaction, the whole write is refused.
-        if let Some(committed) = self.committed {
-            self.write_padding(view, transaction.tip, committed)?;
+        // The write has committed, and may go on with padding. If a second transaction follows, all of it is refused.
+        if let Some(commit_frame) = self.commit_frame {
+            self.on_padding_write(view, transaction.tip, commit_frame)?;
         }
         Ok(WalEvent::CommitPoint(transaction))
     }
 
     /// Handles a write to the WAL's header. That restarts the WAL, unless it repeats the existing header.
-    fn write_header(&mut self, view: &View) -> Result<(), CaptureError> {
+    fn on_wal_header_write(&mut self, view: &View) -> Result<(), CaptureError> {
         let changed_at = view.first_change(0, HEADER_SIZE as u64)?;
         let mut bytes = [0; HEADER_SIZE];
         let is_complete = view.fill(0, &mut bytes)?;
         // An incomplete header is parsed as an empty one, which is an error.
         let header = WalHeader::parse(if is_complete { &bytes } else { &[] });
-        let known_salts = self.base.map(|base| base.salts);
+        let known_salts = self.committed_end.map(|base| base.salts);
         if changed_at.is_none() && header.is_ok_and(|header| Some(header.salts) == known_salts) {
             return Ok(());
         }
-        if self.committed.is_some() {
+        if self.commit_frame.is_some() {
             return Err(CaptureError::SecondTransaction { offset: changed_at.unwrap_or_default() });
         }
         // The WAL is restarted, so all that is known about its frames is void.
-        self.base = None;
-        self.begun = 0;
+        self.committed_end = None;
+        self.frames_begun = 0;
         self.written_to = 0;
-        self.last_header = Some(0);
+        self.last_frame_header = LastFrameHeader::NoneYet;
         self.chain.clear();
         match header {
             Ok(header) => {
                 if let Some(from) = self.page_size.filter(|size| *size != header.page_size) {
                     return Err(CaptureError::PageSize { from, to: header.page_size });
                 }
-                self.base = Some(header.tip());
+                self.committed_end = Some(header.tip());
                 Ok(())
             }
             // The header is being written in pieces, so wait for the next one.
@@ -272,13 +286,9 @@ impl WalCapture {
         }
     }
 
-    pub(super) fn forget_chain(&mut self) {
-        self.chain = Vec::new();
-    }
-
     /// Handles a write to the frames before the commit point: cuts the chain off where the write changes it, and
     /// extends it as far as possible. Returns the transaction if the chain then ends with a commit frame.
-    fn write_frames(
+    fn on_frame_write(
         &mut self,
         view: &View,
         base: WalTip,
@@ -301,15 +311,14 @@ impl WalCapture {
             if header.commit != 0 {
                 let chain = std::mem::take(&mut self.chain);
                 let pages = chain.iter().map(|link| link.page).chain([header.page]);
-                return Ok(Some(self.commit(base, tip, CommitFrame::new(header), pages)));
+                return Ok(Some(self.record_commit(base, tip, CommitFrame::new(header), pages)));
             }
             self.chain.push(Link { page: header.page, checksum: header.checksum });
         }
         Ok(None)
     }
 
-    /// Returns the header of the frame after `tip` and the new tip, if that frame is whole and continues the chain. Its
-    /// page is left in `page_buffer`.
+    /// Returns the header of the frame after `tip` and the new tip, if that frame is whole and continues the chain.
     pub(super) fn follow(
         &mut self,
         view: &View,
@@ -323,7 +332,7 @@ impl WalCapture {
         if next.is_none()
             && self.chain.is_empty()
             && tip.frame != 0
-            && let Some(previous) = header_of(view, tip.page_size, tip.frame)?
+            && let Some(previous) = read_frame_header(view, tip.page_size, tip.frame)?
             && previous.checksum != tip.checksum
         {
             next =
@@ -337,13 +346,18 @@ impl WalCapture {
     /// page that is written before its header would be paired with the header of an older frame.
     pub(super) fn completes(&self, view: &View, page_size: u32, frame: u32) -> bool {
         let frame_start = frame_offset(page_size, frame);
-        let has_header = view.start() < frame_start + FRAME_HEADER_SIZE as u64
-            || self.last_header.is_none_or(|last| last == frame);
+        let is_last_header = match self.last_frame_header {
+            LastFrameHeader::NoneYet => frame == 0,
+            LastFrameHeader::Frame(last) => last == frame,
+            LastFrameHeader::Unknown => true,
+        };
+        let has_header = view.start() < frame_start + FRAME_HEADER_SIZE as u64 || is_last_header;
         has_header && view.end() >= frame_start + frame_size(page_size)
     }
 
-    /// Like [`Self::follow`], but accepts any checksum. The frame only has to be whole and have the WAL's salts.
-    fn read_next_frame(
+    /// Reads the frame after `tip`, if it is whole and has the WAL's salts, without verifying its checksum. Returns its
+    /// header and the new tip, and leaves its page in `page_buffer`.
+    pub(super) fn read_next_frame(
         &mut self,
         view: &View,
         tip: &WalTip,
@@ -368,7 +382,7 @@ impl WalCapture {
 
     /// Records that the frames after `base` up to `tip` are a transaction, and describes it. `pages` has the page
     /// number of each of those frames.
-    pub(super) fn commit(
+    pub(super) fn record_commit(
         &mut self,
         base: WalTip,
         tip: WalTip,
@@ -383,8 +397,8 @@ impl WalCapture {
         // Sorting puts the last frame of each page first, which is the one that `dedup` keeps.
         latest.sort_unstable_by_key(|(page, frame)| (*page, std::cmp::Reverse(*frame)));
         latest.dedup_by_key(|(page, _)| *page);
-        self.base = Some(tip);
-        self.committed = Some(frame);
+        self.committed_end = Some(tip);
+        self.commit_frame = Some(frame);
         WalTransaction {
             page_size: tip.page_size,
             pages: header.commit,
@@ -394,52 +408,10 @@ impl WalCapture {
             tip,
         }
     }
-
-    /// Handles a write beyond the commit frame. Only copies of that frame may follow, as padding. Anything else is a
-    /// second transaction, which is refused because the Raft log would not know the state on which it is based.
-    fn write_padding(
-        &mut self,
-        view: &View,
-        mut tip: WalTip,
-        committed: CommitFrame,
-    ) -> Result<WalEvent, CaptureError> {
-        while touches_next(view, &tip) {
-            let offset = end_of(&tip);
-            // Checksums cannot be verified for an exclusive writer, or after a spill.
-            let ignores_checksum = self.is_alone || committed.spilled_from.is_some();
-            let frame = tip.frame.saturating_add(1);
-            let next_frame = if ignores_checksum && self.completes(view, tip.page_size, frame) {
-                self.read_next_frame(view, &tip)?
-            } else {
-                self.follow(view, &tip)?
-            };
-            // The frame is not complete or not valid yet, so nothing becomes visible.
-            let Some((header, next)) = next_frame else { return Ok(WalEvent::Pass) };
-
-            // Padding has the page number and the commit size of the commit frame, and the page of the frame before it.
-            let mut previous_page = vec![0; self.page_buffer.len()];
-            let previous_page_start =
-                frame_offset(tip.page_size, tip.frame) + FRAME_HEADER_SIZE as u64;
-            view.fill(previous_page_start, &mut previous_page)?;
-            let has_same_header =
-                (header.page, header.commit) == (committed.header.page, committed.header.commit);
-            if !has_same_header || previous_page != self.page_buffer {
-                cov_mark::hit!(second_transaction_is_refused);
-                return Err(CaptureError::SecondTransaction { offset });
-            }
-            tip = next;
-            self.base = Some(tip);
-        }
-        // Padding leaves no gap. For an exclusive writer, a frame beyond a gap could later count as a commit.
-        if self.is_alone && view.start() > end_of(&tip) {
-            return Err(CaptureError::SecondTransaction { offset: view.start() });
-        }
-        Ok(WalEvent::Repeat)
-    }
 }
 
 /// Whether the write touches the frame after `tip`.
-fn touches_next(view: &View, tip: &WalTip) -> bool {
+pub(super) fn touches_next(view: &View, tip: &WalTip) -> bool {
     let next = end_of(tip);
     view.start() < next + frame_size(tip.page_size) && next < view.end()
 }
@@ -453,7 +425,7 @@ fn last_header_in(view: &View, page_size: u32) -> Option<u32> {
 }
 
 /// Reads a frame's header as it will be after the write, or returns `None` if the WAL ends before it.
-pub(super) fn header_of(
+pub(super) fn read_frame_header(
     view: &View,
     page_size: u32,
     frame: u32,
@@ -464,70 +436,11 @@ pub(super) fn header_of(
 }
 
 /// Returns the offset of the first byte after the WAL's header and before `limit` that the write changes.
-fn first_frame_change(view: &View, limit: u64) -> io::Result<Option<u64>> {
+pub(super) fn first_frame_change(view: &View, limit: u64) -> io::Result<Option<u64>> {
     view.first_change(HEADER_SIZE as u64, limit)
-}
-
-/// The frame that has completed the captured transaction.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct CommitFrame {
-    pub header: FrameHeader,
-    /// The transaction's first frame, if it spilled. SQLite may rewrite the frame headers from there on.
-    pub spilled_from: Option<u32>,
-}
-
-impl CommitFrame {
-    pub fn new(header: FrameHeader) -> Self {
-        Self { header, spilled_from: None }
-    }
-
-    /// Whether the write only fills in the salts and the checksum of a frame of the spilled transaction, and leaves its
-    /// page number and commit size as they are.
-    pub fn is_checksum_rewrite(&self, view: &View, tip: &WalTip) -> Result<bool, CaptureError> {
-        /// A frame's header begins with the page number and the commit size, of four bytes each.
-        const PAGE_AND_COMMIT_SIZE: u64 = 8;
-        let Some(first) = self.spilled_from else { return Ok(false) };
-        if view.start() < frame_offset(tip.page_size, first) || view.end() > end_of(tip) {
-            return Ok(false);
-        }
-        // The write must stay within the header of the frame in which it begins.
-        let size = frame_size(tip.page_size);
-        let frame_start = HEADER_SIZE as u64 + (view.start() - HEADER_SIZE as u64) / size * size;
-        if view.end() > frame_start + FRAME_HEADER_SIZE as u64 {
-            return Ok(false);
-        }
-        Ok(view.first_change(frame_start, frame_start + PAGE_AND_COMMIT_SIZE)?.is_none())
-    }
 }
 
 /// Returns the offset at which the frame after `tip` begins.
 pub(super) fn end_of(tip: &WalTip) -> u64 {
     frame_offset(tip.page_size, tip.frame.saturating_add(1))
-}
-
-/// Why a write to the WAL must not be carried out.
-#[derive(Debug, thiserror::Error)]
-pub enum CaptureError {
-    #[error("reading back from the WAL: {0}")]
-    Read(#[from] io::Error),
-    #[error("the write at {offset} of the WAL ends beyond the maximum size of a WAL")]
-    TooFar { offset: u64 },
-    #[error("the header written to the WAL cannot be used: {0}")]
-    Header(#[from] WalError),
-    #[error(
-        "a frame was written to a WAL that has no valid header: its wal-index is not the daemon's"
-    )]
-    NoHeader,
-    #[error("the WAL's page size changes from {from} to {to}; a WAL cannot do that")]
-    PageSize { from: u32, to: u32 },
-    #[error("page size {0} of the wal-index is not one that SQLite knows")]
-    UnknownPageSize(u32),
-    #[error("the write changes byte {offset} of the WAL, which belongs to a committed frame")]
-    Committed { offset: u64 },
-    #[error("frame {frame} of a transaction that spilled was not written by it")]
-    Gap { frame: u32 },
-    #[error(
-        "a second transaction begins at byte {offset} of the WAL within one hold of the write lock"
-    )]
-    SecondTransaction { offset: u64 },
 }

@@ -6,34 +6,31 @@
 //! [`crate::cluster::WriteLocks`].
 //!
 //! 1. The node asks with a new [`Ticket`], which all messages about this request carry (`request_cluster_lock`).
-//! 2. The leader answers "not yet" (`not_granted`), or grants the lock (`granted`).
+//! 2. The leader answers "not yet" (`on_not_granted`), or grants the lock (`on_granted`).
 //! 3. The lock stays on the node between transactions, so a node that keeps writing asks only once.
-//! 4. The leader *recalls* the lock when another node wants it (`recalled`).
-//! 5. The node gives it back as soon as no transaction needs it (`release_if_recalled`). It puts that off while the
-//!    lock is *reserved*, which it is for a short time after it arrives, and during a busy node's [`Turn`].
+//! 4. The leader *recalls* the lock when another node wants it (`on_recalled`).
+//! 5. The node gives it back as soon as no transaction needs it (`release_if_recalled`), even if local programs wait.
+//!    It puts that off only while the lock is *reserved* ([`Held::reserved_until`]).
 //!
-//! In the gate, `hold` is the open write transaction, and `asking` is the application's lock request that waits for the
-//! cluster lock. A [`Step`] has the node's present conditions, such as the time and the Raft term, and collects the
-//! effects.
+//! A [`Step`] has the node's present conditions, such as the time and the Raft term, and collects the effects.
 //!
 //! # Rules
 //!
-//! - **The lock moves on, but not before it was used.** The node asks for the cluster lock only for a writer that no
-//!   local program stands in the way of. A recall takes precedence over local waiters, once programs that write without
-//!   a pause have had a turn of 9 to 18 ms. A lock that a program has waited for stays on its node for [`RESERVATION`]
-//!   (250 ms), even if the program unlocks in between to retry. Without this, the lock moves on while SQLite sleeps
-//!   between two retries, two busy nodes take it from each other, and neither writes.
+//! - **A lock is used before it moves on.** `on_granted` reserves it for [`RESERVATION`] (250 ms). Otherwise it would
+//!   move on while SQLite sleeps between two retries, two busy nodes would take it from each other, and neither would
+//!   write. Each commit then sets a new, much shorter reservation ([`super::turn`]).
 //! - **A slow node can finish a change of files.** The directory tree is stored in an internal database, whose writer
-//!   uses [`Gate::reserve`] to keep a recalled lock for up to 2 s and finish its transaction. If the node has lost the
-//!   lock once because it was behind, it also gets 2 s to catch up. Without this, a slow node commits nothing for as
-//!   long as another one changes files.
+//!   calls [`Gate::reserve`] to get up to 2 s for its transaction, or for catching up if it has lost the lock once
+//!   because it was behind. Otherwise a slow node would commit nothing for as long as another one changes files.
 
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::event::{Effect, Event, Step};
+use super::effect::Effect;
+use super::event::Event;
 use super::state::{Gate, Tail};
+use super::step::Step;
 use crate::cluster::Ticket;
 
 pub use crate::cluster::RESERVATION;
@@ -103,12 +100,13 @@ impl Gate {
 
     /// Handles the leader's "not yet". Asks again if an application still wants the lock, and otherwise withdraws the
     /// request.
-    pub(super) fn not_granted(&mut self, ticket: Ticket, step: &mut Step<'_>) {
+    pub(super) fn on_not_granted(&mut self, ticket: Ticket, step: &mut Step<'_>) {
         let conditions = step.conditions;
         let is_current_request = self.cluster == ClusterLock::Asking { ticket };
-        // `wanted` is the time at which an application last asked for the write lock.
-        let is_wanted = self.asking.is_some()
-            || self.wanted.is_some_and(|wanted| conditions.now.saturating_sub(wanted) < WANTED_FOR);
+        let is_wanted = self.awaiting_cluster_lock.is_some()
+            || self
+                .last_write_request_at
+                .is_some_and(|wanted| conditions.now.saturating_sub(wanted) < WANTED_FOR);
         if is_current_request && is_wanted {
             return step.effects.push(Effect::CallLeader { ticket });
         }
@@ -119,7 +117,13 @@ impl Gate {
     }
 
     /// Handles the arrival of the lock. A lock that this node has stopped asking for is returned at once.
-    pub(super) fn granted(&mut self, ticket: Ticket, term: u64, index: u64, step: &mut Step<'_>) {
+    pub(super) fn on_granted(
+        &mut self,
+        ticket: Ticket,
+        term: u64,
+        index: u64,
+        step: &mut Step<'_>,
+    ) {
         if self.cluster != (ClusterLock::Asking { ticket }) {
             return step.effects.push(Effect::Release { ticket, term });
         }
@@ -128,7 +132,8 @@ impl Gate {
         self.cluster = ClusterLock::Held(Held { ticket, term, index, reserved_until, recalled });
         self.turn.begin(step.conditions.now, step.conditions.turn);
         // The waiting application gets its write lock now, unless this node has not applied the entry `index` yet.
-        if !self.try_answer_asking(step) {
+        self.try_answer_writer(step);
+        if self.awaiting_cluster_lock.is_some() {
             self.wake_when_log_applied(step);
         }
         self.release_if_recalled(step);
@@ -138,7 +143,7 @@ impl Gate {
     /// lock's `index`. If none of the missing entries concerns this database, the gate would otherwise hear of none.
     pub(super) fn wake_when_log_applied(&self, step: &mut Step<'_>) {
         if let ClusterLock::Held(held) = self.cluster
-            && self.asking.is_some()
+            && self.awaiting_cluster_lock.is_some()
             && step.conditions.applied < held.index
         {
             step.effects.push(Effect::WhenApplied { index: held.index });
@@ -146,7 +151,7 @@ impl Gate {
     }
 
     /// Handles the leader's demand to give the lock back.
-    pub(super) fn recalled(&mut self, ticket: Ticket, term: u64, step: &mut Step<'_>) {
+    pub(super) fn on_recalled(&mut self, ticket: Ticket, term: u64, step: &mut Step<'_>) {
         match &mut self.cluster {
             ClusterLock::Held(held) if held.ticket == ticket => {
                 held.recalled = true;
@@ -165,10 +170,10 @@ impl Gate {
     /// for the lock again.
     pub(super) fn release_if_recalled(&mut self, step: &mut Step<'_>) {
         let ClusterLock::Held(held) = self.cluster else { return };
-        // With write-behind, commits return before the log has them. The daemon also needs the lock while it converts a
-        // new database to WAL mode.
+        // With write-behind, commits have returned to their writers before the log has them.
         let has_pending_commits = matches!(self.tail, Tail::Pending { .. });
-        let is_in_use = self.hold.is_some() || self.converting || has_pending_commits;
+        let has_open_transaction = self.hold.is_some();
+        let is_in_use = has_open_transaction || self.is_switching_to_wal || has_pending_commits;
         if !held.recalled || is_in_use {
             return;
         }
@@ -177,12 +182,12 @@ impl Gate {
             return step.effects.push(Effect::After { time, event: Event::ReservationOver });
         }
         self.release_cluster_lock(step);
-        if self.asking.is_some() {
+        if self.awaiting_cluster_lock.is_some() {
             self.request_cluster_lock(step);
         }
     }
 
-    /// Puts off any recall of the lock until `until`, counted from the node's start.
+    /// Reserves the lock until `until`, counted from the node's start. This replaces any reservation, even a longer one.
     pub fn reserve(&mut self, until: Duration) {
         if let ClusterLock::Held(held) = &mut self.cluster {
             held.reserved_until = until;
@@ -208,47 +213,5 @@ impl Gate {
             }
             _ => None,
         }
-    }
-}
-
-/// The length of a turn divided by this is the shortest gap after a commit that counts as a pause.
-const PAUSES_PER_TURN: u32 = 10;
-
-/// Decides how long a node keeps the cluster lock while another node waits for it.
-///
-/// Passing the lock on takes longer than a small transaction. So a node whose programs write without a pause keeps it
-/// for a few transactions, which is its turn. Any other node releases it after one. With a turn of 10 ms, for example,
-/// each commit reserves the lock for 1 ms more, until the 10 ms are over. Times count from the node's start.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct Turn {
-    /// When the present turn ends.
-    ends: Duration,
-    /// The time from which the gap after the last commit counts as a pause. The next request resets it to zero.
-    pause_begins: Duration,
-    /// Whether the last writer came without a pause after the commit before it.
-    is_busy: bool,
-}
-
-impl Turn {
-    /// Starts a turn, when the cluster lock arrives.
-    pub fn begin(&mut self, now: Duration, length: Duration) {
-        self.ends = now + length;
-    }
-
-    /// Records a request for the write lock. Only the first one after a commit counts. A writer that has waited for
-    /// another node finds its snapshot outdated, sleeps and asks again (`btreeBeginTrans`, btree.c), and that sleep
-    /// must not be taken for a pause.
-    pub fn note_request(&mut self, now: Duration) {
-        let is_first_since_commit = !self.pause_begins.is_zero();
-        if is_first_since_commit {
-            self.is_busy = now < self.pause_begins;
-            self.pause_begins = Duration::ZERO;
-        }
-    }
-
-    /// Records a commit in a turn of `length`, and returns the time until which the lock stays reserved.
-    pub fn note_commit(&mut self, now: Duration, length: Duration) -> Duration {
-        self.pause_begins = now + length / PAUSES_PER_TURN;
-        if self.is_busy && now < self.ends { self.pause_begins } else { now }
     }
 }

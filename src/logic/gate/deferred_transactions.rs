@@ -5,14 +5,15 @@
 //! with "database is locked", whatever its busy timeout is (`btreeBeginTrans`, btree.c). A replicated commit holds the
 //! lock longer than one on a local disk, so that would happen more often.
 //!
-//! The [`Gate`], which answers the lock requests for one database, cannot tell which reader is going to write. So it
-//! first finds out whether the database has such transactions at all:
+//! The [`Gate`] is the state machine that answers the lock requests for one database. It does no I/O, and pushes answers
+//! and timers onto a [`Step`]. It cannot tell which reader is going to write, so it first finds out whether the
+//! database has such transactions at all:
 //!
 //! 1. A program is refused the write lock (`note_refusal`).
 //! 2. If it asks again soon, SQLite's busy handler is at work, and all is well. If it falls silent or closes the
 //!    database instead, its transaction has failed (`note_failure`).
-//! 3. After two failures in 20 minutes, readers are delayed for the next [`WAITING_PERIOD`]: a request for a read lock
-//!    waits until the present writer (the gate's `hold`) has finished (`ask_to_read`). SQLite then finds that the
+//! 3. After two failures in 20 minutes, readers are delayed for the next [`DELAY_MODE_DURATION`]: a request for a read
+//!    lock waits until the present writer (the gate's `hold`) has finished (`ask_to_read`). SQLite then finds that the
 //!    wal-index has changed, and takes a new snapshot (`walTryBeginRead`, wal.c), on which its write can succeed.
 
 use std::collections::BTreeMap;
@@ -20,13 +21,16 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::event::{Effect, Event, Mode, Step};
+use super::effect::Effect;
+use super::event::Event;
 use super::fairness::GIVEN_UP_AFTER;
 use super::request::{LockRequest, Owner, RequestId};
 use super::state::{Gate, WaitingRequest};
+use super::step::{Mode, Step};
 
-/// How long readers are delayed after a failure, provided that the previous failure was less than twice as long ago.
-const WAITING_PERIOD: Duration = Duration::from_mins(10);
+/// How long the delaying of readers stays switched on after a failure, provided
+/// that the previous failure was less than twice as long ago.
+const DELAY_MODE_DURATION: Duration = Duration::from_mins(10);
 
 /// No reader waits for a writer that has had the lock for this long, so reads go on beside long transactions and
 /// without a quorum.
@@ -52,7 +56,8 @@ pub(super) struct DeferredTransactions {
     /// When a program last gave up after a refusal.
     last_failure: Option<Duration>,
     /// Until this time, requests for a read lock wait for the present writer.
-    readers_wait_until: Duration,
+    #[serde(rename = "readers_wait_until")]
+    delay_mode_until: Duration,
     recent_waits: BTreeMap<Owner, RecentWaits>,
     /// The requests for a read lock that are being delayed.
     readers: Vec<WaitingRequest>,
@@ -91,17 +96,18 @@ impl DeferredTransactions {
     /// Records a failed transaction. If it is the second one in a short time, readers are delayed from now on.
     fn note_failure(&mut self, failed_at: Duration) {
         let previous_failure = self.last_failure.replace(failed_at);
-        if previous_failure.is_some_and(|previous| failed_at < previous + 2 * WAITING_PERIOD) {
-            self.readers_wait_until = failed_at + WAITING_PERIOD;
+        if previous_failure.is_some_and(|previous| failed_at < previous + 2 * DELAY_MODE_DURATION) {
+            self.delay_mode_until = failed_at + DELAY_MODE_DURATION;
         }
     }
 
-    /// Counts one more delay of this program, and returns whether that delay is allowed. None is while readers are not
-    /// being delayed at all.
+    /// Whether the delaying of readers is switched on.
+    fn is_delaying(&self, now: Duration) -> bool {
+        now < self.delay_mode_until
+    }
+
+    /// Counts one more delay of this program, and returns whether it is within [`WAITS_MAX`].
     fn try_count_wait(&mut self, owner: Owner, now: Duration) -> bool {
-        if now >= self.readers_wait_until {
-            return false;
-        }
         self.recent_waits.retain(|_, waits| now < waits.since + HOLD_TIME_MAX);
         let waits = self.recent_waits.entry(owner).or_insert(RecentWaits { since: now, count: 0 });
         waits.count = waits.count.saturating_add(1);
@@ -119,6 +125,7 @@ impl Gate {
             && step.conditions.mode == Mode::Wal
             && hold.application().is_some_and(|writer| writer != request.owner)
             && now < hold.since + HOLD_TIME_MAX
+            && self.deferred_transactions.is_delaying(now)
             && self.deferred_transactions.try_count_wait(request.owner, now)
         {
             let deadline = hold.since + HOLD_TIME_MAX;
@@ -132,7 +139,7 @@ impl Gate {
     }
 
     /// Resumes the delayed requests if the writer has finished, or their time is up.
-    pub(super) fn admit_waiting_readers(&mut self, step: &mut Step<'_>) {
+    pub(super) fn resume_delayed_readers(&mut self, step: &mut Step<'_>) {
         for reader in std::mem::take(&mut self.deferred_transactions.readers) {
             if self.hold.is_some() && step.conditions.now < reader.deadline {
                 self.deferred_transactions.readers.push(reader);

@@ -17,12 +17,15 @@
 
 use std::time::Duration;
 
-use super::event::{Answer, Effect, Mode, Step};
+use super::effect::{Answer, Effect};
 use super::file_locks::ExclusiveUse;
 use super::hold::{Hold, Phase};
+use super::orphan::HoldEnd;
 use super::request::{CHECKPOINTER, LockOwner, LockRequest, Owner, RequestId, TAIL_KEEPER};
 use super::state::{Gate, LifeStage};
-use litefs_py_base::ports::LockFile;
+use super::step::{Mode, Step};
+use crate::locks::Lock;
+use litefs_py_base::ports::{ByteRange, LockFile, LockKind};
 
 /// How long an application that ends the WAL waits for the daemon's checkpoint, which syncs the disk. On a local disk
 /// the application would run that checkpoint itself.
@@ -48,7 +51,7 @@ impl Gate {
             // The application began without a WAL, and another connection of its process has written to one since.
             return step.answer(id, Answer::Busy);
         }
-        if self.locks.purpose(request) == ExclusiveUse::ToWrite {
+        if self.locks.exclusive_use_purpose(request) == ExclusiveUse::ToWrite {
             return self.ask_to_write(id, request, step);
         }
         if self.life == LifeStage::Deleted || self.has_writer() {
@@ -58,30 +61,37 @@ impl Gate {
         // the daemon's locks, except for its read locks: a backup may take hours, and each last close comes here too.
         match self.locks.use_exclusively(request) {
             Ok(()) => step.answer(id, Answer::Granted),
-            Err(CHECKPOINTER) => self.wait_up_to(CHECKPOINT_TIMEOUT, id, request, step),
+            Err(CHECKPOINTER) => self.wait_for_daemon_up_to(CHECKPOINT_TIMEOUT, id, request, step),
             Err(TAIL_KEEPER) => {
                 step.effects.push(Effect::SendTail);
-                self.wait_up_to(CHECKPOINT_TIMEOUT, id, request, step);
+                self.wait_for_daemon_up_to(CHECKPOINT_TIMEOUT, id, request, step);
             }
-            Err(LockOwner::Daemon(_)) if self.applying.is_some() => self.wait(id, request, step),
+            Err(LockOwner::Daemon(_)) if self.applying.is_some() => {
+                self.wait_for_daemon(id, request, step)
+            }
             Err(_) => step.answer(id, Answer::Busy),
         }
     }
 
     /// Whether this request ends exclusive use, by falling back to a SHARED lock.
-    pub(super) fn shares_again(&self, request: LockRequest) -> bool {
+    pub(super) fn ends_exclusive_use(&self, request: LockRequest) -> bool {
         request.is_to_read() && self.locks.is_exclusive_user(request.owner)
     }
 
     /// Ends exclusive use, and with it the application's hold.
-    pub(super) fn share_again(&mut self, id: RequestId, request: LockRequest, step: &mut Step<'_>) {
+    pub(super) fn downgrade_to_shared(
+        &mut self,
+        id: RequestId,
+        request: LockRequest,
+        step: &mut Step<'_>,
+    ) {
         let ends_hold = self.hold.as_ref().is_some_and(|hold| {
             hold.owner == LockOwner::App(request.owner) && hold.file == LockFile::Shm
         });
-        let is_inherited = ends_hold && self.end_hold(step);
-        self.locks.share_again(request);
-        if is_inherited {
-            self.locks.inherit(LockFile::Shm);
+        let is_orphaned = ends_hold && self.end_hold(step) == HoldEnd::Orphaned;
+        self.locks.downgrade_to_shared(request);
+        if is_orphaned {
+            self.locks.take_over_write_lock(LockFile::Shm);
         }
         step.answer(id, Answer::Granted);
         self.after_release(step);
@@ -100,7 +110,27 @@ impl Gate {
         if file == LockFile::Shm
             && let LockOwner::App(owner) = hold.owner
         {
-            self.locks.lock_index(owner, hold.pid);
+            self.locks.extend_exclusive_use_to_index(owner, hold.pid);
+        }
+    }
+
+    /// Takes a lock for the daemon's own SQLite connection number `slot`, and returns whether that succeeded.
+    /// [`super::Event::DaemonUnlock`] releases it.
+    pub fn lock_for_daemon(
+        &mut self,
+        slot: u64,
+        file: LockFile,
+        range: ByteRange,
+        kind: LockKind,
+    ) -> bool {
+        let lock = Lock { owner: LockOwner::Daemon(slot), pid: 0, range, kind };
+        // An application with `locking_mode=EXCLUSIVE` holds every lock. The daemon may read in spite of that, but not
+        // checkpoint: its checkpoint could copy nothing, and would make the application's own checkpoint fail.
+        let is_used_exclusively = self.hold.is_some() && self.locks.exclusive_user().is_some();
+        if is_used_exclusively && lock.owner != CHECKPOINTER {
+            self.locks.lock_despite_exclusive_use(file, lock)
+        } else {
+            self.locks.try_lock_for_daemon(file, lock)
         }
     }
 

@@ -1,16 +1,16 @@
 //! Keeps the programs of one node from starving each other when they compete for a database's write lock.
 //!
 //! SQLite does not queue for a lock. When it is refused, it sleeps and retries, eventually every 100 ms
-//! (`sqliteDefaultBusyCallback`). The [gate](super::Gate), which answers all lock requests for a database, uses two
-//! remedies:
-//!
-//! - [`Fairness`] protects the waiters. Beside programs that write without a pause, a waiter may find the lock taken
-//!   each time until its busy timeout expires. So from time to time the free lock is kept for the program that has
-//!   waited longest, from shortly before its next retry is expected.
-//! - [`RetryQueue`] protects the holder, by limiting the rate of all those retries.
+//! (`sqliteDefaultBusyCallback`). Beside programs that write without a pause, a waiter may thus find the lock taken each
+//! time until its busy timeout expires. So from time to time, [`Fairness`] keeps the free lock for the program that has
+//! waited longest, from shortly before its next retry is expected.
 //!
 //! For example, A has been refused every 100 ms for half a second, while B commits again and again. A is now *due*. B
 //! may go on until a few milliseconds before A's next retry. From then on B is refused too, and A finds the lock free.
+//!
+//! The [gate](super::Gate), which answers all lock requests, asks `may_take_lock`, and then calls `grant` or `refuse`.
+//! It slows the retries down by delaying the answer to a refused program's next unlock (`note_unlock`, and then
+//! `postpone`), which must not be mistaken for a pause of the program.
 //!
 //! A program is identified by its [`Owner`], the kernel's lock owner. All times count from the node's start.
 
@@ -32,61 +32,73 @@ const JITTER: Duration = Duration::from_millis(3);
 /// The interval between the retries of a *slow* program, whose SQLite was built without usleep(3) (`unixSleep`,
 /// `os_unix.c`).
 const SLOW_INTERVAL: Duration = Duration::from_secs(1);
-/// The lock is kept free for one program at most once in this time, so that it is mostly in use.
+/// After a due program has got the lock, it is kept free for nobody during this time, so that it is mostly in use.
 const KEPT_FREE_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The history of retries of one program that was refused the lock.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 struct Waiter {
     /// When the program's present wait began.
-    first: Duration,
-    /// When the program was last refused. This lies in the future while the [`RetryQueue`] delays the program.
-    last: Duration,
-    /// The expected time from `last` to the next retry.
-    pause: Duration,
+    #[serde(rename = "first")]
+    waiting_since: Duration,
+    /// When the program was last refused. This lies in the future while the gate delays the program.
+    #[serde(rename = "last")]
+    refused_at: Duration,
+    /// The expected time from `refused_at` to the next retry.
+    #[serde(rename = "pause")]
+    expected_pause: Duration,
     /// Whether the program retries only every [`SLOW_INTERVAL`].
-    slow: bool,
-    /// Whether the program has released a lock since `last`.
-    has_let_go: bool,
+    #[serde(rename = "slow")]
+    is_slow: bool,
+    /// Whether the program has released a lock since `refused_at`.
+    #[serde(rename = "has_let_go")]
+    has_unlocked: bool,
 }
 
 impl Waiter {
     fn new(now: Duration) -> Self {
-        Self { first: now, last: now, pause: Duration::ZERO, slow: false, has_let_go: false }
+        Self {
+            waiting_since: now,
+            refused_at: now,
+            expected_pause: Duration::ZERO,
+            is_slow: false,
+            has_unlocked: false,
+        }
     }
 
     /// Whether the program is still waiting and may retry soon. A slow one counts only around its next retry.
     fn is_about_to_retry(&self, now: Duration) -> bool {
-        let silence = now.saturating_sub(self.last);
-        if self.slow { is_slow_interval(silence) } else { silence <= GIVEN_UP_AFTER }
+        let silence = now.saturating_sub(self.refused_at);
+        if self.is_slow { is_slow_interval(silence) } else { silence <= GIVEN_UP_AFTER }
     }
 
     /// Whether the program has been silent for so long that even a slow one would have retried.
     fn is_gone(&self, now: Duration) -> bool {
-        now.saturating_sub(self.last) > SLOW_INTERVAL + GIVEN_UP_AFTER
+        now.saturating_sub(self.refused_at) > SLOW_INTERVAL + GIVEN_UP_AFTER
     }
 
     /// Records another refusal, and learns from the time since the last one how the program retries.
     fn refuse(&mut self, now: Duration) {
-        let pause = now.saturating_sub(self.last);
+        let pause = now.saturating_sub(self.refused_at);
         // A program is slow only if all its pauses are. One such pause after short ones is the program's own doing.
-        let is_first_retry = self.first == self.last;
-        let slow = is_slow_interval(pause) && (self.slow || is_first_retry);
-        if !slow && pause > GIVEN_UP_AFTER {
+        let is_first_retry = self.waiting_since == self.refused_at;
+        let was_slow = self.is_slow;
+        let is_slow = is_slow_interval(pause) && (was_slow || is_first_retry);
+        if !is_slow && pause > GIVEN_UP_AFTER {
             // The pause was no sleep of SQLite. The program had given up, and this is a new wait.
-            self.first = now;
-        } else if !slow && self.slow {
+            self.waiting_since = now;
+        } else if !is_slow && was_slow {
             // The program only seemed slow. It had given up, and its new wait began with the previous refusal.
-            self.first = self.last;
+            self.waiting_since = self.refused_at;
         }
-        self.slow = slow;
-        self.last = now;
-        self.pause = pause.min(PAUSE_MAX);
-        self.has_let_go = false;
+        self.is_slow = is_slow;
+        self.refused_at = now;
+        self.expected_pause = pause.min(PAUSE_MAX);
+        self.has_unlocked = false;
     }
 
     fn is_due(&self, now: Duration) -> bool {
-        now.saturating_sub(self.first) >= DUE_AFTER
+        now.saturating_sub(self.waiting_since) >= DUE_AFTER
     }
 }
 
@@ -118,25 +130,25 @@ impl Fairness {
     /// Records that the program was refused because another node may write the database at present. Its retry then
     /// counts as imminent, so that once it is due, no other program overtakes it when this node may write.
     pub fn expect_at_once(&mut self, owner: Owner) {
-        self.refused.entry(owner).and_modify(|waiter| waiter.pause = Duration::ZERO);
+        self.refused.entry(owner).and_modify(|waiter| waiter.expected_pause = Duration::ZERO);
     }
 
     /// Records that the program releases a lock. Returns whether that is its first release since it was refused.
     pub fn note_unlock(&mut self, owner: Owner) -> bool {
         let Some(waiter) = self.refused.get_mut(&owner) else { return false };
-        let is_first_release = !waiter.has_let_go;
-        waiter.has_let_go = true;
+        let is_first_release = !waiter.has_unlocked;
+        waiter.has_unlocked = true;
         is_first_release
     }
 
-    /// Records that the program's pause begins later by `delay`, which it spends in the [`RetryQueue`].
+    /// Records that the program's pause begins later by `delay`, for which the gate holds back an answer.
     pub fn postpone(&mut self, owner: Owner, delay: Duration) {
-        self.refused.entry(owner).and_modify(|waiter| waiter.last += delay);
+        self.refused.entry(owner).and_modify(|waiter| waiter.refused_at += delay);
     }
 
-    /// Returns the time until the program's next retry if it is a slow one, and otherwise `None`.
+    /// Returns [`SLOW_INTERVAL`] if the program is a slow one, and otherwise `None`.
     pub fn slow_retry_interval(&self, owner: Owner) -> Option<Duration> {
-        self.refused.get(&owner).is_some_and(|waiter| waiter.slow).then_some(SLOW_INTERVAL)
+        self.refused.get(&owner).is_some_and(|waiter| waiter.is_slow).then_some(SLOW_INTERVAL)
     }
 
     /// Whether `owner` may take the free lock, which it may unless the lock is being kept for another program.
@@ -148,13 +160,14 @@ impl Fairness {
             .refused
             .iter()
             .filter(|(_, waiter)| waiter.is_about_to_retry(now) && waiter.is_due(now));
-        let Some((&longest_waiting, waiter)) = due.min_by_key(|(_, waiter)| waiter.first) else {
+        let Some((&longest_waiting, waiter)) = due.min_by_key(|(_, waiter)| waiter.waiting_since)
+        else {
             return true;
         };
         // Another writer may go first only if it will be done before the due program retries, even if it takes twice
         // as long as the last writer. The time since the last grant stands for that writer's time.
         let last_write_time = now.saturating_sub(self.granted);
-        let expected_retry = waiter.last + waiter.pause;
+        let expected_retry = waiter.refused_at + waiter.expected_pause;
         longest_waiting == owner || now + JITTER + 2 * last_write_time < expected_retry
     }
 
@@ -165,41 +178,6 @@ impl Fairness {
         }
         self.refused.retain(|_, waiter| !waiter.is_gone(now));
         self.granted = now;
-    }
-}
-
-/// The retry queue lets one program continue in this time. That is about as long as a small commit, so the lock is
-/// seldom idle.
-const INTERVAL: Duration = Duration::from_millis(1);
-/// The number of simultaneous refusals that the retry queue does not delay.
-const BURST: u32 = 50;
-/// The longest delay in the retry queue. The other threads of a process cannot lock the database meanwhile, and no
-/// request may hang.
-const DELAY_MAX: Duration = Duration::from_secs(1);
-
-/// Limits the rate at which refused programs retry, so that they do not starve the holder of the lock.
-///
-/// SQLite retries ten times a second, with about five requests each time. With several hundred waiters, each request of
-/// the holder would wait behind theirs. So refused programs continue in the order in which they came, at a fixed rate.
-///
-/// The queue delays the answer to a refused program's next *unlock*, and not the refusal itself. At the refusal, the
-/// program still has a read lock. In WAL mode, that keeps the WAL from being reused, and its snapshot is useless after
-/// the holder's commit (`sqlite3WalBeginWriteTransaction`, wal.c). With a rollback journal, the holder has to wait for
-/// that SHARED lock. SQLite releases either before it sleeps (`btreeBeginTrans`, btree.c). So a program in the queue
-/// holds no lock and has been promised none, and its death needs no handling.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub(super) struct RetryQueue {
-    /// When the last program in the queue would continue if there were no [`BURST`].
-    last: Duration,
-}
-
-impl RetryQueue {
-    /// Adds a program to the queue, and returns how long it is delayed. This is a leaky bucket: each program moves
-    /// `last` on by one [`INTERVAL`], and only the part of that backlog beyond [`BURST`] programs is waited for.
-    pub fn join(&mut self, now: Duration) -> Duration {
-        let undelayed_until = now + BURST * INTERVAL;
-        self.last = (self.last.max(now) + INTERVAL).min(undelayed_until + DELAY_MAX);
-        self.last.saturating_sub(undelayed_until)
     }
 }
 

@@ -4,39 +4,37 @@
 //! machine that decides who may use one database on this node. The hold's [`Phase`] follows the transaction to its
 //! *commit point*, the file operation that would complete it. The daemon withholds that operation until the Raft log
 //! has given its *verdict*: committed or refused. With write-behind, the operation returns first, and the commit is
-//! *pending* until the verdict. The gate's methods in this file handle the events of those steps.
+//! *pending* until the verdict.
 //!
-//! ```text
-//! Writing --commit point--> Committing --accepted--> Committed
-//!    |                          |------refused-----> Doomed
-//!    |                          `--COMMIT gave up--> OutcomeOpen --any verdict--> Doomed
-//!    |--another node has committed--> Doomed
-//!    `--write-behind--> Pending (--fsync--> Syncing) --accepted--> Committed
-//! ```
+//! | Phase | Event | Next phase |
+//! |---|---|---|
+//! | `Writing` | The commit point | `Committing`, or `Pending` with write-behind |
+//! | `Writing` | Another node has committed | `Doomed` |
+//! | `Committing` | Committed, refused, or nothing has changed | `Committed`, `Doomed`, or `Writing` |
+//! | `Committing` | The COMMIT fails before the verdict | `OutcomeOpen` |
+//! | `OutcomeOpen` | Any verdict | `Doomed` |
+//! | `Pending` | The writer syncs | `Syncing` |
+//! | `Pending`, `Syncing` | Committed | `Committed` |
+//! | `Syncing` | Refused (a writer in `Pending` cannot be told) | `Doomed` |
 //!
-//! An application can unlock or die while its transaction is undecided. The hold is then *orphaned*: the daemon keeps
-//! it and the write lock, as the owner [`ORPHAN_HOLDER`], and ends it when the verdict is known and the files are
-//! clean. With a rollback journal, the changed pages are already in the database file. So the daemon hides them from
-//! readers while the outcome is open, and removes them if the transaction is not committed.
-//!
-//! The methods do no I/O, and push [`Effect`]s for the gate's caller. They also use the gate's `queue`, which has the
-//! transactions of other nodes that wait to be applied, and `visible`, the last log entry that new readers see.
+//! The transitions of pending commits are in [`super::tail`], and the others here. The end of a hold is in
+//! [`super::orphan`]: if an application unlocks or dies too early, its hold is *orphaned*, and the daemon keeps it as the
+//! owner [`ORPHAN_HOLDER`]. The gate's `queue` has the transactions of other nodes that wait to be applied.
 //!
 //! # Rules
 //!
 //! - **One transaction in each hold.** Without this, the log does not know the state on which the second transaction
 //!   is based. The exception is an application with `locking_mode=EXCLUSIVE`, which never unlocks. There, each
-//!   transaction is tracked from the end of the previous one, each commit frame counts whatever its checksum, and no
-//!   transaction begins while the outcome of another is open.
+//!   transaction is tracked from the end of the previous one, and none begins while the outcome of another is open.
 
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::cluster_lock::ClusterLock;
-use super::event::{Effect, Step};
+use super::effect::Effect;
 use super::request::{Handle, LockOwner, LockRequest, ORPHAN_HOLDER, Owner};
 use super::state::Gate;
+use super::step::Step;
 use litefs_py_base::Incarnation;
 use litefs_py_base::ports::LockFile;
 
@@ -118,6 +116,7 @@ impl Hold {
     }
 
     /// Whether the writer was told that its transaction is committed.
+    // RENAME has_committed -> was_told_success
     pub fn has_committed(&self) -> bool {
         matches!(self.phase, Phase::Committed { .. } | Phase::Pending)
     }
@@ -129,6 +128,7 @@ impl Hold {
 
     /// Whether the writer has not been told of success, although the transaction may still be committed. The daemon
     /// then keeps the lock if the writer goes.
+    // RENAME is_undecided -> writer_awaits_verdict
     pub fn is_undecided(&self) -> bool {
         matches!(self.phase, Phase::Committing | Phase::OutcomeOpen | Phase::Syncing)
     }
@@ -136,35 +136,41 @@ impl Hold {
 
 impl Gate {
     /// Records that the writer has reached its commit point, and waits for the verdict.
-    pub(super) fn commit_point(&mut self) {
+    pub(super) fn on_commit_point(&mut self) {
         if let Some(hold) = &mut self.hold {
             hold.phase = Phase::Committing;
         }
     }
 
     /// Records that the log has committed the writer's transaction as entry `index`.
-    pub(super) fn committed(&mut self, incarnation: Incarnation, index: u64, step: &mut Step<'_>) {
+    pub(super) fn on_committed(
+        &mut self,
+        incarnation: Incarnation,
+        index: u64,
+        step: &mut Step<'_>,
+    ) {
         self.incarnation = Some(incarnation);
         if let Some(hold) = &mut self.hold {
             hold.phase = Phase::Committed { index };
+            // If its programs write without a pause, this node keeps its permission to write a little longer.
             self.continue_turn(step);
             // The node that has written last is the one that switches a new database to WAL mode.
-            self.wrote_here = true;
+            self.must_switch_to_wal = true;
             self.end_if_orphaned(step);
         }
     }
 
-    /// Decides after a commit how long this node may keep the cluster-wide write lock although another node wants it.
-    /// The node's turn goes on only if its programs write without a pause.
-    pub(super) fn continue_turn(&mut self, step: &Step<'_>) {
-        if let ClusterLock::Held(held) = &mut self.cluster {
-            held.reserved_until = self.turn.note_commit(step.conditions.now, step.conditions.turn);
-        }
+    /// Records that the transaction has changed nothing, so that the writer may go on.
+    pub(super) fn on_nothing_changed(&mut self, step: &mut Step<'_>) {
+        self.end_without_commit(Phase::Writing, step);
     }
 
-    /// Records that the transaction has ended without a commit. `next_phase` is `Writing` if it changed nothing, so
-    /// that the writer may go on, and `Doomed` if it has failed.
-    pub(super) fn not_committed(&mut self, next_phase: Phase, step: &mut Step<'_>) {
+    /// Records the verdict on a transaction whose COMMIT fails, or has failed already.
+    pub(super) fn on_commit_failed(&mut self, step: &mut Step<'_>) {
+        self.end_without_commit(Phase::Doomed, step);
+    }
+
+    fn end_without_commit(&mut self, next_phase: Phase, step: &mut Step<'_>) {
         // An application in exclusive locking mode writes its next transaction over the refused one, without unlocking.
         // So it is doomed only if another node's commit is queued.
         let may_write_again =
@@ -176,7 +182,7 @@ impl Gate {
     }
 
     /// Records that the COMMIT has failed before its verdict. The hold stays until the log has decided.
-    pub(super) fn outcome_open(&mut self, step: &mut Step<'_>) {
+    pub(super) fn on_failed_before_verdict(&mut self, step: &mut Step<'_>) {
         if let Some(hold) = &mut self.hold {
             hold.phase = Phase::OutcomeOpen;
             if hold.owner == ORPHAN_HOLDER && hold.has_journal() {
@@ -186,6 +192,7 @@ impl Gate {
     }
 
     /// Makes the writer's transaction fail in any phase. The caller does this if it cannot capture what is written.
+    // RENAME doom_writer -> doom_in_any_phase
     pub fn doom_writer(&mut self) {
         if let Some(hold) = &mut self.hold {
             hold.phase = Phase::Doomed;
@@ -194,7 +201,7 @@ impl Gate {
 
     /// Makes a transaction fail that has not reached its commit point, because the state that it builds on is outdated.
     /// A transaction past that point is left to the log's verdict.
-    pub(super) fn doom(&mut self, step: &mut Step<'_>) {
+    pub(super) fn doom_if_writing(&mut self, step: &mut Step<'_>) {
         if let Some(hold) = &mut self.hold
             && hold.phase == Phase::Writing
         {
@@ -203,80 +210,17 @@ impl Gate {
         }
     }
 
-    /// Ends the hold, because the write lock is being released, and returns false. If the transaction is undecided or
-    /// the files have to be cleaned first, the hold is orphaned instead. This then returns true, and the caller has to
-    /// give the write lock to [`ORPHAN_HOLDER`].
-    pub(super) fn end_hold(&mut self, step: &mut Step<'_>) -> bool {
-        let Some(hold) = &mut self.hold else { return false };
-        if hold.is_undecided() {
-            hold.owner = ORPHAN_HOLDER;
-            if hold.phase == Phase::OutcomeOpen && hold.has_journal() {
-                step.effects.push(Effect::HideChanges);
-            }
-            return true;
-        }
-        if let Phase::Committed { index } = hold.phase {
-            self.visible = index;
-        }
-        let committed = hold.has_committed();
-        if hold.has_journal() && !committed && step.conditions.has_uncommitted_changes {
-            // The writer was killed, was refused or has rolled back half-way. Its journal must go before a reader can
-            // play it back over a later commit.
-            hold.owner = ORPHAN_HOLDER;
-            hold.phase = Phase::OutcomeOpen;
-            step.effects.push(Effect::RemoveChanges);
-            return true;
-        }
-        step.effects.push(Effect::EndWrite { pid: hold.pid, committed });
-        self.hold = None;
-        false
-    }
-
     /// Begins a new hold for a writer that has kept its lock after a commit. Otherwise its next transaction would be
     /// taken for a part of the previous one.
     pub(super) fn write_again(&mut self, step: &mut Step<'_>) {
         let Some(hold) = self.hold.filter(Hold::has_committed) else { return };
         cov_mark::hit!(kept_lock_begins_a_new_hold);
-        // A committed hold is never orphaned, so this ends it.
+        // `end_hold` never orphans a hold whose writer was told of success.
         self.end_hold(step);
         // The new transaction would build on old data, or on pending commits that the log has refused.
         let is_outdated = !self.queue.is_empty() || self.tail.is_refused();
         let phase = if is_outdated { Phase::Doomed } else { Phase::Writing };
         self.hold = Some(Hold { phase, since: step.conditions.now, ..hold });
         step.effects.push(Effect::Changed);
-    }
-
-    /// Ends an orphaned hold if it can be ended now, and resumes the requests that waited for its lock.
-    pub(super) fn end_if_orphaned(&mut self, step: &mut Step<'_>) {
-        let Some(Hold { owner: ORPHAN_HOLDER, file, .. }) = self.hold else { return };
-        let is_still_orphaned = self.end_hold(step);
-        if !is_still_orphaned {
-            self.locks.unlock_inherited(file);
-            self.after_release(step);
-        }
-    }
-
-    /// Whether a writer with a rollback journal has gone, and its changes are neither committed nor removed yet.
-    pub fn has_hidden_changes(&self) -> bool {
-        self.hold.as_ref().is_some_and(|hold| {
-            hold.owner == ORPHAN_HOLDER
-                && hold.has_journal()
-                && matches!(hold.phase, Phase::OutcomeOpen | Phase::Doomed)
-        })
-    }
-
-    /// Lets readers in after the changes of a departed writer have been hidden. Writers still wait for the verdict.
-    pub(super) fn changes_hidden(&mut self, step: &mut Step<'_>) {
-        if self.has_hidden_changes() {
-            self.locks.let_readers_past_inherited();
-            self.serve_waiting(step);
-        }
-    }
-
-    /// Ends the hold after the changes of a departed writer have been removed.
-    pub(super) fn changes_removed(&mut self, step: &mut Step<'_>) {
-        self.hold = None;
-        self.locks.unlock_inherited(LockFile::Database);
-        self.after_release(step);
     }
 }

@@ -23,7 +23,7 @@
 //! One COMMIT in WAL mode:
 //!
 //! 1. [`Event::Lock`] asks for byte 120 of the wal-index. Unless the node still has the cluster lock,
-//!    [`Effect::CallLeader`] asks for it, and [`Event::Granted`] brings it.
+//!    [`Effect::RequestClusterLock`] asks for it, and [`Event::ClusterLockGranted`] brings it.
 //! 2. [`Effect::BeginWrite`] lets the application write.
 //! 3. [`Event::CommitPoint`] says that the transaction is being proposed, and [`Event::Committed`] that the log has it.
 //! 4. [`Event::Unlock`] ends the write, and [`Effect::EndWrite`] makes the transaction visible.
@@ -34,24 +34,34 @@
 mod applying;
 pub mod cluster_lock;
 mod deferred_transactions;
+mod effect;
 mod event;
 mod exclusive_use;
 mod fairness;
 mod file_locks;
 mod hold;
+mod life_stage;
 mod new_readers;
+mod orphan;
 pub mod request;
 mod requests;
+mod retries;
 mod state;
+mod step;
 mod tail;
 #[cfg(test)]
 mod tests;
+mod turn;
+mod wal_switch;
+mod write_lock;
 
 pub use cluster_lock::ClusterLock;
-pub use event::{Answer, Conditions, Effect, Event, Mode};
+pub use effect::{Answer, Effect};
+pub use event::Event;
 pub use file_locks::FileLocks;
 pub use hold::{Hold, Phase};
 pub use request::{
     CHECKPOINT_SLOT, Conflict, Handle, LockOwner, LockRequest, Owner, RequestId, covers,
 };
 pub use state::{Gate, LifeStage, Queued, SnapshotLock, Tail};
+pub use step::{Conditions, Mode};

@@ -1,17 +1,23 @@
-//! Limits how long an application is kept from reading a new database.
+//! Keeps an application from reading a new database until it could also write, for a limited time.
 //!
 //! Many programs and nodes may start to use a new database at once. It still has a rollback journal, and the first
 //! statement of most programs is `PRAGMA journal_mode = wal`. SQLite runs that in a read transaction which becomes a
 //! write transaction (`sqlite3BtreeSetVersion`, btree.c). If RESERVED is refused, the statement fails at once, whatever
 //! the busy timeout is. If SHARED is refused, SQLite retries until the timeout. So a reader of a new database first
 //! waits for everything that a writer needs: no other users, the leader's permission to write, and the transactions of
-//! other nodes. [`super::requests`] does that waiting, and asks [`NewReaders`] when to stop.
+//! other nodes.
 
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::request::Owner;
+use super::cluster_lock::{ClusterLock, RESERVATION};
+use super::effect::Answer;
+use super::request::{LockRequest, Owner, RequestId, covers};
+use super::state::{Gate, LifeStage};
+use super::step::{Mode, Step};
+use crate::sqlite::locks;
+use litefs_py_base::ports::{LockFile, LockKind};
 
 /// The longest that a program is kept from reading. Then it is let in, as on any file.
 const WAIT_MAX: Duration = Duration::from_secs(2);
@@ -38,6 +44,60 @@ impl NewReaders {
     pub fn let_in(&mut self, owner: Owner) {
         self.0.retain(|(waiter, _)| *waiter != owner);
     }
+}
+
+impl Gate {
+    /// Handles a request to read a new database, which waits for all that a writer needs.
+    pub(super) fn ask_to_read_new(
+        &mut self,
+        id: RequestId,
+        request: LockRequest,
+        step: &mut Step<'_>,
+    ) {
+        let conditions = step.conditions;
+        let cannot_write = self.life == LifeStage::Deleted
+            || conditions.is_closed_to_writers
+            || !conditions.reaches_quorum;
+        // `may_wait` starts the clock for this reader, and limits how long it is kept from reading.
+        if cannot_write || !self.new_readers.may_wait(request.owner, conditions.now) {
+            self.try_or_wait(id, request, step);
+        } else if self.locks.others_use_database(request.owner) || self.has_writer() {
+            self.wait_for_daemon(id, request, step);
+        } else {
+            self.wait_for_cluster_lock(id, request, step);
+        }
+    }
+
+    /// Lets the reader of a new database in. The cluster lock cannot be recalled for a moment, so that the reader can
+    /// become a writer.
+    pub(super) fn let_in_to_read_new(
+        &mut self,
+        id: RequestId,
+        request: LockRequest,
+        step: &mut Step<'_>,
+    ) {
+        self.new_readers.let_in(request.owner);
+        // The node that wrote last should have switched the database to WAL mode, but has evidently not done so. So this
+        // node does it once the database is unused. An empty database has nothing to switch.
+        if step.conditions.mode != Mode::Empty {
+            self.must_switch_to_wal = true;
+        }
+        if let ClusterLock::Held(held) = &mut self.cluster
+            && !held.recalled
+        {
+            held.reserved_until = step.conditions.now + RESERVATION;
+        }
+        step.answer(id, Answer::Granted);
+    }
+}
+
+/// Whether this is the first lock of a reader of a new database. SQLite takes PENDING for a moment before SHARED
+/// (`unixLock`, `os_unix.c`). Until then it holds nothing that keeps the database from catching up.
+pub(super) fn begins_to_read_new(request: LockRequest, mode: Mode) -> bool {
+    request.file == LockFile::Database
+        && request.kind == LockKind::Shared
+        && covers(request.range, locks::PENDING)
+        && mode.is_new()
 }
 
 #[cfg(test)]

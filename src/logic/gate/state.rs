@@ -2,9 +2,9 @@
 //!
 //! Two kinds of writers compete for the database's files:
 //!
-//! - A local application. Its request for SQLite's write lock arrives through the FUSE mount, and waits in `asking`
-//!   until the node has the *cluster lock*, the leader's permission for one node to write this database. The gate then
-//!   keeps a [`Hold`], which describes that write transaction until it has ended.
+//! - A local application. Its request for SQLite's write lock arrives through the FUSE mount, and waits in
+//!   `awaiting_cluster_lock` until the node has the *cluster lock*, the leader's permission for one node to write this
+//!   database. The gate then keeps a [`Hold`], which describes that write transaction until it has ended.
 //! - The daemon, which is this program. The transactions that other nodes have committed to the Raft log wait in
 //!   `queue`, and the daemon writes them into the files whenever there is no hold.
 //!
@@ -17,13 +17,15 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::cluster_lock::{ClusterLock, Turn};
+use super::cluster_lock::ClusterLock;
 use super::deferred_transactions::DeferredTransactions;
-use super::fairness::{Fairness, RetryQueue};
+use super::fairness::Fairness;
 use super::file_locks::FileLocks;
 use super::hold::{Hold, Phase};
 use super::new_readers::NewReaders;
 use super::request::{LockRequest, Owner, RequestId};
+use super::retries::RetryQueue;
+use super::turn::Turn;
 use crate::cluster::{Payload, Ticket};
 use litefs_py_base::{EntryId, Incarnation, Position};
 
@@ -42,6 +44,7 @@ pub enum Tail {
 }
 
 impl Tail {
+    // RENAME is_refused -> needs_undo
     pub fn is_refused(self) -> bool {
         matches!(self, Self::Refused | Self::Undoing)
     }
@@ -50,10 +53,10 @@ impl Tail {
 /// The stage of a database's life cycle on this node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum LifeStage {
-    /// The node is starting and replays the Raft log into the files, which no application may open yet. `until` is set
-    /// when the node wants to begin serving, to the last entry that belongs to the replay. Later entries are applied
-    /// while applications have the database open.
+    /// The node is starting and replays the Raft log into the files, which no application may open yet.
     Replaying {
+        /// The index of the replay's last entry. It is `None` until the node wants to begin serving. Later entries are
+        /// applied while applications have the database open.
         until: Option<u64>,
     },
     /// Applications may open the database.
@@ -95,8 +98,8 @@ pub(super) struct WaitingRequest {
 pub(super) enum Applying {
     /// The queued transaction of the log entry `index`. `since` is its [`Queued::since`].
     Entry { index: u64, since: Duration },
-    /// A snapshot, or other work that is not an entry.
-    Work,
+    #[serde(rename = "Work")]
+    SnapshotOrMaintenance,
 }
 
 /// The result of trying to lock the database, so that the daemon can replace its files by a Raft snapshot.
@@ -117,6 +120,8 @@ pub enum SnapshotLock {
 ///
 /// # Life cycle
 ///
+/// These transitions are in [`super::life_stage`].
+///
 /// 1. A new gate is [`LifeStage::Replaying`]. Entries pass through its queue, and no application may open the database.
 /// 2. [`Self::serve`] makes it [`LifeStage::Serving`], and so does [`Self::resume`] with the locks of the previous
 ///    daemon. From then on, holds of local writers alternate with the application of queued entries.
@@ -136,26 +141,34 @@ pub enum SnapshotLock {
 /// - The queue is in the order of the log.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Gate {
+    #[serde(rename = "life")]
+    // RENAME life -> stage
     pub life: LifeStage,
     /// The incarnation of the last commit. It is `None` while the database is only a file on this node.
     pub incarnation: Option<Incarnation>,
     /// The index of the last log entry of this database that a new reader sees. An entry counts as applied only from
     /// then on, so that a program which has waited for the entry never reads older data.
+    #[serde(rename = "visible")]
+    // RENAME visible -> visible_index
     pub visible: u64,
     /// The write transaction of the local application that has the write lock, if there is one.
     pub hold: Option<Hold>,
     /// The state of the pending commits.
     pub tail: Tail,
     /// Whether this node has the cluster lock.
+    #[serde(rename = "cluster")]
+    // RENAME cluster -> cluster_lock
     pub cluster: ClusterLock,
     /// The transactions that other nodes have committed, and that are not in the files yet.
     pub queue: VecDeque<Queued>,
     /// The byte-range locks on the database file and on its wal-index, of applications and of the daemon.
     pub(super) locks: FileLocks,
     /// Requests that wait for the daemon to release something, in the order in which they came.
-    pub(super) waiting: Vec<WaitingRequest>,
+    #[serde(rename = "waiting")]
+    pub(super) awaiting_daemon: Vec<WaitingRequest>,
     /// The one request that waits for the cluster lock, or for the files to catch up with the log.
-    pub(super) asking: Option<WaitingRequest>,
+    #[serde(rename = "asking")]
+    pub(super) awaiting_cluster_lock: Option<WaitingRequest>,
     /// Now and then keeps the write lock free for the local program that has waited longest.
     pub(super) fairness: Fairness,
     /// Limits how often the programs that were refused the write lock can retry.
@@ -167,19 +180,23 @@ pub struct Gate {
     /// Delays readers during a commit, if `BEGIN DEFERRED` transactions have failed with "database is locked".
     pub(super) deferred_transactions: DeferredTransactions,
     /// When an application last asked for the write lock, since the node's start.
-    pub(super) wanted: Option<Duration>,
+    #[serde(rename = "wanted")]
+    pub(super) last_write_request_at: Option<Duration>,
     /// Each request for the cluster lock has a [`Ticket`], and the leader *recalls* the lock when another node wants
     /// it. This is the ticket of a recall that has arrived before the lock itself.
     pub(super) recalled_early: Option<Ticket>,
     /// What the daemon is writing into the files, or `None` if it is not changing them.
     pub(super) applying: Option<Applying>,
     /// Whether the daemon is switching the database to WAL mode.
-    pub(super) converting: bool,
-    /// Whether the last transaction was made on this node, which is then the one to switch a new database to WAL mode.
-    pub(super) wrote_here: bool,
+    #[serde(rename = "converting")]
+    pub(super) is_switching_to_wal: bool,
+    /// Whether it falls to this node to switch a new database to WAL mode, usually because it has written last.
+    #[serde(rename = "wrote_here")]
+    pub(super) must_switch_to_wal: bool,
     /// Whether the daemon has taken its permanent lock on the wal-index. SQLite's last connection removes the WAL when
     /// it closes, and this lock keeps every application from being the last.
-    pub(super) keeps_wal: bool,
+    #[serde(rename = "keeps_wal")]
+    pub(super) holds_index_open: bool,
 }
 
 impl Gate {
@@ -194,19 +211,19 @@ impl Gate {
             cluster: ClusterLock::None,
             queue: VecDeque::new(),
             locks: FileLocks::default(),
-            waiting: Vec::new(),
-            asking: None,
+            awaiting_daemon: Vec::new(),
+            awaiting_cluster_lock: None,
             fairness: Fairness::default(),
             retry_queue: RetryQueue::default(),
             turn: Turn::default(),
             new_readers: NewReaders::default(),
             deferred_transactions: DeferredTransactions::default(),
-            wanted: None,
+            last_write_request_at: None,
             recalled_early: None,
             applying: None,
-            converting: false,
-            wrote_here: false,
-            keeps_wal: false,
+            is_switching_to_wal: false,
+            must_switch_to_wal: false,
+            holds_index_open: false,
         }
     }
 
@@ -226,7 +243,7 @@ impl Gate {
 
     /// Whether there is a hold, or a request that waits for the cluster lock.
     pub fn has_writer(&self) -> bool {
-        self.hold.is_some() || self.asking.is_some()
+        self.hold.is_some() || self.awaiting_cluster_lock.is_some()
     }
 
     /// Whether applications may have the database open. A deletion does not close their files.
@@ -239,10 +256,10 @@ impl Gate {
         matches!(self.life, LifeStage::Replaying { .. } | LifeStage::Serving)
             && !self.has_writer()
             && self.tail == Tail::Empty
-            && self.waiting.is_empty()
+            && self.awaiting_daemon.is_empty()
             && self.queue.is_empty()
             && self.applying.is_none()
-            && !self.converting
+            && !self.is_switching_to_wal
     }
 
     /// Whether this is an empty file that this node created, with no commit finished or in progress.
@@ -268,7 +285,7 @@ impl Gate {
         });
         let is_being_applied = match self.applying {
             Some(Applying::Entry { index: applying, .. }) => applying <= index,
-            Some(Applying::Work) => true,
+            Some(Applying::SnapshotOrMaintenance) => true,
             None => false,
         };
         // Until refused commits are undone, a reader would see rows that the log does not have.

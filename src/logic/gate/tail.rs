@@ -5,9 +5,10 @@
 //! frames, the WAL is not restarted, and no program gets the database to itself. Otherwise the file could get ahead of
 //! the log, or a pending frame could be overwritten before it is sent.
 
-use super::event::{Effect, Step};
+use super::effect::Effect;
 use super::hold::Phase;
 use super::state::{Gate, LifeStage, Tail};
+use super::step::Step;
 
 impl Gate {
     /// Whether the writer's transaction may become pending, as far as this database is concerned.
@@ -37,7 +38,7 @@ impl Gate {
         self.tail = Tail::Pending { last_frame };
     }
 
-    pub(super) fn writer_syncs(&mut self) {
+    pub(super) fn on_writer_syncs(&mut self) {
         if let Some(hold) = self.hold.as_mut().filter(|hold| hold.phase == Phase::Pending) {
             hold.phase = Phase::Syncing;
         }
@@ -45,7 +46,7 @@ impl Gate {
 
     /// Records that the entry `index` has committed the tail up to `last_frame`. If that includes the transaction of
     /// the present writer, it becomes visible only when that writer unlocks.
-    pub(super) fn tail_committed(&mut self, last_frame: u32, index: u64, step: &mut Step<'_>) {
+    pub(super) fn on_tail_committed(&mut self, last_frame: u32, index: u64, step: &mut Step<'_>) {
         let is_whole = self.tail == Tail::Pending { last_frame };
         match self.hold.as_mut().filter(|hold| is_whole && hold.has_pending_commit()) {
             Some(hold) => hold.phase = Phase::Committed { index },
@@ -59,10 +60,10 @@ impl Gate {
     }
 
     /// Records that the log has refused the tail. Nothing may build on it, so a COMMIT that has not returned fails.
-    pub(super) fn tail_refused(&mut self, step: &mut Step<'_>) {
+    pub(super) fn on_tail_refused(&mut self, step: &mut Step<'_>) {
         cov_mark::hit!(tail_is_refused);
         self.tail = Tail::Refused;
-        self.doom(step);
+        self.doom_if_writing(step);
         if let Some(hold) = self.hold.as_mut().filter(|hold| hold.phase == Phase::Syncing) {
             hold.phase = Phase::Doomed;
         }
@@ -71,7 +72,7 @@ impl Gate {
     }
 
     /// Starts to undo a refused tail if nobody is writing.
-    pub(super) fn undo_if_free(&mut self, step: &mut Step<'_>) {
+    pub(super) fn undo_refused_tail_if_free(&mut self, step: &mut Step<'_>) {
         let is_due = self.tail == Tail::Refused && self.hold.is_none() && self.applying.is_none();
         if is_due && self.life != LifeStage::Deleted && self.locks.lock_to_undo() {
             self.tail = Tail::Undoing;
@@ -79,7 +80,7 @@ impl Gate {
         }
     }
 
-    pub(super) fn tail_undone(&mut self, step: &mut Step<'_>) {
+    pub(super) fn on_tail_undone(&mut self, step: &mut Step<'_>) {
         self.end_tail();
         self.after_release(step);
     }

@@ -3,10 +3,12 @@
 use std::time::Duration;
 
 use super::cluster_lock::RESERVATION;
-use super::event::{Answer, Conditions, Effect, Event, Mode};
+use super::effect::{Answer, Effect};
+use super::event::Event;
 use super::hold::Phase;
 use super::request::{CHECKPOINT_SLOT, Handle, LockRequest, Owner, RequestId};
 use super::state::{Gate, LifeStage, Queued, Tail};
+use super::step::{Conditions, Mode};
 use crate::cluster::{Payload, Ticket};
 use crate::sqlite::locks;
 use litefs_py_base::ports::{ByteRange, LockFile, LockKind};
@@ -165,7 +167,7 @@ fn only_a_writer_without_a_pause_keeps_a_recalled_lock_and_only_for_its_turn() {
     let keeps = |asks_us, commits_us| {
         let us = Duration::from_micros;
         let length = Duration::from_millis(16);
-        let mut turn = super::cluster_lock::Turn::default();
+        let mut turn = super::turn::Turn::default();
         turn.begin(us(0), length);
         turn.note_commit(us(1000), length);
         turn.note_request(us(asks_us));

@@ -125,6 +125,7 @@ impl<O: Copy + Eq + Ord> LockTable<O> {
     /// Implements `F_GETLK`: returns the first lock in the file that conflicts with this one. Its range is the whole
     /// run that its owner holds with that kind.
     #[must_use]
+    // RENAME get_lock -> find_conflict
     pub fn get_lock(&self, owner: O, range: ByteRange, kind: LockKind) -> Option<Lock<O>> {
         let conflicting = self.groups_in(range).filter(|group| conflict(group[0].kind, kind));
         conflicting.flatten().find(|held| held.owner != owner).copied()
@@ -174,7 +175,7 @@ impl<O: Copy + Eq + Ord> LockTable<O> {
 
     /// Returns the locks of one owner, sorted by range.
     pub fn locks_of(&self, owner: O) -> impl Iterator<Item = &Lock<O>> {
-        self.groups.iter().filter_map(move |group| Some(&group[position(group, owner).ok()?]))
+        self.groups.iter().filter_map(move |group| Some(&group[find_owner(group, owner).ok()?]))
     }
 
     /// Returns the owners whose locks have changed since the last call.
@@ -199,7 +200,7 @@ impl<O: Copy + Eq + Ord> LockTable<O> {
         let mut taken = Vec::new();
         self.groups.retain_mut(|group| {
             if matches(&group[0])
-                && let Ok(at) = position(group, owner)
+                && let Ok(at) = find_owner(group, owner)
             {
                 taken.push(group.remove(at));
             }
@@ -225,7 +226,7 @@ impl<O: Copy + Eq + Ord> LockTable<O> {
         match self.groups.binary_search_by_key(&key(&lock), |group| key(&group[0])) {
             Ok(group_index) => {
                 let group = &mut self.groups[group_index];
-                let (Ok(slot) | Err(slot)) = position(group, lock.owner);
+                let (Ok(slot) | Err(slot)) = find_owner(group, lock.owner);
                 group.insert(slot, lock);
             }
             Err(group_index) => self.groups.insert(group_index, vec![lock]),
@@ -234,7 +235,7 @@ impl<O: Copy + Eq + Ord> LockTable<O> {
 }
 
 /// Finds the owner's lock in a group. The error is the place where it would be inserted.
-fn position<O: Copy + Ord>(group: &[Lock<O>], owner: O) -> Result<usize, usize> {
+fn find_owner<O: Copy + Ord>(group: &[Lock<O>], owner: O) -> Result<usize, usize> {
     group.binary_search_by_key(&owner, |held| held.owner)
 }
 

@@ -133,18 +133,23 @@ impl<R: Read> Decoder<R> {
         self.read_index()?;
         // The trailer has the checksum of the database, and then that of the file, which covers everything before
         // itself.
-        let said = Checksum(u64::from_be_bytes(self.read_checksummed("the trailer")?));
+        let stored_database_checksum =
+            Checksum(u64::from_be_bytes(self.read_checksummed("the trailer")?));
         let computed = self.file_crc.checksum();
-        let file = Checksum(u64::from_be_bytes(self.read_checksummed("the trailer")?));
-        if file != computed {
-            return Err(LtxError::FileChecksum { said: file, computed });
+        let stored_file_checksum =
+            Checksum(u64::from_be_bytes(self.read_checksummed("the trailer")?));
+        if stored_file_checksum != computed {
+            return Err(LtxError::FileChecksum { said: stored_file_checksum, computed });
         }
         // `post_apply` is the checksum of the database after this file, and `commit` is its size in pages then.
-        let post_apply = post_apply_from_wire(said, self.header.commit)?;
-        if self.header.is_snapshot() && said != self.database_checksum {
-            return Err(LtxError::SnapshotChecksum { said, computed: self.database_checksum });
+        let post_apply = post_apply_from_wire(stored_database_checksum, self.header.commit)?;
+        if self.header.is_snapshot() && stored_database_checksum != self.database_checksum {
+            return Err(LtxError::SnapshotChecksum {
+                said: stored_database_checksum,
+                computed: self.database_checksum,
+            });
         }
-        Ok((self.reader, Trailer { post_apply, file }))
+        Ok((self.reader, Trailer { post_apply, file: stored_file_checksum }))
     }
 
     /// Reads one page, or the mark that ends the pages, and adds it to all running checksums.

@@ -104,17 +104,20 @@ impl<W: Write> Encoder<W> {
     /// missing in a snapshot, or writing failed.
     pub fn finish(mut self, post_apply: Checksum) -> Result<(W, Trailer), LtxError> {
         self.order.end()?;
-        // `said` is the checksum in the form that the trailer stores. `commit` is the size of the database in pages.
-        let said = post_apply_to_wire(post_apply, self.header.commit)?;
-        if self.header.is_snapshot() && said != self.database_checksum {
-            return Err(LtxError::SnapshotChecksum { said, computed: self.database_checksum });
+        // `commit` is the size of the database in pages.
+        let stored_checksum = post_apply_to_wire(post_apply, self.header.commit)?;
+        if self.header.is_snapshot() && stored_checksum != self.database_checksum {
+            return Err(LtxError::SnapshotChecksum {
+                said: stored_checksum,
+                computed: self.database_checksum,
+            });
         }
         self.sink.put(&END_OF_PAGES, "the end of the pages")?;
         self.sink.put(&self.index, "the page index")?;
         self.sink.put(&index::end(self.index.len() as u64), "the page index")?;
-        self.sink.put(&said.0.to_be_bytes(), "the trailer")?;
+        self.sink.put(&stored_checksum.0.to_be_bytes(), "the trailer")?;
         let (writer, file) = self.sink.end()?;
-        let post_apply = if self.header.is_deletion() { Checksum(0) } else { said };
+        let post_apply = if self.header.is_deletion() { Checksum(0) } else { stored_checksum };
         Ok((writer, Trailer { post_apply, file }))
     }
 }
@@ -141,6 +144,7 @@ impl<W: Write> Sink<W> {
     }
 
     /// Writes bytes that go into the file's checksum unchanged.
+    // RENAME put -> write_and_hash
     pub(super) fn put(&mut self, bytes: &[u8], what: &'static str) -> Result<(), LtxError> {
         self.crc.update(bytes);
         self.write(bytes, what)

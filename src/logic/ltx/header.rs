@@ -281,6 +281,7 @@ pub struct FileSummary {
     pub commit: u32,
     pub min_txid: Txid,
     /// The checksum of the database before the file. It means nothing for a snapshot.
+    // RENAME base -> pre_apply
     pub base: Checksum,
     /// The position of the database after the file.
     pub position: Position,

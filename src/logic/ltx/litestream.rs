@@ -5,8 +5,8 @@
 //! variant of version 3 differs from that of [`super::Encoder`] in two ways, so that every Litestream 0.5 reads it:
 //!
 //! - It has no checksums of the database, because Litestream restores only from such files. The caller stores the
-//!   checksum after the file in the header's node id instead, which Litestream neither sets nor reads (`Header` in the
-//!   Go module `github.com/superfly/ltx`).
+//!   checksum that the database has once the file is applied in the header's node id instead, which Litestream neither
+//!   sets nor reads (`Header` in the Go module `github.com/superfly/ltx`).
 //! - Each page is an LZ4 frame. Litestream reads bare LZ4 blocks only since 0.5.16.
 
 use std::io::{self, Read, Write};
@@ -107,7 +107,7 @@ pub struct LitestreamDecoder<R: Read> {
     header: Header,
     order: PageOrder,
     /// The checksum of the file so far.
-    file: Crc,
+    file_crc: Crc,
     /// Whether the decoder began in the middle of the file, so that it cannot verify the file's checksum.
     is_resumed: bool,
 }
@@ -141,7 +141,7 @@ impl<R: Read> LitestreamDecoder<R> {
         file.update(&bytes);
         // Begin like a decoder that resumes after the header, with no page read yet, but with the file's checksum.
         let before_first_page = Self::resume(reader, header, Header::SIZE as u64, 0);
-        Ok(Self { file, is_resumed: false, ..before_first_page })
+        Ok(Self { file_crc: file, is_resumed: false, ..before_first_page })
     }
 
     /// Continues after the page `pgno`, at the [`LitestreamDecoder::offset`] that another decoder had reached. Only the
@@ -151,7 +151,7 @@ impl<R: Read> LitestreamDecoder<R> {
             frames: FrameDecoder::new(Counted { reader, offset, has_failed: false }),
             header,
             order: PageOrder::after(&header, pgno),
-            file: Crc::new(),
+            file_crc: Crc::new(),
             is_resumed: true,
         }
     }
@@ -173,7 +173,7 @@ impl<R: Read> LitestreamDecoder<R> {
         let offset = self.offset();
         let mut head = [0; PAGE_HEADER];
         read_exact(self.frames.get_mut(), &mut head, offset, "a page's number")?;
-        self.file.update(&head);
+        self.file_crc.update(&head);
         if head == END_OF_PAGES {
             self.order.end()?;
             return Ok(None);
@@ -203,7 +203,7 @@ impl<R: Read> LitestreamDecoder<R> {
                 return Err(LtxError::Block { pgno, offset, reason: error.to_string() });
             }
         }
-        self.file.update(page);
+        self.file_crc.update(page);
         Ok(Some(pgno))
     }
 
@@ -223,12 +223,12 @@ impl<R: Read> LitestreamDecoder<R> {
             let read = read.map_err(|source| LtxError::Read { what, offset, source })?;
             held_back.extend_from_slice(chunk.get(..read).unwrap_or_default());
             let covered = held_back.len().saturating_sub(8);
-            self.file.update(held_back.get(..covered).unwrap_or_default());
+            self.file_crc.update(held_back.get(..covered).unwrap_or_default());
             held_back.drain(..covered);
             if read == 0 {
                 let said = held_back.first_chunk().ok_or(LtxError::Truncated { what, offset })?;
                 let said = Checksum(u64::from_be_bytes(*said));
-                let computed = self.file.checksum();
+                let computed = self.file_crc.checksum();
                 return if said == computed || self.is_resumed {
                     Ok(())
                 } else {

@@ -123,8 +123,8 @@ impl SuperJournal {
         let tail = bytes.last_chunk::<SUPER_TAIL_SIZE>()?;
         let name_end = bytes.len() - SUPER_TAIL_SIZE;
         let name = bytes.get(name_end.checked_sub(Self::name_len(tail)?)?..name_end)?;
-        // So both the signed and the unsigned sum of the name are accepted.
         // SQLite adds up `char`s, which are unsigned on some machines, such as aarch64 (`readSuperJournal`, pager.c).
+        // So both the signed and the unsigned sum of the name are accepted.
         let unsigned = name.iter().fold(0, |sum: u32, byte| sum.wrapping_add(u32::from(*byte)));
         let is_valid = [Self::checksum(name), unsigned].contains(&be32(tail, 4));
         is_valid.then(|| Self { name: name.to_vec() })

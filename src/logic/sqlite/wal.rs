@@ -200,11 +200,11 @@ pub struct WalTip {
 impl WalTip {
     /// Returns the tip after the frame with this header and page, or `None` unless that frame continues the chain. For
     /// that, it needs the same salts, a page number, and the right checksum (file format 4.1).
-    pub fn follow(&self, header: &FrameHeader, page: &[u8]) -> Option<Self> {
+    pub fn follow(&self, header: &FrameHeader, data: &[u8]) -> Option<Self> {
         if header.page == 0
             || header.salts != self.salts
-            || page.len() != self.page_size as usize
-            || header.checksum != self.frame_checksum(header.page, header.commit, page)
+            || data.len() != self.page_size as usize
+            || header.checksum != self.frame_checksum(header.page, header.commit, data)
         {
             return None;
         }
