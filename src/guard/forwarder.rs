@@ -15,14 +15,12 @@
 //! that is ready. That instance's node first catches up with all commits, so the client finds what it has written
 //! elsewhere.
 //!
-//! With `--write-behind`, the application's writes return before a quorum has them. The *output gate*, [`GuardGate`],
-//! then holds the instance's answers until a quorum has the writes before them, so no client hears of a write that may
-//! be lost.
+//! With `--write-behind`, the application's writes return before a quorum has them. A [`GuardGate`] then holds the
+//! instance's answers until a quorum has the writes before them.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures::StreamExt;
@@ -31,19 +29,18 @@ use rand::seq::SliceRandom;
 use rustix::net::sockopt;
 use rustix::process::{Resource, getrlimit};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::{Mutex, Semaphore, watch};
+use tokio::sync::{Semaphore, watch};
 use tokio::time::{sleep, timeout};
 
 use super::error::GuardError;
 use super::health::proxy_header;
 use super::node::Node;
+use super::output_gate::GuardGate;
 use super::settings::Settings;
-use litefs_py_base::applications::{ApplicationError, ClientSources, SettleRequest, Settled};
-use litefs_py_base::engine::BoxedFuture;
+use litefs_py_base::applications::ClientSources;
 use litefs_py_mesh::client_source::{DroppedClients, connect_for};
 use litefs_py_mesh::open_port_with;
 use litefs_py_mesh::open_requests::{OpenRequests, RequestTracker};
-use litefs_py_mesh::output_gate::{Counters, OutputGate};
 use litefs_py_mesh::relay::{Side, relay};
 
 /// How long a client waits for an instance. The time of an update, a rollback or a restore does not count.
@@ -141,16 +138,16 @@ pub struct Forwarder {
     pub route: watch::Sender<Route>,
     /// The source addresses for connections to the local instance. Where possible, that is the client's own address, so
     /// that the application sees who is calling. With `None`, the kernel chooses one.
-    pub sources: watch::Sender<Option<ClientSources>>,
+    pub source_addresses: watch::Sender<Option<ClientSources>>,
     /// The networks for which a firewall has dropped such a connection from the client's own address. Their clients are
     /// connected from an address of this machine instead.
-    pub(super) dropped_clients: DroppedClients,
+    pub(super) firewalled_networks: DroppedClients,
     /// The output gate of the last instance on this machine that had one.
     pub(super) gate: watch::Sender<Option<Arc<GuardGate>>>,
     /// The forwarded requests that the local instance has not answered yet.
-    pub(super) requests: Arc<OpenRequests>,
+    pub(super) open_requests: Arc<OpenRequests>,
     /// Limits the concurrent requests to the node to [`NODE_REQUESTS_MAX`].
-    node_requests: Semaphore,
+    node_request_permits: Semaphore,
     /// Has one slot for each connection that the file descriptors allow. Further clients wait in the listen backlog.
     slots: Arc<Semaphore>,
 }
@@ -176,11 +173,11 @@ impl Forwarder {
             node,
             settings: watch::Sender::default(),
             route,
-            sources: watch::Sender::default(),
-            dropped_clients: DroppedClients::default(),
+            source_addresses: watch::Sender::default(),
+            firewalled_networks: DroppedClients::default(),
             gate: watch::Sender::default(),
-            requests: Arc::default(),
-            node_requests: Semaphore::new(NODE_REQUESTS_MAX),
+            open_requests: Arc::default(),
+            node_request_permits: Semaphore::new(NODE_REQUESTS_MAX),
             slots: Arc::new(Semaphore::new(slots.clamp(1, Semaphore::MAX_PERMITS))),
         })
     }
@@ -188,7 +185,7 @@ impl Forwarder {
     /// Applies the ports and options of the application, at the start and after each update.
     pub fn configure(&self, settings: &Settings) {
         let Settings { listen, to, options, every_machine, .. } = settings;
-        self.sources.send_replace(None);
+        self.source_addresses.send_replace(None);
         self.settings.send_replace(ForwarderSettings {
             listen: listen.clone(),
             targets: to.clone(),
@@ -203,8 +200,8 @@ impl Forwarder {
     pub async fn serve(self: Arc<Self>, listener: Arc<TcpListener>, listen_address: SocketAddr) {
         // The listener holds a slot too, for its own descriptor and that of an accepted client that still waits for a
         // slot. It does not take the last slot, or no client could ever be served.
-        let has_room = self.slots.available_permits() > 1;
-        let _listener_slot = has_room.then(|| self.slots.try_acquire());
+        let _listener_slot =
+            if self.slots.available_permits() > 1 { self.slots.try_acquire().ok() } else { None };
         loop {
             let Ok((client, _)) = listener.accept().await else {
                 // There may be no free file descriptor.
@@ -264,12 +261,17 @@ impl Forwarder {
     /// Returns when a client has waited for [`WAIT_TIMEOUT`]. During an operation such as an update, the client waits
     /// without a limit, and the time begins anew after it.
     async fn until_wait_timeout(&self) {
-        while timeout(WAIT_TIMEOUT, self.until_route(|route| route.has_operation)).await.is_ok() {
+        loop {
+            let operation_begins = self.until_route(|route| route.has_operation);
+            if timeout(WAIT_TIMEOUT, operation_begins).await.is_err() {
+                return;
+            }
             self.until_route(|route| !route.has_operation).await;
         }
     }
 
-    /// Tries until an instance has accepted a connection. It starts over whenever the instances change.
+    /// Tries until an instance has accepted a connection, and returns it as one [`Side`] of a relay. It starts over
+    /// whenever the instances change.
     async fn connect(&self, listen_address: SocketAddr, client: IpAddr) -> (Side, Destination) {
         loop {
             let route = self.route.borrow().clone();
@@ -300,7 +302,9 @@ impl Forwarder {
         let mut attempts =
             FuturesUnordered::from_iter([self.try_candidate(first, listen_address, client)]);
         while !attempts.is_empty() {
-            if let Ok(Some(Some(connected))) = timeout(NEXT_INSTANCE_DELAY, attempts.next()).await {
+            let finished_attempt =
+                timeout(NEXT_INSTANCE_DELAY, attempts.next()).await.ok().flatten();
+            if let Some(connected) = finished_attempt.flatten() {
                 return Some(connected);
             }
             // An attempt has failed or is slow, so the next candidate joins those that are still under way.
@@ -328,14 +332,16 @@ impl Forwarder {
         match candidate {
             Candidate::Local(epoch) => {
                 if must_catch_up {
-                    let _permit = self.node_requests.acquire().await;
+                    let _permit = self.node_request_permits.acquire().await;
                     self.node.barrier().await.ok()?;
                 }
-                let sources = self.sources.borrow().clone();
+                let sources = self.source_addresses.borrow().clone();
+                // A gate of another epoch is left from an earlier instance. Without a gate of its own, an instance has no
+                // writes that return early.
                 let gate = self.gate.borrow().clone().filter(|gate| gate.epoch == epoch);
-                let tracker = self.requests.track();
+                let tracker = self.open_requests.track();
                 let connecting =
-                    connect_for(Some(client), target, sources.as_ref(), &self.dropped_clients);
+                    connect_for(Some(client), target, sources.as_ref(), &self.firewalled_networks);
                 let instance = connecting.await.ok()?;
                 Some((
                     Side::instance(instance, gate.map(|gate| gate as _)),
@@ -343,94 +349,10 @@ impl Forwarder {
                 ))
             }
             Candidate::Remote(epoch) => {
-                let _permit = self.node_requests.acquire().await;
+                let _permit = self.node_request_permits.acquire().await;
                 let tunnel = self.node.connect(epoch, port_index, client).await.ok()?;
                 Some((tunnel, Destination::Remote { epoch }))
             }
         }
-    }
-}
-
-const SETTLE_RETRY_DELAY: Duration = Duration::from_millis(50);
-
-/// The output gate for the clients of the instance on this machine.
-///
-/// The node counts the changes that the application has *made*, and those that are *settled*, which means that a quorum
-/// has them. When an answer of the instance arrives, its relay notes the first count as the answer's `mark`. The answer
-/// goes on to the client when the second count has reached that mark. The gate asks the node only while a change is
-/// unsettled, and all connections share one request.
-pub struct GuardGate {
-    node: Arc<dyn Node>,
-    /// The epoch of the instance whose answers it holds.
-    pub epoch: u64,
-    /// The node's two counts, which can be read without a request.
-    counters: Counters,
-    /// The count of settled changes in the node's last answer.
-    confirmed: watch::Sender<u64>,
-    /// It is held by the one connection that is asking the node.
-    asking: Mutex<()>,
-    /// The guard no longer has this grant, so it does not wait for a node that has no quorum.
-    has_ended: AtomicBool,
-}
-
-impl GuardGate {
-    pub fn new(node: Arc<dyn Node>, epoch: u64, counters: Counters) -> Arc<Self> {
-        Arc::new(Self {
-            node,
-            epoch,
-            counters,
-            confirmed: watch::Sender::new(0),
-            asking: Mutex::new(()),
-            has_ended: AtomicBool::new(false),
-        })
-    }
-
-    /// Marks the grant as ended, so that waiting connections fail instead of retrying.
-    pub fn end(&self) {
-        self.has_ended.store(true, Ordering::Relaxed);
-    }
-
-    /// Asks the node until `mark` changes are settled. Returns false if they are lost, or if the node is unavailable
-    /// after the grant has ended.
-    async fn ask_until_settled(&self, mark: u64) -> bool {
-        let _turn = self.asking.lock().await;
-        let request = SettleRequest { epoch: self.epoch, output_gate: self.counters.id(), mark };
-        while self.settled() < mark {
-            match self.node.settle(request).await {
-                Ok(Settled { number }) => {
-                    self.confirmed.send_replace(number.max(self.settled()));
-                }
-                Err(ApplicationError::Unavailable(_))
-                    if !self.has_ended.load(Ordering::Relaxed) =>
-                {
-                    sleep(SETTLE_RETRY_DELAY).await;
-                }
-                Err(_) => break,
-            }
-        }
-        self.settled() >= mark
-    }
-}
-
-impl OutputGate for GuardGate {
-    fn made(&self) -> u64 {
-        self.counters.made()
-    }
-
-    fn settled(&self) -> u64 {
-        self.counters.settled().max(*self.confirmed.borrow())
-    }
-
-    fn until_settled(self: Arc<Self>, mark: u64) -> BoxedFuture<'static, bool> {
-        Box::pin(async move {
-            let mut confirmed = self.confirmed.subscribe();
-            let is_confirmed = async { confirmed.wait_for(|number| *number >= mark).await.is_ok() };
-            // Another connection may be asking the node already, and its answer can cover this mark too.
-            tokio::select! {
-                biased;
-                is_settled = is_confirmed => is_settled,
-                is_settled = self.ask_until_settled(mark) => is_settled,
-            }
-        })
     }
 }

@@ -1,16 +1,11 @@
 //! The state that outlasts one guard when an application is updated.
 //!
 //! A *guard* supervises an application on one machine, for one version of its *definition* (the stored description of
-//! the application). An update ends that guard, and the same process starts the next one. [`GuardProcess`] holds what
-//! must not be interrupted meanwhile: the listening ports with the clients that wait there, and the signal handlers.
-//!
-//! A guard may run the application only while it has a *grant*, a permission of the Raft leader that expires unless it
-//! is renewed. If the application runs on every machine at once, a [`KeptGrant`] goes on renewing it between the two
-//! guards. The reason is the floating IP address, which one of the machines has for as long as its grant lasts. Moving
-//! that address would break the connections of its clients, which are instead forwarded to the other machines meanwhile.
+//! the application). One process runs one guard after the other, because each update ends a guard and starts the next.
+//! [`GuardProcess`] holds what must not be interrupted in between: the listening ports with the clients that wait
+//! there, the signal handlers, and possibly the permission to run the application (a [`KeptGrant`]).
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,10 +16,9 @@ use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
 use super::address::FloatingAddress;
-use super::clock::since_boot;
 use super::error::GuardError;
 use super::forwarder::{self, Forwarder};
-use super::heartbeat::Heartbeat;
+use super::kept_grant::KeptGrant;
 use super::node::Node;
 use super::settings::Settings;
 use super::signals::{SignalAction, Signals};
@@ -34,13 +28,13 @@ use super::signals::{SignalAction, Signals};
 pub struct GuardProcess {
     /// The API of the litefs-py daemon on this machine.
     pub(super) node: Arc<dyn Node>,
-    /// A random number that tells this process from another guard on the same machine.
+    /// A random number by which the cluster tells this process from another one for the same application and machine.
     pub(super) number: u32,
     pub(super) signals: Signals,
     /// Relays accepted clients to wherever the application runs.
     pub(super) forwarder: Arc<Forwarder>,
     /// The limit of open files that this process had before it raised its own. The application gets this one.
-    pub(super) open_files: Option<u64>,
+    pub(super) original_open_files_limit: Option<u64>,
     /// The grant that the last guard has left for the next one.
     pub(super) kept_grant: Option<KeptGrant>,
     /// The open ports, by the addresses of `--listen`.
@@ -79,13 +73,13 @@ async fn notify_systemd() {
 impl GuardProcess {
     /// Installs the signal handlers, and raises the limit of open files. It opens no port yet.
     pub fn new(node: Arc<dyn Node>) -> Result<Self, GuardError> {
-        let open_files = raise_open_files();
+        let original_open_files_limit = raise_open_files();
         Ok(Self {
             forwarder: Forwarder::new(Arc::clone(&node)),
             node,
             number: rand::random(),
             signals: Signals::new().map_err(GuardError::system("handle signals"))?,
-            open_files,
+            original_open_files_limit,
             kept_grant: None,
             listeners: BTreeMap::new(),
             has_notified_systemd: false,
@@ -128,65 +122,9 @@ impl GuardProcess {
     }
 
     /// Waits for `time` between two guards. Returns true at once if a signal such as SIGTERM asks the process to exit.
+    // RENAME is_stopped_within -> sleep_unless_stopped
     pub async fn is_stopped_within(&mut self, time: Duration) -> bool {
         let stop = async { while !matches!(self.signals.receive().await, SignalAction::Stop) {} };
         timeout(time, stop).await.is_ok()
-    }
-}
-
-/// The grant is left to expire if no definition is installed within this time.
-const INSTALL_TIME_MAX: Duration = Duration::from_mins(1);
-
-/// A grant that a background task keeps renewing, while the application is stopped here for its next definition.
-pub struct KeptGrant {
-    /// The serial number of the grant.
-    epoch: u64,
-    renewing: JoinHandle<()>,
-}
-
-/// Keeps the floating address on this machine, for as long as the leader has chosen it as the *active* one, whether the
-/// application runs here or not. The address has a lifetime in the kernel, which each renewal of the grant extends.
-pub async fn hold_address(heartbeat: &Heartbeat, address: Option<&FloatingAddress>) -> Infallible {
-    let mut renewals = heartbeat.renewal.subscribe();
-    loop {
-        // The sender lives as long as `heartbeat`.
-        let _ = renewals.changed().await;
-        if let (Some(address), Some(grant_end)) = (address, heartbeat.active_until())
-            && let Err(error) = address.hold(grant_end.saturating_sub(since_boot()))
-        {
-            // If the interface is missing, the guard reports that separately, and the leader chooses another machine.
-            tracing::debug!("{error}");
-        }
-    }
-}
-
-impl KeptGrant {
-    /// Takes over the renewals from a guard that has ended. `node` is the name of this machine's node, and `heartbeat`
-    /// is that guard's link to the leader.
-    pub fn keep(
-        epoch: u64,
-        node: String,
-        heartbeat: Heartbeat,
-        forwarder: Arc<Forwarder>,
-        address: Option<FloatingAddress>,
-    ) -> Self {
-        let renewing = tokio::spawn(async move {
-            // The reports renew the grant, and `follow` tells the forwarder where the application runs.
-            tokio::select! {
-                _ = heartbeat.send_reports() => {}
-                _ = heartbeat.follow(&node, &forwarder) => {}
-                never = hold_address(&heartbeat, address.as_ref()) => match never {},
-                () = sleep(INSTALL_TIME_MAX) => {}
-            }
-        });
-        Self { epoch, renewing }
-    }
-
-    /// Stops renewing, so that the next guard can go on with the grant. Returns the grant's serial number.
-    pub async fn pass_on(self) -> u64 {
-        self.renewing.abort();
-        // It has either been cancelled, or has ended by itself.
-        let _ = self.renewing.await;
-        self.epoch
     }
 }

@@ -5,9 +5,10 @@
 //! daemon), which asks the Raft leader. The answer says whether this machine has the *grant*, the permission to run the
 //! application, and so renews it for one lease time. A grant's *epoch* is its serial number.
 //!
-//! The guard runs two loops: [`Heartbeat::send_reports`], and [`Heartbeat::follow`], which learns where else the
+//! The guard runs two loops: [`Heartbeat::send_reports`], and [`Heartbeat::follow_status`], which learns where else the
 //! application runs. Its other parts share the [`Heartbeat`]: they change the report, and wait for renewals.
 
+use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -49,11 +50,11 @@ pub struct Heartbeat {
     pub report: watch::Sender<GuardReport>,
     /// The leader's last answer. It is `None` until the first one.
     pub renewal: watch::Sender<Option<Renewal>>,
-    /// A port of the application that still answered after its instance was killed. The guard's periodic inspection of
-    /// the machine turns it into a warning in the report.
+    /// Set by the supervisor of the instance, to a port of the application that still answered after the instance was
+    /// killed. The guard's periodic inspection of the machine reads it, and adds a warning to the report.
     pub surviving_port: watch::Sender<Option<SocketAddr>>,
-    /// What somebody has done to the instance's containers, after the guard has undone it. The inspection takes it from
-    /// here, for a warning too.
+    /// Set by the supervisor too, to what somebody has done to the instance's containers, once that is undone. The
+    /// inspection takes it from here for another warning.
     pub undone_change: watch::Sender<Option<String>>,
     /// Wakes [`Self::send_reports`] when the application's status has changed in the Raft log.
     status_changed: Notify,
@@ -101,11 +102,11 @@ impl Heartbeat {
                 self.fetches_images && matches!(error, Some(GuardError::MissingImage(_)));
         });
         self.report.send_if_modified(|report| {
-            // `is_leaving` is the flag that takes a machine out of the standbys, whether its guard is exiting or not. A new
-            // guard may have set it without an obstacle, so it can change although the obstacle stays the same.
-            let was_leaving = std::mem::replace(&mut report.is_leaving, obstacle.is_some());
+            // The leader gives no grant to a guard with `is_leaving`, so the flag also stands for an obstacle. A new guard
+            // sets it until its first inspection, so it may have to be cleared although the obstacle stays `None`.
+            let was_unavailable = std::mem::replace(&mut report.is_leaving, obstacle.is_some());
             if report.obstacle == obstacle {
-                return was_leaving != report.is_leaving;
+                return was_unavailable != report.is_leaving;
             }
             if let Some(why) = &obstacle {
                 tracing::warn!("this machine is no standby: {why}");
@@ -145,6 +146,7 @@ impl Heartbeat {
     }
 
     /// Waits for a renewal for which `is_wanted` returns true. That may be the present one.
+    // RENAME until -> until_renewal
     pub async fn until(&self, is_wanted: impl Fn(&Renewal) -> bool) -> Renewal {
         let mut renewals = self.renewal.subscribe();
         loop {
@@ -193,7 +195,7 @@ impl Heartbeat {
 
     /// Follows the application's status in the Raft log, and never returns. After each change, it tells the forwarder
     /// which other machines have an instance, and triggers a report. `own_node` is the name of this machine's node.
-    pub async fn follow(&self, own_node: &str, forwarder: &Forwarder) -> GuardError {
+    pub async fn follow_status(&self, own_node: &str, forwarder: &Forwarder) -> Infallible {
         // Wait for the leader's first answer.
         self.until(|_| true).await;
         let mut seen_index = 0;

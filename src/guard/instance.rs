@@ -2,14 +2,12 @@
 //!
 //! The *guard* (the supervising process) does not start the application itself. It spawns a [watchdog](super::watchdog)
 //! process, which starts it, and kills it when the machine's *grant* (its lease for running the application) expires.
-//! [`Instance`] is the guard's end of the socket to that watchdog. It sends *orders*, and collects the watchdog's
-//! events. An order is a number of 8 bytes: [`TERMINATE`], a signal number, [`ACTIVATE`], or, above [`ORDER_MAX`], the
-//! deadline for the kill in milliseconds. The free functions prepare the machine before a start.
+//! [`Instance`] is the guard's end of the socket to that watchdog. It sends each [`Order`], and collects the watchdog's
+//! events.
 //!
 //! If an application runs on every machine at once, one of them is the *active* machine. Only that one runs the Compose
 //! services of `--once`.
 
-use std::ffi::OsString;
 use std::io;
 use std::net::Shutdown;
 use std::os::fd::OwnedFd;
@@ -24,17 +22,13 @@ use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::net::UnixStream;
 use tokio::sync::{Notify, watch};
 
-use super::app_version;
 use super::confinement::{LastRefusal, Writable};
-use super::incomplete_copy;
-use super::isolation::{self, Isolation};
-use super::paths::is_mounted;
+use super::isolation::Isolation;
 use super::payload::{Payload, PayloadKind};
-use super::processes::{MARKER_VARIABLE, kill_marked};
-use super::programs;
 use super::settings::Settings;
+use super::start_preparation::environment;
 use super::tool::{NOT_INHERITED, OWN_PROGRAM};
-use super::watchdog::{ACTIVATE, ORDER_MAX, TERMINATE, Task, WatchdogEvent};
+use super::watchdog::{Order, Task, WatchdogEvent};
 use litefs_py_base::applications::EXEC_SOCKET;
 
 /// A running watchdog with the application below it. Dropping this makes the watchdog kill the application.
@@ -55,71 +49,17 @@ pub struct Instance {
 struct Progress {
     /// It is notified when the watchdog is about to start the application.
     starting: Notify,
-    /// The services that run only on the active machine have been started.
+    /// The watchdog runs the services of `--once`: from the start with [`Task::Active`], and otherwise since it has
+    /// reported their start.
     is_active: AtomicBool,
     /// The watchdog's task was the *release command*, which prepares a new version, and that has exited with 0.
     has_succeeded: AtomicBool,
 }
 
-/// The value of [`MARKER_VARIABLE`], which identifies the processes of this application on this node.
-fn marker(settings: &Settings) -> String {
-    format!("{}/{}/{}:{}", settings.cluster, settings.node, settings.name, settings.mount.display())
-}
-
-/// The environment variables of the instance and of its health command. `epoch` is the number of the grant.
-pub fn environment(settings: &Settings, epoch: u64) -> [(&'static str, OsString); 5] {
-    [
-        (MARKER_VARIABLE, marker(settings).into()),
-        ("LITEFS_PY_APP", settings.name.clone().into()),
-        ("LITEFS_PY_APP_DATA", settings.data().into()),
-        ("LITEFS_PY_APP_NODE", settings.node.clone().into()),
-        ("LITEFS_PY_APP_EPOCH", epoch.to_string().into()),
-    ]
-}
-
-/// Kills the units or containers that the last guard of an application has left, and unmounts their data.
-/// This call blocks.
-pub fn clean_up(application: &str) -> io::Result<()> {
-    if let Some(payload) = Payload::installed(application)? {
-        payload.kill();
-    }
-    Ok(())
-}
-
-/// Kills whatever an earlier guard on this machine has left running, which would otherwise write under the next grant.
-/// This call blocks.
-pub fn kill_leftovers(settings: &Settings) {
-    kill_marked(&marker(settings));
-    // In a `litefs-py dev` cluster, which shares its machine, the units or containers of this name are another cluster's.
-    if !settings.shares_machine {
-        // If the file that describes them cannot be read, they are still killed later, once this guard has written its own.
-        let _ = clean_up(&settings.name);
-    }
-}
-
-/// Prepares the application's directory on the mount for a start, mounts its parts where the application expects them,
-/// and records there which version runs on it. This call blocks.
-pub fn prepare_data_directory(settings: &Settings, payload: &Payload) -> io::Result<()> {
-    // Otherwise the instance would begin with an empty directory on the local disk.
-    if !is_mounted(&settings.mount) {
-        return Err(io::Error::other("the node's mount is gone"));
-    }
-    if settings.mode.policy().has_copied_data {
-        // `litefs-py app add` has copied the data here, and its copy is marked as incomplete until this first start.
-        incomplete_copy::finish(&settings.data())?;
-    }
-    payload.prepare(&settings.data())?;
-    // This does nothing unless the application is a clone for tests.
-    isolation::prepare(settings)?;
-    // These records keep a machine with an older version from taking over.
-    app_version::record(settings).map_err(io::Error::other)?;
-    programs::record(settings).map_err(io::Error::other)
-}
-
 impl Instance {
     /// Spawns a watchdog that runs `task`, which is the application or its release command, under the grant with the number
-    /// `epoch`. `deadline` is the time since boot at which the grant expires. `open_files` is the limit of open files for
-    /// the application.
+    /// `epoch`. `payload` describes the command, the systemd units or the Compose project. `deadline` is the time since
+    /// boot at which the grant expires. `open_files` is the limit of open files for the application.
     pub fn start(
         settings: &Settings,
         payload: &Payload,
@@ -158,6 +98,7 @@ impl Instance {
             command.arg("--exec-socket").arg(installed.directory.join(EXEC_SOCKET));
         }
         command.args(settings.user.iter().map(|user| format!("--user={user}")));
+        // If the application has a sandbox, these are the only paths that it may write.
         for path in payload.confinement.writable().into_iter().flat_map(Writable::all) {
             command.arg("--writable").arg(path);
         }
@@ -185,25 +126,23 @@ impl Instance {
     /// Tells the watchdog to kill the instance at this time of [`since_boot`](super::clock::since_boot), in place of
     /// the earlier deadline.
     pub fn set_deadline(&self, deadline: Duration) {
-        let deadline_ms = u64::try_from(deadline.as_millis()).unwrap_or(u64::MAX);
-        // A smaller number, such as the deadline 0 of a lost grant, would be taken for another order.
-        self.order(deadline_ms.max(ORDER_MAX + 1));
+        self.order(Order::Deadline(deadline));
     }
 
     /// Asks the instance to stop gracefully.
     pub fn terminate(&self) {
-        self.order(TERMINATE);
+        self.order(Order::Terminate);
     }
 
     /// Tells the watchdog to start the services that run only on the active machine (`--once`). A further call does
     /// nothing.
     pub fn activate(&self) {
         if !self.has_sent_activate.swap(true, Ordering::Relaxed) {
-            self.order(ACTIVATE);
+            self.order(Order::Activate);
         }
     }
 
-    /// Whether the services that run only on the active machine have been started.
+    /// Whether this instance runs the services that only the active machine has.
     pub fn is_active(&self) -> bool {
         self.progress.is_active.load(Ordering::Relaxed)
     }
@@ -215,13 +154,12 @@ impl Instance {
 
     /// Sends a signal to the main process.
     pub fn signal(&self, signal: Signal) {
-        self.order(signal.as_raw().unsigned_abs().into());
+        self.order(Order::Signal(signal.as_raw().unsigned_abs().into()));
     }
 
-    /// Sends one order of the watchdog's protocol.
-    fn order(&self, order: u64) {
+    fn order(&self, order: Order) {
         // It fails if the watchdog has ended or is frozen. In both cases, the guard kills the instance by itself.
-        let _ = io::Write::write(&mut &self.orders, &order.to_be_bytes());
+        let _ = io::Write::write(&mut &self.orders, &order.encode());
     }
 
     /// Waits until the watchdog is about to start the application. It may be called only once.

@@ -72,8 +72,7 @@ fn search_containers(
 fn search_machine(settings: &Settings, payload: &Payload) -> Findings {
     // The search goes by the application's user. A clone for tests has private directories instead. In a `litefs-py dev`
     // cluster and without root, that user has many other programs, whose files would be found too.
-    let is_clone = settings.mode.origin().is_some();
-    if is_clone || settings.shares_machine || !geteuid().is_root() {
+    if settings.mode.is_clone() || settings.shares_machine || !geteuid().is_root() {
         return Findings::new();
     }
     let processes: Vec<_> = payload.processes().into_iter().filter_map(Process::from_pid).collect();
@@ -105,7 +104,7 @@ impl LeftBehind {
         }
     }
 
-    /// Updates the findings, and returns each path with its sentence, up to the [`GAPS_MAX`] that fit into a report.
+    /// Updates the findings, and returns each path with its sentence, up to the [`GAPS_MAX`] warnings of one report.
     /// `payload` is the command, the systemd units or the Compose project.
     pub async fn search(
         &mut self,

@@ -89,6 +89,10 @@ impl Mode {
         if let Self::Adopted(observed) = self { Some(observed) } else { None }
     }
 
+    pub fn is_clone(&self) -> bool {
+        matches!(self, Self::Cloned(..))
+    }
+
     /// The original application, if this is a clone.
     pub fn origin(&self) -> Option<&Origin> {
         if let Self::Cloned(_, origin) = self { Some(origin) } else { None }

@@ -62,36 +62,24 @@ impl OwnerRecord {
 pub type Renumbering = BTreeMap<u32, u32>;
 
 impl Numbers {
-    /// Chooses the names whose files are renumbered next, each with its new number. `wanted` has this machine's numbers.
-    /// The result is empty when there is nothing more to do.
+    /// Chooses the names whose files are renumbered in the next round, each with its new number. `wanted` has this
+    /// machine's numbers. The result is empty when there is nothing more to do.
     ///
     /// A name can get its wanted number only when no other name's files have that number, or they would be mixed up. If
     /// all names are blocked like this, as when two have each other's numbers, one blocker first moves to a spare number.
-    fn next_step(&self, wanted: &BTreeMap<String, u32>) -> BTreeMap<String, u32> {
-        // This finds another name whose files may have `number`. One that has the same number on this machine is only an
-        // alias, and does not block.
-        let blocker_of = |name: &String, number: &u32| {
-            let mut others = self
-                .0
-                .iter()
-                .filter(|(other, _)| *other != name && wanted.get(*other) != Some(number));
-            others.find(|(_, numbers)| numbers.contains(number)).map(|(other, _)| other)
-        };
-        // A name needs a change unless the record has exactly its wanted number, or does not know the name at all.
-        let needs_change = |(name, number): &(&String, &u32)| {
-            self.0.get(*name).is_some_and(|numbers| numbers.iter().ne([*number]))
-        };
-        let to_change = || wanted.iter().filter(needs_change);
+    fn next_moves(&self, wanted: &BTreeMap<String, u32>) -> BTreeMap<String, u32> {
+        let to_change = || wanted.iter().filter(|(name, number)| self.needs_change(name, **number));
         let unblocked: BTreeMap<_, _> = to_change()
-            .filter(|(name, number)| blocker_of(name, number).is_none())
+            .filter(|(name, number)| self.blocker_of(name, **number, wanted).is_none())
             .map(|(name, number)| (name.clone(), *number))
             .collect();
         if !unblocked.is_empty() {
             return unblocked;
         }
 
-        // Either all is done, and there is no blocker, or all remaining names are blocked.
-        let blocker = to_change().find_map(|(name, number)| blocker_of(name, number));
+        // Either all is done, and there is no blocker, or all remaining names are blocked. The blocker may be a name that
+        // only the record still has.
+        let blocker = to_change().find_map(|(name, number)| self.blocker_of(name, *number, wanted));
         let is_in_use = |number: &u32| {
             self.0.values().flatten().chain(wanted.values()).any(|used| used == number)
         };
@@ -102,10 +90,30 @@ impl Numbers {
         }
     }
 
-    /// Adds the new numbers of a step beside the old ones, and returns the changes to make to the files.
-    fn begin(&mut self, step: &BTreeMap<String, u32>) -> Renumbering {
+    /// Whether the record knows the name, and has any other set of numbers for it than just `number`.
+    fn needs_change(&self, name: &str, number: u32) -> bool {
+        self.0.get(name).is_some_and(|numbers| numbers.len() != 1 || !numbers.contains(&number))
+    }
+
+    /// Another name whose files may have `number`. One that has the same number on this machine (in `wanted`) is only an
+    /// alias, and does not block.
+    fn blocker_of(
+        &self,
+        name: &str,
+        number: u32,
+        wanted: &BTreeMap<String, u32>,
+    ) -> Option<&String> {
+        let mut others = self
+            .0
+            .iter()
+            .filter(|(other, _)| *other != name && wanted.get(*other) != Some(&number));
+        others.find(|(_, numbers)| numbers.contains(&number)).map(|(other, _)| other)
+    }
+
+    /// Adds the new numbers of a round beside the old ones, and returns the changes to make to the files.
+    fn begin(&mut self, moves: &BTreeMap<String, u32>) -> Renumbering {
         let mut renumbering = Renumbering::new();
-        for (name, new) in step {
+        for (name, new) in moves {
             let numbers = self.0.entry(name.clone()).or_default();
             renumbering.extend(numbers.iter().filter(|old| *old != new).map(|old| (*old, *new)));
             numbers.insert(*new);
@@ -113,9 +121,9 @@ impl Numbers {
         renumbering
     }
 
-    /// Drops the old numbers of a step, once no file has them any more.
-    fn finish(&mut self, step: BTreeMap<String, u32>) {
-        self.0.extend(step.into_iter().map(|(name, number)| (name, [number].into())));
+    /// Drops the old numbers of a round, once no file has them any more.
+    fn finish(&mut self, moves: BTreeMap<String, u32>) {
+        self.0.extend(moves.into_iter().map(|(name, number)| (name, [number].into())));
     }
 
     /// Adds the names that the record lacks, with this machine's numbers, because their files were made here.
@@ -176,17 +184,17 @@ fn different_number_error(name: &str) -> io::Error {
 
 /// Fails if [`give`] would take the path away from a user other than root. An application that runs on all machines at
 /// once needs this check, because the other machines would lose access to their files.
-pub fn check_given(top: &Path, user: &User) -> io::Result<()> {
+pub fn check_can_give(top: &Path, user: &User) -> io::Result<()> {
     let has_other_owner =
         top.metadata().is_ok_and(|metadata| ![0, user.uid].contains(&metadata.uid()));
     if has_other_owner { Err(different_number_error(&user.name)) } else { Ok(()) }
 }
 
-/// Fails if [`adopt`] would change an owner in the application's directory. It is needed like [`check_given`].
-pub fn check_adopted(directory: &Path, observed: &Observed) -> io::Result<()> {
+/// Fails if [`adopt`] would change an owner in the application's directory, which the other machines may be using.
+pub fn check_nothing_to_adopt(directory: &Path, observed: &Observed) -> io::Result<()> {
     let OwnerRecord { users, groups } = OwnerRecord::read(directory)?;
-    let mut to_change = users.next_step(&Accounts::users().numbers_of(&observed.users));
-    to_change.extend(groups.next_step(&Accounts::groups().numbers_of(&observed.groups)));
+    let mut to_change = users.next_moves(&Accounts::users().numbers_of(&observed.users));
+    to_change.extend(groups.next_moves(&Accounts::groups().numbers_of(&observed.groups)));
     match to_change.keys().next() {
         Some(name) => Err(different_number_error(name)),
         None => Ok(()),
@@ -206,17 +214,17 @@ pub fn adopt(directory: &Path, observed: &Observed, skipped: &[&Path]) -> io::Re
     // Each round takes the three steps of the module's comment. The result of the third is stored by the next round, or
     // at the end.
     loop {
-        let user_step = record.users.next_step(local_users);
-        let group_step = record.groups.next_step(local_groups);
-        if user_step.is_empty() && group_step.is_empty() {
+        let user_moves = record.users.next_moves(local_users);
+        let group_moves = record.groups.next_moves(local_groups);
+        if user_moves.is_empty() && group_moves.is_empty() {
             break;
         }
-        let new_uids = record.users.begin(&user_step);
-        let new_gids = record.groups.begin(&group_step);
+        let new_uids = record.users.begin(&user_moves);
+        let new_gids = record.groups.begin(&group_moves);
         store(&record)?;
         renumber(directory, skipped, &new_uids, &new_gids)?;
-        record.users.finish(user_step);
-        record.groups.finish(group_step);
+        record.users.finish(user_moves);
+        record.groups.finish(group_moves);
         has_renumbered = true;
     }
     record.users.add_missing_names(local_users);
@@ -242,17 +250,17 @@ mod tests {
                    files: &mut [u32],
                    wanted: &BTreeMap<String, u32>,
                    mut changes: usize| loop {
-            let step = record.next_step(wanted);
-            if step.is_empty() {
+            let moves = record.next_moves(wanted);
+            if moves.is_empty() {
                 return true;
             }
-            let renumbering = record.begin(&step);
+            let renumbering = record.begin(&moves);
             for file in files.iter_mut().filter(|file| renumbering.contains_key(file)) {
                 let Some(fewer) = changes.checked_sub(1) else { return false };
                 *file = renumbering[file];
                 changes = fewer;
             }
-            record.finish(step);
+            record.finish(moves);
         };
         for changes in 0..10 {
             for last in [&first, &second] {

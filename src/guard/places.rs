@@ -23,6 +23,9 @@ use super::gaps::is_database;
 /// In the application's directory, the place of an absolute path is below this directory, as in `host/var/lib/gitea`.
 pub const HOST_DIRECTORY: &str = "host";
 
+/// In the application's directory, the anonymous volumes of containers are below this directory.
+const ANONYMOUS_VOLUMES_DIRECTORY: &str = "anonymous";
+
 /// What is below these belongs to one machine, so it needs no choice: devices, temporary files, logs and caches.
 pub const DIRECTORIES_OF_THE_MACHINE: [&str; 9] =
     ["/dev", "/proc", "/sys", "/run", "/var/run", "/tmp", "/var/tmp", "/var/log", "/var/cache"];
@@ -41,28 +44,32 @@ pub struct Place {
     /// Its name in messages to the user.
     pub label: String,
     /// Where it is on the mount, relative to the application's directory. It is empty if the place is that whole
-    /// directory. If `is_file` is set, this is the path of the file.
+    /// directory.
+    #[serde(rename = "directory")]
+    // RENAME directory -> path_on_mount
     pub directory: PathBuf,
-    /// Its usual path, where this machine has it without litefs-py. A Docker volume that does not exist here has none.
+    /// Where this machine has it without litefs-py. It is `None` for a Docker volume that does not exist here.
+    #[serde(rename = "original")]
+    // RENAME original -> usual_path
     pub original: Option<PathBuf>,
     /// It is a single file, and not a directory.
     #[serde(default)]
     pub is_file: bool,
-    /// If `original` is the directory of a Docker volume, the name of that volume.
+    /// If `usual_path` is the directory of a Docker volume, the name of that volume.
     #[serde(default)]
     pub volume: Option<String>,
 }
 
 impl Place {
-    /// A directory place without a usual path.
+    /// A directory place whose usual path on this machine is not known.
     pub fn new(label: String, directory: PathBuf) -> Self {
         Self { label, directory, original: None, is_file: false, volume: None }
     }
 
-    /// Whether users know the place by a path or by a volume's name. That holds for all but the anonymous volumes of
-    /// containers, which are stored below `anonymous/` in the application's directory.
+    /// Whether users know the place by a path or by a volume's name. That holds for all but anonymous volumes.
+    // RENAME has_usual_path -> has_path_or_volume_name
     pub fn has_usual_path(&self) -> bool {
-        !self.directory.starts_with("anonymous")
+        !self.directory.starts_with(ANONYMOUS_VOLUMES_DIRECTORY)
     }
 
     /// The place of an absolute path of the machine.
@@ -71,31 +78,32 @@ impl Place {
         Self { original: Some(path.to_owned()), ..Self::new(path.display().to_string(), directory) }
     }
 
-    /// Fails if this machine has files at the usual path, but the place is missing in `data`, the application's
-    /// directory. The application would then start without its files.
-    pub fn check_copied(&self, data: &Path) -> Result<(), GuardError> {
-        let has_local_files = self.original.as_deref().is_some_and(|path| has_files(path, &[]));
+    /// Fails if this machine has files at the usual path, but the place is missing in the application's directory. The
+    /// application would then start without its files.
+    pub fn check_copied(&self, app_directory: &Path) -> Result<(), GuardError> {
+        let has_local_files =
+            self.original.as_deref().is_some_and(|path| path.is_file() || has_files(path, &[]));
         // The application's directory itself may exist without a copy, so only files in it show that one was made.
         let is_whole_directory = self.directory == Path::new("");
         let is_copied = if is_whole_directory {
-            has_files(data, &[])
+            has_files(app_directory, &[])
         } else {
-            data.join(&self.directory).exists()
+            app_directory.join(&self.directory).exists()
         };
         if has_local_files && !is_copied {
             return Err(GuardError::Input(format!(
                 "{} has files that are not on the mount; litefs-py app add copies them, or copy them to {} yourself",
                 self.label,
-                data.join(&self.directory).display()
+                app_directory.join(&self.directory).display()
             )));
         }
         Ok(())
     }
 
-    /// Creates the place in the application's directory `data` if it is missing, with the owner and the mode that this
+    /// Creates the place in the application's directory if it is missing, with the owner and the mode that this
     /// machine has at the usual path. Fails if any component of the place's path on the mount is a symbolic link.
-    pub fn create(&self, data: &Path) -> io::Result<()> {
-        let path = data.join(&self.directory);
+    pub fn create(&self, app_directory: &Path) -> io::Result<()> {
+        let path = app_directory.join(&self.directory);
         if !path.exists() {
             if self.is_file {
                 if let Some(parent) = path.parent() {
@@ -183,6 +191,7 @@ pub struct Choices {
     /// What stays on each machine, so that a failover does not take it along.
     pub local: Vec<PathBuf>,
     /// The value of `--data-at`: the path at which the application's whole directory is shown.
+    // RENAME whole -> data_at
     pub whole: Option<PathBuf>,
     /// The paths that are known to be single files, even on a machine that lacks them.
     pub files: BTreeSet<PathBuf>,

@@ -15,9 +15,10 @@
 //! # Rules
 //!
 //! - **Older software does not start.** The application's directory records the images, packages and programs that have
-//!   run on it, and older ones do not start. Without this, the owner upgrades on machine A, the new version migrates
-//!   the database, and the next move starts the old one on it. [`compose::images`](crate::compose::images) does this
-//!   for images, and [`systemd::software`](crate::systemd::software) for packages.
+//!   run on it, and older ones do not start. Suppose the owner upgrades on machine A, and the new version migrates the
+//!   database. After a move, machine B would otherwise start its old version on that database.
+//!   [`compose::images`](crate::compose::images) keeps this rule for images, and
+//!   [`systemd::software`](crate::systemd::software) for packages.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -62,8 +63,9 @@ struct ProgramRecord {
     /// The node that has run the application last.
     node: String,
     /// The programs that its machine had.
-    programs: Programs,
-    /// The [`fingerprint`] of each set of programs that ran before `programs`, the latest first.
+    #[serde(rename = "programs")]
+    last_run: Programs,
+    /// The [`fingerprint`] of each set of programs that ran before `last_run`, the latest first.
     replaced: Vec<String>,
 }
 
@@ -92,6 +94,7 @@ fn hash_of(path: &Path) -> io::Result<String> {
 }
 
 /// Hashes the files that this machine has at these paths.
+// RENAME read -> hash_all
 pub fn read<'a>(paths: impl IntoIterator<Item = &'a PathBuf>) -> Programs {
     paths.into_iter().map(|path| (path.clone(), hash_of(path).unwrap_or_default())).collect()
 }
@@ -110,7 +113,7 @@ impl ProgramRecord {
 
     /// The path of the first program that keeps `node` from starting the application, or `None` if it may start. `local`
     /// are the programs on that node's machine, and `defined` those of the definition.
-    fn obstacle<'a>(
+    fn first_disallowed_program<'a>(
         &self,
         node: &str,
         local: &'a Programs,
@@ -124,18 +127,18 @@ impl ProgramRecord {
         }
         // Each program has to be the one that ran last. If none has run at its path, it has to be the definition's.
         let differs = |(path, hash): &(&PathBuf, &String)| {
-            self.programs.get(*path).or_else(|| defined.get(*path)) != Some(*hash)
+            self.last_run.get(*path).or_else(|| defined.get(*path)) != Some(*hash)
         };
         local.iter().find(differs).map(|(path, _)| path)
     }
 
     /// The record after `node` has run the application with `programs`.
     fn after(mut self, node: &str, programs: Programs) -> Self {
-        if !self.programs.is_empty() && self.programs != programs {
-            self.replaced.insert(0, fingerprint(&self.programs));
+        if !self.last_run.is_empty() && self.last_run != programs {
+            self.replaced.insert(0, fingerprint(&self.last_run));
             self.replaced.truncate(REPLACED_MAX);
         }
-        Self { node: node.to_owned(), programs, ..self }
+        Self { node: node.to_owned(), last_run: programs, ..self }
     }
 }
 
@@ -144,7 +147,7 @@ impl ProgramRecord {
 fn defined(settings: &Settings) -> Option<&Programs> {
     let has_version =
         settings.installation.as_ref().is_some_and(|installed| installed.version_file.is_some());
-    // This is what `app add` saw of the running application. One that was started by hand or cloned has none.
+    // Only an application that `app add` has taken over (*adopted*) has a list of programs.
     let programs = &settings.mode.adopted()?.programs;
     (!programs.is_empty() && !has_version).then_some(programs)
 }
@@ -153,7 +156,9 @@ fn defined(settings: &Settings) -> Option<&Programs> {
 pub fn check(settings: &Settings) -> Result<(), GuardError> {
     let Some(defined) = defined(settings) else { return Ok(()) };
     let (local, data) = (read(defined.keys()), settings.data());
-    let Some(path) = ProgramRecord::read(&data).obstacle(&settings.node, &local, defined) else {
+    let Some(path) =
+        ProgramRecord::read(&data).first_disallowed_program(&settings.node, &local, defined)
+    else {
         return Ok(());
     };
     Err(GuardError::Obstacle(format!(
@@ -176,7 +181,7 @@ pub fn record(settings: &Settings) -> Result<(), GuardError> {
     let write = || durable::write(&path, &serde_json::to_vec_pretty(&new)?);
     // If the application runs on every machine, a record that differs only in its node is not rewritten, because all
     // machines would keep overwriting each other's name.
-    let is_known = new == last || (settings.every_machine && new.programs == last.programs);
+    let is_known = new == last || (settings.every_machine && new.last_run == last.last_run);
     if is_known { Ok(()) } else { write().map_err(failed("write", &path)) }
 }
 
@@ -188,7 +193,7 @@ mod tests {
     fn a_program_that_has_been_replaced_starts_on_no_other_machine() {
         let version = |hash: &str| Programs::from([("/opt/app".into(), hash.to_owned())]);
         let may_start = |record: &ProgramRecord, node: &str, own: &str, defined: &str| {
-            record.obstacle(node, &version(own), &version(defined)).is_none()
+            record.first_disallowed_program(node, &version(own), &version(defined)).is_none()
         };
         assert!(may_start(&ProgramRecord::default(), "n2", "1", "1"));
         assert!(!may_start(&ProgramRecord::default(), "n2", "0", "1"));

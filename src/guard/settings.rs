@@ -40,9 +40,8 @@ pub enum Workload {
     },
 }
 
-/// What returns before a quorum has it.
-// The value of `--write-behind`, which lets the application's writes return before a quorum of the nodes has them. With
-// `Files`, that holds only for changes of ordinary files. With `All`, it also holds for SQLite commits without a sync.
+/// The value of `--write-behind`, which lets the application's writes return before a quorum of the nodes has them. With
+/// `Files`, that holds only for changes of ordinary files. With `All`, it also holds for SQLite commits without a sync.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 pub enum WriteBehind {
     Files,
@@ -90,6 +89,7 @@ pub struct Settings {
     pub version: Option<String>,
     pub workload: Workload,
     /// The paths that the user has chosen to replicate, or to leave local.
+    // RENAME choices -> path_choices
     pub choices: Choices,
     /// The value of `--user`.
     pub user: Option<String>,
@@ -124,7 +124,7 @@ impl Settings {
 
     /// The application's directory, if the guard keeps a record there of the container images that have run on the data.
     /// That record keeps an older image from starting on data that a newer one has migrated.
-    pub(super) fn data_with_images(&self) -> Option<PathBuf> {
+    pub(super) fn image_record_directory(&self) -> Option<PathBuf> {
         self.mode.policy().records_images.then(|| self.data())
     }
 
@@ -138,6 +138,7 @@ impl Settings {
 
     /// The other applications that have to run on the same machine: those of `--with`, and those that share a Docker
     /// network.
+    // RENAME ties -> colocated_applications
     pub fn ties(&self) -> BTreeSet<String> {
         // The shared networks are known from what `app add` saw of the running application.
         let on_shared_networks =
@@ -152,7 +153,7 @@ impl Settings {
 
     /// Whether updates are rolling: they restart the application on one machine after the other. If such an update fails,
     /// the cluster brings the earlier images back without restoring their data.
-    pub(super) fn rolls(&self) -> bool {
+    pub(super) fn has_rolling_updates(&self) -> bool {
         self.every_machine && self.installation.is_some()
     }
 

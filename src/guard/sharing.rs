@@ -66,17 +66,18 @@ pub fn check_servers(settings: &Settings, payload: &Payload) -> Result<(), Guard
 pub(super) fn check_owners(settings: &Settings, payload: &Payload) -> io::Result<()> {
     let data = settings.data();
     if let Some(observed) = payload.observation_with_owners() {
-        return owners::check_adopted(&data, observed);
+        return owners::check_nothing_to_adopt(&data, observed);
     }
     for place in &payload.places {
         let user = match (payload.units(), &place.original) {
             (Some(units), Some(path)) => units.owner_of(path)?,
             _ => payload.other_user().cloned(),
         };
-        user.iter().try_for_each(|user| owners::check_given(&data.join(&place.directory), user))?;
+        user.iter()
+            .try_for_each(|user| owners::check_can_give(&data.join(&place.directory), user))?;
     }
     match payload.other_user() {
-        Some(user) if payload.is_plain() => owners::check_given(&data, user),
+        Some(user) if payload.is_plain() => owners::check_can_give(&data, user),
         _ => Ok(()),
     }
 }

@@ -1,0 +1,139 @@
+//! Makes an application's replicated data appear where the application expects it.
+//!
+//! A *place* is a directory or a file that the application expects at a *usual path*, such as `/var/lib/gitea`, but that
+//! is kept in its directory on the replicated mount. The *guard*, the process that supervises the application, calls
+//! [`Payload::prepare`] before each start, and [`Payload::unbind`] after each run. Who bind-mounts the places depends on
+//! the application:
+//!
+//! | Application | Who mounts its places |
+//! |---|---|
+//! | Taken over by `litefs-py app add` | [`UsualPaths`], after [`Payload::take_usual_paths`] |
+//! | Any other Compose project | Docker |
+//! | A clone for tests | The clone, in its own mount namespace |
+//! | Any other command or service | The guard, over whatever is at the usual paths |
+
+use std::fs::{self, DirBuilder};
+use std::io;
+use std::os::unix::fs::DirBuilderExt;
+use std::path::Path;
+
+use super::{Payload, PayloadKind};
+use crate::blocking;
+use crate::error::GuardError;
+use crate::places::Place;
+use crate::systemd::{Units, create_tmpfiles};
+use crate::usual_paths::{self, UsualPaths};
+
+impl Payload {
+    /// Moves this machine's own files away from the usual paths, and makes access to those paths fail while the application
+    /// runs elsewhere. So nobody takes old files for the live data. No program may be using the files. It does nothing
+    /// unless `app add` has taken the application over.
+    pub async fn take_usual_paths(&self) -> Result<(), GuardError> {
+        let Some(installation) = self.installation.clone() else { return Ok(()) };
+        let mut places: Vec<_> =
+            self.places.iter().filter(|place| place.has_usual_path()).cloned().collect();
+        // First create what this machine lacks: the Docker volumes, and the parent directories of the usual paths.
+        if let Some(project) = self.project() {
+            for place in &mut places {
+                project.create_volume(place).await?;
+            }
+        }
+        if let Some(observed) = self.mode.adopted().cloned() {
+            blocking::check("create the directories above the data", move || {
+                observed.create_parents()
+            })
+            .await?;
+        }
+        let has_packages = self.units().is_some();
+        let take = move || {
+            // The scripts of a service's packages need the usual paths. A hook makes those accessible while dpkg runs.
+            if has_packages {
+                Units::install_dpkg_hook()?;
+            }
+            UsualPaths::load(&installation)?.take(&places)
+        };
+        blocking::run(take).await.map_err(GuardError::system("set this machine's own files aside"))
+    }
+
+    /// The usual paths, except those of Docker's volumes, whose parent directories are Docker's to manage.
+    pub fn usual_paths_outside_docker(&self) -> impl Iterator<Item = &Path> {
+        let places =
+            self.places.iter().filter(|place| place.has_usual_path() && place.volume.is_none());
+        places.filter_map(|place| place.original.as_deref())
+    }
+
+    /// Fails if the directories above the usual paths would open private data to all users of this machine.
+    /// This call blocks.
+    pub fn check_parents(&self) -> Result<(), GuardError> {
+        let Some(observed) = self.mode.adopted() else { return Ok(()) };
+        self.usual_paths_outside_docker().try_for_each(|path| observed.parents.check_private(path))
+    }
+
+    /// Creates `data`, the application's directory on the mount, if it is missing. This call blocks.
+    pub fn create_directory(&self, data: &Path) -> io::Result<()> {
+        // A place is often open to all users, and is protected only by the directories above its usual path, as Docker's
+        // volumes are. On the mount, this directory has to give that protection.
+        let mode = if self.places.is_empty() { 0o777 } else { 0o700 };
+        data.parent().iter().try_for_each(fs::create_dir_all)?;
+        DirBuilder::new().recursive(true).mode(mode).create(data)
+    }
+
+    /// Creates the places in `data`, the application's directory on the mount, gives them to the right owners, and
+    /// bind-mounts them where the application expects them. This call blocks.
+    pub fn prepare(&self, data: &Path) -> io::Result<()> {
+        // Create the places. A project's volumes may also be within one of them, so those are created too.
+        self.create_directory(data)?;
+        let volumes = self.plan.as_deref().into_iter().flat_map(|(_, layout)| &layout.moved);
+        let volume_places = volumes.map(|volume| &volume.place);
+        self.places.iter().chain(volume_places).try_for_each(|place| place.create(data))?;
+
+        self.set_owners(data)?;
+
+        // Mount the places at their usual paths.
+        match &self.installation {
+            Some(installation) => UsualPaths::load(installation)?.bind(data)?,
+            None => {
+                self.places_to_bind()
+                    .iter()
+                    .try_for_each(|place| usual_paths::bind_without_cover(place, data))?;
+            }
+        }
+
+        // Create what the application expects beside its data.
+        if let Some(writable) = self.confinement.writable() {
+            writable.create_missing(self.user.as_ref())?;
+        }
+        match &self.kind {
+            PayloadKind::Command(_) => {}
+            PayloadKind::Units(_) if self.is_isolated => {}
+            // The rules of `tmpfiles.d` have reached only the local disk at boot, so they are applied again.
+            PayloadKind::Units(_) => self
+                .places
+                .iter()
+                .filter_map(|place| place.original.as_deref())
+                .for_each(create_tmpfiles),
+            // The project's directory has a link to the guard's Compose override file. If that directory is a place
+            // itself, the mount has just hidden the link.
+            PayloadKind::Compose(project) => project.link_override(),
+        }
+        Ok(())
+    }
+
+    /// The places that the guard mounts itself, for an application that `app add` has not taken over.
+    fn places_to_bind(&self) -> &[Place] {
+        if self.project().is_some() || self.is_isolated { &[] } else { &self.places }
+    }
+
+    /// Unmounts the places from their usual paths. No process of the application may be left. This call blocks.
+    pub(super) fn unbind(&self) {
+        match &self.installation {
+            Some(installation) => {
+                if let Err(error) = UsualPaths::load(installation).and_then(|paths| paths.unbind())
+                {
+                    tracing::warn!("{error}");
+                }
+            }
+            None => self.places_to_bind().iter().for_each(usual_paths::unbind_without_cover),
+        }
+    }
+}

@@ -1,0 +1,149 @@
+//! Builds the [`Payload`] of an application (its command, systemd units or Compose project) from the user's settings.
+//!
+//! This checks that the application exists on this machine, and finds its *places*: the directories and files that are
+//! kept on the replicated mount, and bind-mounted where the application expects them. They come from `--replicate` and
+//! `--data-at`, from the settings of the units, or from the volumes of the project.
+
+use std::ffi::OsString;
+use std::path::{Path, PathBuf};
+
+use rustix::process::geteuid;
+
+use super::{Payload, PayloadKind};
+use crate::accounts::User;
+use crate::compose::Project;
+use crate::confinement::Confinement;
+use crate::error::GuardError;
+use crate::isolation::SealedTree;
+use crate::places::{Place, outermost};
+use crate::settings::{Settings, Workload};
+use crate::systemd::derive_places;
+use crate::tool::is_installed;
+
+impl Payload {
+    /// Examines the application on this machine, and changes nothing. Fails if it could not start here.
+    pub async fn resolve(settings: &Settings) -> Result<Self, GuardError> {
+        let choices = &settings.choices;
+        // Bind mounts, units and Compose projects all need root.
+        let has_binds = !choices.replicate.is_empty() || choices.whole.is_some();
+        let needs_root = has_binds || !matches!(settings.workload, Workload::Command(_));
+        if needs_root && !geteuid().is_root() {
+            return Err(GuardError::NotRoot);
+        }
+        let mut places: Vec<_> =
+            choices.replicate.iter().map(|path| choices.place_of(path)).collect();
+        let (kind, user) = match &settings.workload {
+            Workload::Command(command) => {
+                check_command(command)?;
+                (PayloadKind::Command(command.clone()), Some(user_of_command(settings)?))
+            }
+            Workload::Units { units, is_derived } => {
+                units.all().try_for_each(|unit| unit.check(settings.mode.policy().drop_in))?;
+                // Unless the user has given `--data`, the units' own settings, such as `StateDirectory=`, name places too.
+                if *is_derived {
+                    places.extend(derive_places(units, choices, &settings.mount)?);
+                    if places.is_empty() && !settings.mode.policy().may_lack_data {
+                        let why = "it does not say where it keeps its data; name that directory with --replicate";
+                        return Err(units.main.failure(why.to_owned()));
+                    }
+                }
+                (PayloadKind::Units(units.clone()), units.user())
+            }
+            Workload::Compose { invocation, original_file } => {
+                // A project's places are its volumes, which its `layout` has already, so the steps below do not apply.
+                let (project, model, layout) =
+                    Project::resolve(settings, invocation, original_file.as_deref()).await?;
+                let mut payload = Self::new(
+                    PayloadKind::Compose(Box::new(project)),
+                    layout.places(),
+                    None,
+                    settings,
+                );
+                payload.accepted.extend(layout.local_targets.iter().cloned());
+                payload.plan = Some(Box::new((model, layout)));
+                return Ok(payload);
+            }
+        };
+        // A place within another one needs no mount of its own.
+        let mut places = outermost(places);
+        // `--data-at` shows the application's whole directory at one path, which replaces the places below that path.
+        if let Some(whole) = &choices.whole {
+            places.retain(|place| {
+                place.original.as_ref().is_some_and(|path| !path.starts_with(whole))
+            });
+            places.push(Place { directory: PathBuf::new(), ..Place::from_host_path(whole) });
+        }
+        let paths: Vec<_> = places.iter().filter_map(|place| place.original.as_deref()).collect();
+        choices.check(&paths, &settings.mount)?;
+        Ok(Self::new(kind, places, user, settings))
+    }
+
+    /// Builds a payload without a Compose layout, and derives its other fields from the settings.
+    fn new(kind: PayloadKind, places: Vec<Place>, user: Option<User>, settings: &Settings) -> Self {
+        // An application that `litefs-py app add` has taken over owns its paths on this machine, even while it runs
+        // elsewhere. That is impossible in a `litefs-py dev` cluster, whose nodes share one machine.
+        let takes_usual_paths =
+            settings.mode.policy().replaces_original && !settings.shares_machine;
+        let definition = if takes_usual_paths { settings.installation.as_ref() } else { None };
+        let confinement = match &kind {
+            PayloadKind::Command(_) => Confinement::for_command(settings, &places, user.as_ref()),
+            PayloadKind::Units(_) => Confinement::for_units(settings, &places, user.as_ref()),
+            PayloadKind::Compose(_) => Confinement::Unwanted,
+        };
+        Self {
+            kind,
+            places,
+            user,
+            confinement,
+            accepted: settings.choices.local.clone(),
+            mode: settings.mode.clone(),
+            installation: definition.map(|definition| definition.directory.clone()),
+            is_isolated: settings.mode.is_clone(),
+            sealed_tree: SealedTree::from_settings(settings),
+            data: settings.data(),
+            plan: None,
+        }
+    }
+}
+
+/// Fails if the program is missing, or if it starts containers, which the guard could not kill.
+fn check_command(command: &[OsString]) -> Result<(), GuardError> {
+    let program = command.first().cloned().unwrap_or_default();
+    let is_docker = ["docker", "docker-compose"].iter().any(|it| Path::new(&program).ends_with(it));
+    if is_docker && command.iter().any(|word| ["up", "run", "start"].iter().any(|it| word == it)) {
+        let why = "a container outlives the command docker, so it would run twice; use --compose";
+        return Err(GuardError::Input(why.to_owned()));
+    }
+    if !is_installed(&program) {
+        return Err(GuardError::NoCommand(program.to_string_lossy().into_owned()));
+    }
+    Ok(())
+}
+
+/// The user that a command runs as: that of `--user`, or else the guard's. Fails if the guard cannot switch to that user,
+/// or if the user could not reach the application's directory.
+fn user_of_command(settings: &Settings) -> Result<User, GuardError> {
+    let Some(name) = &settings.user else { return Ok(User::current()) };
+    let lacking =
+        |_| GuardError::Obstacle(format!("it lacks the user {name}; create it, or correct --user"));
+    let user = User::named(name).map_err(lacking)?;
+    if user.is_current() {
+        return Ok(user);
+    }
+    if !geteuid().is_root() {
+        return Err(GuardError::NotRoot);
+    }
+    // With places, the command reaches its data at their usual paths, and needs no access to the mount.
+    let has_places = !settings.choices.replicate.is_empty() || settings.choices.whole.is_some();
+    if has_places {
+        return Ok(user);
+    }
+    let data = settings.data();
+    match data.ancestors().skip(1).find(|parent| parent.exists() && !user.can_search(parent)) {
+        Some(forbidden) => Err(GuardError::Input(format!(
+            "the user {name} cannot enter {}, which has its directory; put it into the group of mount.group, or give --replicate",
+            forbidden.display()
+        ))),
+        None => Ok(user),
+    }
+}

@@ -1,0 +1,161 @@
+//! Serves the grants of one guard, and releases each or passes it on.
+//!
+//! A *guard* supervises one application on one machine. It runs the application only under a *grant*, a permission of
+//! the cluster's leader, whose serial number is its *epoch*. For each grant, a [`Supervisor`] runs the application.
+//! Afterwards one of two things happens:
+//!
+//! - Normally the guard *releases* the grant, by reporting that it is idle. It does so only when no process of the
+//!   application is left, because the leader may then start the application elsewhere.
+//! - If the application runs on every machine, and the guard exits only for an update, the grant goes on. The next guard
+//!   in the same process *inherits* it ([`Guard::epoch_for_next_guard`]).
+
+use std::sync::Arc;
+
+use super::Guard;
+use crate::address::FloatingAddress;
+use crate::health::ProbeSources;
+use crate::heartbeat::{Renewal, one_line};
+use crate::holding;
+use crate::payload::Payload;
+use crate::supervisor::Supervisor;
+use litefs_py_base::applications::{GuardReport, InstanceReport};
+
+impl Guard {
+    /// Serves one grant after the other: first that of `inherited_epoch` if there is one, and then each whose epoch is
+    /// above `last_epoch`. When the guard has to exit, it returns the last epoch that it has served.
+    pub(super) async fn serve_grants(
+        &self,
+        payload: &Arc<Payload>,
+        mut last_epoch: u64,
+        inherited_epoch: Option<u64>,
+    ) -> u64 {
+        // Why the application has failed here under the last grant. The leader gets this when that grant is released.
+        let mut failure = None;
+        if let Some(epoch) = inherited_epoch {
+            failure = match self.until_inspected().await {
+                None => self.supervise(payload, epoch).await,
+                obstacle => obstacle,
+            };
+            last_epoch = epoch;
+        }
+        loop {
+            // A grant that the next guard takes over must not be released.
+            if failure.is_none() && self.epoch_for_next_guard().is_some() {
+                return last_epoch;
+            }
+            // Tell the leader whether a firewall here could keep clients from a new version until its first health
+            // check. Only then can a failed update be rolled back with its data, without losing a client's writes.
+            let can_close_ports =
+                holding::obstacle(&self.settings, payload, payload.mode.observation()).is_none();
+            self.heartbeat.update_findings(|findings| findings.can_close_ports = can_close_ports);
+            // Release the last grant, and wait for the next one.
+            self.release(last_epoch, failure);
+            let granted = self
+                .until_answer(|renewal| {
+                    renewal.answer.epoch.is_some_and(|epoch| epoch > last_epoch)
+                })
+                .await;
+            let Some(epoch) = granted.and_then(|renewal| renewal.answer.epoch) else {
+                return last_epoch;
+            };
+            failure = self.supervise(payload, epoch).await;
+            last_epoch = epoch;
+        }
+    }
+
+    /// Runs the application for one grant. Returns why it has failed here, if it has.
+    async fn supervise(&self, payload: &Arc<Payload>, epoch: u64) -> Option<String> {
+        let supervisor = Supervisor {
+            settings: Arc::clone(&self.settings),
+            payload: Arc::clone(payload),
+            heartbeat: &self.heartbeat,
+            forwarder: &self.forwarder,
+            address: self.address_held_by_supervisor(),
+            is_stopping: &self.is_stopping,
+            signals: &self.signals,
+            open_files: self.open_files,
+            epoch,
+            closed_ports: tokio::sync::Mutex::default(),
+            probe_sources: ProbeSources::default(),
+        };
+        supervisor.run().await.map(|why| one_line(&why))
+    }
+
+    /// The floating IP address, if this machine keeps it even while the application is down here. It does so if it can
+    /// forward the clients to other machines.
+    pub(super) fn address_held_by_guard(&self) -> Option<&FloatingAddress> {
+        if self.settings.forwards_to_other_instances() { self.address.as_ref() } else { None }
+    }
+
+    /// The floating IP address, if it is added and removed together with the application's processes.
+    fn address_held_by_supervisor(&self) -> Option<&FloatingAddress> {
+        if self.settings.forwards_to_other_instances() { None } else { self.address.as_ref() }
+    }
+
+    /// Releases the grant: tells the leader that no process and no address of this epoch or an earlier one is left.
+    /// `failure` says why the application has failed here, if it has.
+    pub(super) fn release(&self, last_epoch: u64, failure: Option<String>) {
+        if let Some(address) = self.address_held_by_guard()
+            && let Err(error) = address.remove()
+        {
+            tracing::warn!("{error}");
+        }
+        self.heartbeat.set_instance(InstanceReport::Idle { last_epoch, failure });
+    }
+
+    /// The epoch of the grant that the next guard inherits. Returns `None` if the grant has to be released, or if this
+    /// guard is not exiting.
+    pub(super) fn epoch_for_next_guard(&self) -> Option<u64> {
+        let InstanceReport::Running { epoch, .. } = self.heartbeat.report.borrow().instance else {
+            return None;
+        };
+        let is_being_replaced = *self.is_stopping.borrow() && !self.is_signalled.get();
+        // The *active* machine is the one with the floating address. Without `--listen`, its clients connect straight to
+        // the local instance, which is down between the two guards, and cannot be forwarded elsewhere. So the grant has
+        // to end, which moves the address to a machine that serves them.
+        let has_direct_clients = self.address_held_by_supervisor().is_some()
+            && self.heartbeat.last_answer_says(|answer| answer.is_active);
+        let is_still_granted = self
+            .heartbeat
+            .last_answer_says(|answer| answer.epoch == Some(epoch) && !answer.is_ending);
+        let keeps_grant = self.settings.every_machine
+            && is_being_replaced
+            && is_still_granted
+            && !has_direct_clients;
+        keeps_grant.then_some(epoch)
+    }
+
+    /// The *obstacle* that the guard is reporting, if any: the reason why the application could not start here.
+    pub(super) fn reported_obstacle(&self) -> Option<String> {
+        self.heartbeat.report.borrow().obstacle.clone()
+    }
+
+    /// Waits for the first inspection of this machine, and returns the obstacle that it has found, if any.
+    async fn until_inspected(&self) -> Option<String> {
+        // `is_leaving` means "cannot take a grant". The first report has it without an obstacle, and an inspection either
+        // clears the flag or adds an obstacle.
+        let is_inspected = |report: &GuardReport| !report.is_leaving || report.obstacle.is_some();
+        // The sender lives as long as `self`.
+        let _ = self.heartbeat.report.subscribe().wait_for(is_inspected).await;
+        self.reported_obstacle()
+    }
+
+    /// Tells the leader that the guard exits, and returns when the leader has confirmed that it holds no grant. It also
+    /// releases a grant that arrives meanwhile.
+    pub(super) async fn leave(&self, mut last_epoch: u64) {
+        self.heartbeat.report.send_modify(|report| {
+            report.is_leaving = true;
+            report.obstacle = None;
+        });
+        loop {
+            // Wait for an answer to a report that announces the exit, and that has either no grant or a new one.
+            let is_decisive = |renewal: &Renewal| {
+                renewal.report.is_leaving
+                    && renewal.answer.epoch.is_none_or(|epoch| epoch > last_epoch)
+            };
+            let Some(epoch) = self.heartbeat.until(is_decisive).await.answer.epoch else { return };
+            last_epoch = epoch;
+            self.heartbeat.set_instance(InstanceReport::Idle { last_epoch, failure: None });
+        }
+    }
+}
