@@ -157,8 +157,11 @@ impl Supervisor<'_> {
             let (how, ready_for) = match result {
                 Ok(RunResult::Crashed { how, ready_for }) => (how, ready_for),
                 Ok(RunResult::StoppedForRestart) => {
-                    // The stop has closed the ports to drain the open requests.
-                    self.open_ports().await;
+                    // The stop has closed the ports to drain the open requests. During a trial, they have to stay closed
+                    // until the next instance has passed.
+                    if !self.is_on_trial() {
+                        self.open_ports().await;
+                    }
                     continue;
                 }
                 Err(end) => return end,
