@@ -104,7 +104,9 @@ impl Place {
     /// machine has at the usual path. Fails if any component of the place's path on the mount is a symbolic link.
     pub fn create(&self, app_directory: &Path) -> io::Result<()> {
         let path = app_directory.join(&self.directory);
-        if !path.exists() {
+        // Nothing is created through a link, which may lead out of the mount.
+        let is_behind_link = path.ancestors().any(Path::is_symlink);
+        if !is_behind_link && !path.exists() {
             if self.is_file {
                 if let Some(parent) = path.parent() {
                     fs::create_dir_all(parent)?;
@@ -120,7 +122,7 @@ impl Place {
         }
         // The place will be bind-mounted for the application. Without this check, whoever can change the application's
         // files could replace the place by a link, and so give the application any directory of the machine.
-        if path.canonicalize()? != path {
+        if is_behind_link || path.canonicalize()? != path {
             return Err(io::Error::other(format!("{} is behind a symbolic link", path.display())));
         }
         Ok(())
@@ -285,6 +287,15 @@ mod tests {
         let data = tempfile::tempdir().unwrap();
         std::os::unix::fs::symlink("/", data.path().join("host")).unwrap();
         assert!(Place::from_host_path("/usr".as_ref()).create(data.path()).is_err());
+    }
+
+    #[test]
+    fn nothing_is_created_through_a_link() {
+        let data = tempfile::tempdir().unwrap();
+        let outside = tempfile::tempdir().unwrap();
+        std::os::unix::fs::symlink(outside.path(), data.path().join("host")).unwrap();
+        assert!(Place::from_host_path("/srv".as_ref()).create(data.path()).is_err());
+        assert!(!outside.path().join("srv").exists());
     }
 
     #[test]
