@@ -71,8 +71,8 @@ impl Drop for ProcessGroup {
     }
 }
 
-/// The source addresses from which health checks have connected during the first start of a new version. No client may reach the
-/// application then, and this list lets the guard tell its own checks from clients.
+/// The source addresses from which health checks have connected during the first start of a new version. No client may
+/// reach the application then, and this list lets the guard tell its own checks from clients.
 pub type ProbeSources = tokio::sync::watch::Sender<Vec<SocketAddr>>;
 
 /// One run of the user's probe against an instance.

@@ -121,8 +121,8 @@ impl Payload {
         if let PayloadKind::Compose(project) = &self.kind { Some(project) } else { None }
     }
 
-    /// The Compose project with its [`Self::compose_layout`]. Returns `None` for other kinds, and for a payload that was read
-    /// from its file.
+    /// The Compose project with its [`Self::compose_layout`]. Returns `None` for other kinds, and for a payload that
+    /// was read from its file.
     pub fn planned_project(&self) -> Option<(&Project, &(Model, Layout))> {
         self.project().zip(self.plan.as_deref())
     }

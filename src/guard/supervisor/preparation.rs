@@ -178,10 +178,10 @@ fn record_images(settings: &Settings, images: &images::Images) -> std::io::Resul
         && !images.is_empty()
     {
         // A failed rolling update goes back to the older images on the same data, so the record of the newer ones goes.
-        if settings.has_rolling_updates() && images::first_older(&images, &data).is_some() {
+        if settings.has_rolling_updates() && images::first_older(images, &data).is_some() {
             settings.forget_images().map_err(std::io::Error::other)?;
         }
-        images::record(&images, &data)?;
+        images::record(images, &data)?;
     }
     Ok(())
 }
