@@ -11,8 +11,8 @@ use serde_json::Value;
 use super::units::{DURATION_PATTERN, MODE_PATTERN, SIZE_PATTERN, TIMEOUT_PATTERN};
 use super::{Config, Member, live_keys, show};
 
-/// The sections of the file in the order of the page, except for [`LAST_SECTION`]. The empty name is the top level.
-const SECTIONS: [&str; 15] = [
+/// The sections of the file in the order of the page. The empty name is the top level.
+const SECTIONS: [&str; 16] = [
     "",
     "node",
     "members",
@@ -28,9 +28,8 @@ const SECTIONS: [&str; 15] = [
     "backup.targets",
     "webhooks",
     "notify",
+    "log",
 ];
-
-const LAST_SECTION: &str = "log";
 
 /// Returns the JSON schema of the configuration file.
 #[must_use]
@@ -72,7 +71,7 @@ pub fn manual() -> String {
          `30 days`. A *size* is a number and one of `B`, `KiB`, `MiB`, `GiB`, `TiB`: `64MiB`. `M` means the same as `MiB`, \
          and `MB` is a million bytes.\n"
         .replace("LIVE", &live);
-    for name in SECTIONS.into_iter().chain([LAST_SECTION]) {
+    for name in SECTIONS {
         section(&mut page, &schema, name);
     }
     page.push_str("\n## Every default\n\n```yaml\n");

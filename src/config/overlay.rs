@@ -95,6 +95,7 @@ impl Overlay {
     ///
     /// # Errors
     /// A change is no longer valid, because another version made it or the file has changed.
+    // RENAME over -> apply_to
     pub fn over(&self, file: &Config) -> Result<Config, ChangeError> {
         let mut config = file.clone();
         let mut problems = Vec::new();
@@ -105,11 +106,7 @@ impl Overlay {
                 Err(why) => problems.push(why.to_string()),
             }
         }
-        // A change may only keep a command that the file has. The node runs it, usually as root, while a change needs
-        // no more than the API's socket or a token.
-        let is_in_file =
-            |command| file.notify.iter().any(|receiver| receiver.command.as_ref() == Some(command));
-        if !config.notify.iter().filter_map(|receiver| receiver.command.as_ref()).all(is_in_file) {
+        if adds_command(file, &config) {
             cov_mark::hit!(changed_command_is_refused);
             problems.push("notify: only the configuration file can name a command".to_owned());
         }
@@ -154,8 +151,8 @@ impl Overlay {
         }
         // Check the settings together.
         let config = overlay.over(file)?;
-        // `over` lets a URL pass that a parser may misread, such as one with a `/` in its password, because a stored
-        // one must not block other changes. So such a URL is refused here, and only if this patch sets it.
+        // Refuse a URL that a parser may misread, such as one with a `/` in its password. Only the top-level settings of
+        // this patch are checked, so that a URL which is stored already does not block other changes.
         let is_in_patch = |key: &str| patch.get(key).is_some_and(|value| !value.is_null());
         if let Some((key, why)) = config.url_errors().find(|(key, _)| is_in_patch(key)) {
             return Err(ChangeError::Invalid(vec![format!("{key}: {why}")]));
@@ -187,8 +184,17 @@ impl Overlay {
     }
 }
 
+/// Whether `changed` has a command that the configuration `file` lacks. The node would run it, usually as root, while a
+/// change needs no more than the API's socket or a token.
+fn adds_command(file: &Config, changed: &Config) -> bool {
+    let is_in_file =
+        |command| file.notify.iter().any(|receiver| receiver.command.as_ref() == Some(command));
+    !changed.notify.iter().filter_map(|receiver| receiver.command.as_ref()).all(is_in_file)
+}
+
 /// Flattens a configuration in JSON to its values by their dotted keys. A list is one value.
 #[must_use]
+// RENAME flat -> flatten_settings
 pub fn flat(tree: &Value) -> BTreeMap<String, Value> {
     fn walk(into: &mut BTreeMap<String, Value>, name: &str, value: &Value) {
         match value {

@@ -1,10 +1,10 @@
 //! An application in a seed, the file from which blank machines form a cluster and start its applications.
 //!
 //! An [`Application`] has the options of `litefs-py app add`, and for Docker Compose a copy of the project's directory.
-//! When the seed is made, [`Application::read_project`] checks that project and takes it in. On a machine,
+//! When the seed is made, [`Application::read_project`] checks that project and embeds its files. On a machine,
 //! [`Application::unpack`] writes it to the disk again, so that it can be added to the cluster.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 
@@ -65,12 +65,12 @@ pub struct Application {
     pub(crate) host_resources: HostResources,
     /// What the application needs and a blank machine does not provide, for a warning to the user.
     #[serde(skip)]
-    pub(crate) lacking: Vec<String>,
+    pub(crate) unmet_needs: Vec<String>,
 }
 
 impl Application {
-    /// Fills in `host_resources` and `lacking`. If the application is a Compose project, this also checks that, and
-    /// reads the directory of its first Compose file into the seed.
+    /// Notes what the application occupies and needs. If it is a Compose project, this also checks that, and embeds the
+    /// directory of its first Compose file in the seed.
     ///
     /// `locate` resolves a path that the user has given. The `excluded` files are left out. `mount` is the path of the
     /// replicated mount on the machines. The project's size is subtracted from `room_bytes`, which is what the seed has
@@ -82,11 +82,7 @@ impl Application {
         mount: &Path,
         room_bytes: &mut u64,
     ) -> Result<(), SeedError> {
-        // A seed carries neither systemd units nor programs, so the machines must get those in some other way.
-        self.host_resources = HostResources::from_options(&self.options);
-        self.lacking =
-            self.options.unit.iter().map(|unit| format!("the unit {}", unit.0)).collect();
-        self.lacking.extend(self.command.first().map(|program| format!("the program {program}")));
+        self.note_needs_of_options();
 
         // Find the Compose files. If there are none, the application is no Compose project.
         let compose_files =
@@ -96,15 +92,29 @@ impl Application {
             return Ok(());
         };
 
-        // Check the project, and read it. `within` resolves the relative paths of the options against `root`.
         let options = Options { compose: compose_files.clone(), ..self.options.parsed.clone() };
         let checked = check_project(&options.within(root), mount)?;
         self.host_resources.add_project(&checked.config);
-        self.lacking.extend(checked.lacking);
+        self.unmet_needs.extend(checked.unmet_needs);
         self.project = Project::read(root, excluded, room_bytes)?;
+        self.store_relative_paths(&compose_files, root)
+    }
 
-        // Store the paths of the Compose files relative to the project, which will be in another directory on the
-        // machines.
+    /// A seed carries neither systemd units nor programs, so the machines must get those in some other way.
+    fn note_needs_of_options(&mut self) {
+        self.host_resources = HostResources::from_options(&self.options);
+        self.unmet_needs =
+            self.options.unit.iter().map(|unit| format!("the unit {}", unit.0)).collect();
+        self.unmet_needs
+            .extend(self.command.first().map(|program| format!("the program {program}")));
+    }
+
+    /// Stores the paths of the Compose files relative to `root`, because the project will be elsewhere on the machines.
+    fn store_relative_paths(
+        &mut self,
+        compose_files: &[PathBuf],
+        root: &Path,
+    ) -> Result<(), SeedError> {
         let to_relative = |file: &PathBuf| match file.strip_prefix(root) {
             Ok(relative) if self.project.contains(relative) => {
                 Ok(format!("./{}", relative.display()))
@@ -166,7 +176,7 @@ struct CheckedProject {
     /// The parsed Compose configuration.
     config: Config,
     /// What the project needs, and a blank machine does not provide.
-    lacking: Vec<String>,
+    unmet_needs: Vec<String>,
 }
 
 /// Applies the checks of `litefs-py app add` to a Compose project, as far as they need no Docker. It also requires all
@@ -175,59 +185,74 @@ fn check_project(options: &Options, mount: &Path) -> Result<CheckedProject, Seed
     let first = options.compose.first().cloned().unwrap_or_default();
     let refuse = |why: String| SeedError::Input(format!("{}: {why}", first.display()));
 
-    // Parse the project. `files` are all that Compose reads, and `relative_paths` are the sources of bind mounts and
-    // secrets that are given relative to the project.
     let invocation = Invocation::from_files(options.compose.clone(), options.env_file.clone());
     let Reading { model, files, relative_paths } =
         read(&invocation).map_err(|error| SeedError::Input(error.to_string()))?;
 
-    // These files and the local build contexts have to travel in the seed. A context that is not an absolute path by now
-    // is a URL.
+    check_self_contained(&model, files, relative_paths).map_err(refuse)?;
+    let layout = plan_volumes(&model, options, mount).map_err(refuse)?;
+    let unmet_needs = list_unmet_needs(&model, &layout, options);
+    Ok(CheckedProject { config: model.config, unmet_needs })
+}
+
+/// Fails unless all that has to travel in the seed is within the project's directory: the `files` that Compose reads, the
+/// local build contexts, and the sources of bind mounts and secrets that are given by `relative_paths`.
+fn check_self_contained(
+    model: &Model,
+    files: BTreeSet<PathBuf>,
+    relative_paths: BTreeSet<PathBuf>,
+) -> Result<(), String> {
     let root = model.directory();
     let build_contexts = model
         .config
         .services
         .values()
         .filter_map(|service| Some(service.build.as_ref()?.context.path()));
+    // A context that is not an absolute path by now is a URL.
     let local_contexts = build_contexts.filter(|context| context.is_absolute());
     let mut needed_paths = files.into_iter().chain(local_contexts).chain(relative_paths);
     if let Some(outside) = needed_paths.find(|path| !path.starts_with(root)) {
-        return Err(refuse(format!(
+        return Err(format!(
             "{} is outside the project's directory, which is all that a seed carries; move it there",
             outside.display()
-        )));
+        ));
     }
+    Ok(())
+}
 
-    // Decide for each volume whether it is replicated, or stays local to each machine. This fails if the user still has
-    // to choose. `choose_written_files` adds the single files that the containers can write to the replicated ones.
+/// Decides for each volume whether it is replicated, or stays on each machine. Fails if the user still has to choose.
+fn plan_volumes(model: &Model, options: &Options, mount: &Path) -> Result<Layout, String> {
     let mut choices = Choices {
         replicate: options.replicate.clone(),
         local: options.local.clone(),
         ..Choices::default()
     };
-    choose_written_files(&model, &mut choices);
+    // The single files that the containers can write are replicated too.
+    choose_written_files(model, &mut choices);
     // The errors name options of the command line, but the user has written keys in a YAML file.
     let with_yaml_keys = |error: GuardError| {
-        refuse(error.to_string().replace("--replicate", "replicate:").replace("--local", "local:"))
+        error.to_string().replace("--replicate", "replicate:").replace("--local", "local:")
     };
     // Only Docker knows the volumes that the images declare.
     let image_volumes = BTreeMap::new();
-    let layout = Layout::plan(&model, &image_volumes, &choices, mount).map_err(with_yaml_keys)?;
+    Layout::plan(model, &image_volumes, &choices, mount).map_err(with_yaml_keys)
+}
 
-    // List what the project needs of each machine, such as paths, devices and networks, unless a blank one has that.
-    let is_lacking = |need: &Need| {
+/// Describes what the project needs and a blank machine lacks, such as paths, devices and networks.
+fn list_unmet_needs(model: &Model, layout: &Layout, options: &Options) -> Vec<String> {
+    let is_unmet = |need: &Need| {
         let is_common_path = matches!(need, Need::Path(path) if is_on_every_machine(path));
         !need.is_met_by_new_machine() && !is_common_path
     };
     let floating_ip = options.address.map(|address| address.ip);
-    let needs = needs_of(&model, &layout, &[root], floating_ip);
+    let needs = needs_of(model, layout, &[model.directory()], floating_ip);
     let describe = |need: Need| match need {
         Need::Network { .. } => {
             format!("{need}, which becomes a plain bridge unless you create it")
         }
         _ => need.to_string(),
     };
-    let mut lacking: Vec<_> = needs.into_iter().filter(is_lacking).map(describe).collect();
-    lacking.extend(model.unset_variables.iter().map(|name| format!("the variable {name}")));
-    Ok(CheckedProject { config: model.config, lacking })
+    let mut unmet_needs: Vec<_> = needs.into_iter().filter(is_unmet).map(describe).collect();
+    unmet_needs.extend(model.unset_variables.iter().map(|name| format!("the variable {name}")));
+    unmet_needs
 }

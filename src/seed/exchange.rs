@@ -173,6 +173,7 @@ pub async fn ask_for_states<'a>(
 #[derive(Debug, PartialEq, Eq)]
 pub enum Step<'a> {
     /// It founds the cluster.
+    // RENAME FoundCluster -> CreateCluster
     FoundCluster,
     /// It joins through one of these members.
     Join(Vec<&'a Machine>),

@@ -42,7 +42,7 @@ impl Secret {
         if text.len() < CHARACTERS_MIN {
             return Err(refuse(&format!("has fewer than {CHARACTERS_MIN} characters")));
         }
-        // A text with a period, such as `abcabcab`, begins with what is left after its first period.
+        // A text that repeats every n characters, such as `abcabcab`, equals itself shifted by n.
         let characters = text.as_bytes();
         let is_periodic =
             (1..=characters.len() / 2).any(|period| characters.starts_with(&characters[period..]));

@@ -18,10 +18,10 @@ pub fn warnings(seed: &Seed) -> Vec<String> {
         warnings.push(format!("a seed mounts nothing, so mount {} on each machine", target.url));
     }
     for (name, application) in &seed.applications {
-        if !application.lacking.is_empty() {
+        if !application.unmet_needs.is_empty() {
             warnings.push(format!(
                 "a seed does not bring what {name} needs on each machine: {}",
-                application.lacking.join("; ")
+                application.unmet_needs.join("; ")
             ));
         }
         // An address with a prefix brings its own network.

@@ -74,7 +74,7 @@ impl Job {
     }
 
     /// Lets the pause of a job on a thread grow with the time that its work takes, up to `period_max`. That is also the
-    /// pause after a failure.
+    /// pause after a failure, so it replaces the delays of an earlier `with_retry_delays`.
     #[must_use]
     pub fn with_period_max(self, period_max: Duration) -> Self {
         Self { period_max, ..self }.with_retry_delays(period_max, period_max)

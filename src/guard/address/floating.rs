@@ -7,7 +7,7 @@
 //! Before a guard offers to run the application, [`AddressConflict::check`] makes sure that no unrelated machine uses
 //! the address. It *probes* the network: it asks by ARP or neighbour discovery who has the address. An answer proves a
 //! conflict only while no machine runs the application. So there is no probe during a failover, when the machine that
-//! ran it last may still answer, or a switch in its name.
+//! ran it last may still answer, or a network switch may answer for it (proxy ARP).
 //!
 //! # Rules
 //!
@@ -305,10 +305,12 @@ pub enum AddressConflict {
     #[default]
     Free,
     /// That machine answered at the last probe, while the application was stopped. The next check probes again.
+    // RENAME Taken -> TakenAtLastProbe
     Taken(ConflictingHost),
     /// That machine answered while the application was waiting to start. The guard does not probe again as long as it
-    /// waits. Otherwise it would take the address in a moment in which that machine lacks it, for example because the
-    /// address floats in another cluster, and is just moving there.
+    /// waits. The address may belong to another cluster, in which nobody answers during a failover, and a probe
+    /// at that time would take it for free.
+    // RENAME Refused -> TakenWhileWaiting
     Refused(ConflictingHost),
 }
 

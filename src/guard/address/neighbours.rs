@@ -21,8 +21,7 @@ use super::netlink;
 const ALL_NODES: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1);
 
 /// The beginning of an ARP request (RFC 826): the types Ethernet and IPv4, the lengths of their addresses, and the
-/// opcode
-/// 1. The sender's MAC and IP address follow, and then the target's.
+/// opcode 1. The sender's MAC and IP address follow, and then the target's.
 pub const ARP_REQUEST: [u8; 8] = [0, 1, 8, 0, 6, 4, 0, 1];
 
 /// The `ICMPv6` types of neighbour discovery. Both messages have 8 bytes of header, the target address, and options.

@@ -247,6 +247,7 @@ impl Container {
     }
 
     /// Whether Docker restarts it even after it has exited with 0.
+    // RENAME is_lasting -> restarts_always
     pub fn is_lasting(&self) -> bool {
         matches!(self.host_config.restart_policy.name.as_str(), "always" | "unless-stopped")
     }
@@ -256,6 +257,7 @@ impl Container {
     }
 
     /// If its own health check has no result yet, the pause between two checks. Otherwise it returns `None`.
+    // RENAME pending_check -> interval_of_pending_check
     pub fn pending_check(&self) -> Option<Duration> {
         if self.state.health.as_ref()?.status != "starting" {
             return None;
@@ -279,6 +281,7 @@ impl Container {
     }
 
     /// The numbers that could be its ports: those that it publishes, and those in its variables and its command.
+    // RENAME named_numbers -> port_numbers_in_settings
     pub fn named_numbers(&self) -> impl Iterator<Item = u16> {
         let ContainerConfig { env, cmd, entrypoint, .. } = &self.config;
         // The keys of the bindings are the container's ports, such as `80/tcp`.
@@ -288,6 +291,7 @@ impl Container {
     }
 
     /// Whether one of its networks has been removed. Docker then refuses to start it, even if a new one has the name.
+    // RENAME is_stranded -> has_removed_network
     pub async fn is_stranded(&self, docker: &Docker) -> Result<bool, GuardError> {
         let attachments = self.network_settings.networks.iter().flat_map(BTreeMap::values);
         for Attachment { network_id, .. } in attachments.filter(|it| !it.network_id.is_empty()) {
@@ -300,6 +304,7 @@ impl Container {
 
     /// Its published TCP ports, at the container's own addresses, for a health check. A connection to the machine's
     /// port would prove nothing, because Docker's proxy accepts it. SSH comes last, because it logs each connection.
+    // RENAME published -> addresses_of_published_ports
     pub fn published(&self) -> Vec<SocketAddr> {
         let attachments = self.network_settings.networks.iter().flat_map(BTreeMap::values);
         let ips: Vec<IpAddr> = attachments.filter_map(|one| one.ip_address.parse().ok()).collect();

@@ -2,7 +2,8 @@
 //!
 //! The *guard*, which supervises a Compose project, uses it to inspect containers, images, volumes and networks. A
 //! request fails after [`ANSWER_TIMEOUT`], so a stuck engine does not hang the guard. Only the wait for events has no
-//! limit. Failures are [`GuardError::Obstacle`]s, which mean that the application cannot start here now, but may later.
+//! limit. A failed request is a [`GuardError::Obstacle`]: the application cannot start here now, but may later. An
+//! unsupported engine is a [`GuardError::Input`].
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;

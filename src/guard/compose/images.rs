@@ -102,6 +102,7 @@ impl Image {
     }
 
     /// All that identifies this image: its id, its content hash and its digests in registries.
+    // RENAME names -> identifiers
     fn names(&self) -> impl Iterator<Item = &String> {
         std::iter::once(&self.id).chain(&self.content).chain(self.repo_digests.iter().flatten())
     }

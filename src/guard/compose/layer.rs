@@ -5,7 +5,7 @@
 //! it while the project runs ([`Layer::left_behind`]). A changed file is data unless one of these holds:
 //!
 //! - The user has decided about its path, with `--replicate` or `--local`.
-//! - Its path says that it is a log, a cache or temporary ([`ChangedFile::disposable_path`]).
+//! - Its path says that it is a log, a cache or temporary, and it is no database ([`ChangedFile::disposable_path`]).
 //! - It was written while the container started, so that the next container would write it again. That does not hold
 //!   for a database or a private key, which would be a different one each time.
 //!
@@ -90,7 +90,7 @@ impl ChangedFile {
     /// The outermost path at or above this file whose name says that it is temporary, a log or a cache. Returns `None`
     /// if there is none, or if the file is a database.
     pub fn disposable_path(&self) -> Option<&Path> {
-        // The first two tests cover fixed paths such as devices and temporary files, and extensions such as `.pid`.
+        // Besides such names, this covers fixed paths such as `/dev` and `/tmp`, and extensions such as `.pid`.
         let looks_disposable = |path: &&Path| {
             let name = path.file_name().unwrap_or_default().to_string_lossy().to_lowercase();
             belongs_to_the_machine(path)
@@ -181,19 +181,21 @@ impl Layer {
 
     /// Whether the container has written a file during its last start, and a new one would write it again. That start
     /// is taken to end [`START_TIME`] after the container was started, or after it was `ready` if that is later.
+    // RENAME is_of_last_start -> is_reproducible_from_last_start
     pub fn is_of_last_start(&self, file: &ChangedFile, ready: Option<SystemTime>) -> bool {
         let Container { created, state, .. } = &self.container;
         // The start begins where the previous run has ended. `finished_at` is that time only while the container runs.
         // Once it has stopped, it is the end of the last run, so the start of that run is taken.
         let has_stopped = state.finished_at.0 > state.started_at.0;
-        let previous_run_end = if has_stopped { state.started_at.0 } else { state.finished_at.0 };
-        let begin = created.0.max(previous_run_end);
+        let start_began = if has_stopped { state.started_at.0 } else { state.finished_at.0 };
+        let begin = created.0.max(start_began);
         let end = state.started_at.0.max(ready.unwrap_or(SystemTime::UNIX_EPOCH)) + START_TIME;
         !file.is_irreplaceable()
             && file.written_at(created.0).is_some_and(|time| (begin..=end).contains(&time))
     }
 
     /// Like [`Self::is_of_last_start`], for the start right after the container's creation.
+    // RENAME is_of_first_start -> is_reproducible_from_first_start
     pub fn is_of_first_start(&self, file: &ChangedFile) -> bool {
         let created = self.container.created.0;
         !file.is_irreplaceable()

@@ -104,6 +104,7 @@ pub(super) fn is_generated(file: &Path) -> bool {
 }
 
 /// The user's own override file, which Compose would load together with this file.
+// RENAME own_override -> users_override
 fn own_override(file: &Path) -> Option<PathBuf> {
     if !has_default_name(file) {
         return None;
@@ -218,6 +219,7 @@ impl Model {
 
     /// The published TCP port that most likely has a web page. It prefers the container port 80, and takes the ports
     /// below 1024 other than 80 and 443 last. Ports on localhost do not count.
+    // RENAME port -> likely_web_port
     pub fn port(&self) -> Option<u16> {
         let all = self.config.services.values().flat_map(|service| &service.ports);
         let public = all.filter(|one| {

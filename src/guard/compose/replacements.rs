@@ -45,18 +45,26 @@ pub fn update_unit(application: &str) -> String {
 
 /// The result of one look at the containers.
 enum Finding {
-    /// The ids of the containers that should become the definition. There are none if nothing was replaced.
+    /// No container has to be adopted or refused.
+    Nothing,
+    /// The ids of the containers that should become the definition.
     ToAdopt(BTreeSet<String>),
     /// The project has to be started again from its definition, for this reason.
     Refused(String),
 }
 
-/// Finds the containers that somebody has replaced, and decides whether they are adopted or refused. It also records
-/// newer images as the last ones that have run on the data, and deletes the containers of an older image.
-async fn inspect(project: &Project, settings: &Arc<Settings>) -> Result<Finding, GuardError> {
-    // A container is a replacement if it has another image than the definition pins for its service, or if the guard
-    // has not created it.
-    let pinned = images::find_all(&project.docker, &project.images).await?;
+impl Finding {
+    fn adopt(containers: Vec<Container>) -> Self {
+        Self::ToAdopt(containers.into_iter().map(|container| container.id).collect())
+    }
+}
+
+/// The containers that have another image than the one that is `pinned` for their service, or that the guard has not
+/// created. These may be guarded all the same, because the user's own `docker compose up` loads the override too.
+async fn find_replacements(
+    project: &Project,
+    pinned: &Images,
+) -> Result<Vec<Container>, GuardError> {
     let ProjectContainers(mut replacements) =
         ProjectContainers::find(&project.docker, &project.name).await?;
     replacements.retain(|container| {
@@ -66,19 +74,19 @@ async fn inspect(project: &Project, settings: &Arc<Settings>) -> Result<Finding,
     });
     // Exited containers do not count: the user's stopped originals remain until the guard's own containers replace them.
     replacements.retain(|container| container.state.status != "exited");
+    Ok(replacements)
+}
 
+/// Finds the containers that somebody has replaced, and decides whether they are adopted or refused.
+async fn judge_replacements(
+    project: &Project,
+    settings: &Arc<Settings>,
+) -> Result<Finding, GuardError> {
+    let pinned = images::find_all(&project.docker, &project.images).await?;
+    let replacements = find_replacements(project, &pinned).await?;
     if settings.every_machine {
-        // Only a running container is refused. A service of `--once` may run on one machine only. On the others, Compose
-        // can create its container but not start it, which does no harm.
-        let Some(running) = replacements.iter().find(|container| container.is_running()) else {
-            return Ok(Finding::ToAdopt(BTreeSet::new()));
-        };
-        return Ok(Finding::Refused(format!(
-            "somebody has replaced {} on one machine, instead of using litefs-py app update",
-            running.service()
-        )));
+        return Ok(refuse_running(&replacements));
     }
-
     let has_other_image =
         |container: &&Container| pinned[container.service()].id != container.image;
     let mut other_images = Images::new();
@@ -87,38 +95,64 @@ async fn inspect(project: &Project, settings: &Arc<Settings>) -> Result<Finding,
         other_images.extend(image.map(|image| (container.service().to_owned(), image)));
     }
     if other_images.is_empty() {
-        // The images are unchanged, so only guarded containers are adopted.
-        if let Some(unguarded) =
-            replacements.iter().find(|container| !container.is_guarded() && container.is_running())
-        {
-            return Ok(Finding::Refused(format!(
-                "Compose has started {} without the guard",
-                unguarded.service()
-            )));
-        }
-        replacements.retain(Container::is_guarded);
+        Ok(judge_same_images(replacements))
     } else {
-        // A file in the application's replicated directory has the images that have last run on the data. The other
-        // images are added to that file, unless one of them is older.
-        let data_directory = settings.data();
-        let record_unless_older = move || match images::first_older(&other_images, &data_directory)
-        {
-            Some(service) => Ok(Some(service.clone())),
-            None => images::record(&other_images, &data_directory).map(|()| None),
-        };
-        let downgraded_service = blocking::run(record_unless_older)
-            .await
-            .map_err(GuardError::system("record the images"))?;
-        if let Some(service) = downgraded_service {
-            for container in replacements.iter().filter(|container| container.serves(&service)) {
-                project.docker.delete(&format!("/containers/{}?force=1", container.id)).await?;
-            }
-            return Ok(Finding::Refused(format!(
-                "somebody has tried to start an older image of {service}"
-            )));
-        }
+        record_or_refuse_images(project, settings, replacements, other_images).await
     }
-    Ok(Finding::ToAdopt(replacements.into_iter().map(|container| container.id).collect()))
+}
+
+/// Decides for a project that runs on every machine.
+fn refuse_running(replacements: &[Container]) -> Finding {
+    // Only a running container is refused. A service of `--once` may run on one machine only. On the others, Compose
+    // can create its container but not start it, which does no harm.
+    let Some(running) = replacements.iter().find(|container| container.is_running()) else {
+        return Finding::Nothing;
+    };
+    Finding::Refused(format!(
+        "somebody has replaced {} on one machine, instead of using litefs-py app update",
+        running.service()
+    ))
+}
+
+/// Decides about replacements with unchanged images, of which only guarded ones are adopted.
+fn judge_same_images(mut replacements: Vec<Container>) -> Finding {
+    if let Some(unguarded) =
+        replacements.iter().find(|container| !container.is_guarded() && container.is_running())
+    {
+        return Finding::Refused(format!(
+            "Compose has started {} without the guard",
+            unguarded.service()
+        ));
+    }
+    replacements.retain(Container::is_guarded);
+    Finding::adopt(replacements)
+}
+
+/// Records `other_images` as the last ones that have run on the data, in a file of the replicated directory, and adopts
+/// the replacements. If an image is older than the recorded one, it deletes that service's containers instead.
+async fn record_or_refuse_images(
+    project: &Project,
+    settings: &Settings,
+    replacements: Vec<Container>,
+    other_images: Images,
+) -> Result<Finding, GuardError> {
+    let data_directory = settings.data();
+    let record_unless_older = move || match images::first_older(&other_images, &data_directory) {
+        Some(service) => Ok(Some(service.clone())),
+        None => images::record(&other_images, &data_directory).map(|()| None),
+    };
+    let downgraded_service = blocking::run(record_unless_older)
+        .await
+        .map_err(GuardError::system("record the images"))?;
+    if let Some(service) = downgraded_service {
+        for container in replacements.iter().filter(|container| container.serves(&service)) {
+            project.docker.delete(&format!("/containers/{}?force=1", container.id)).await?;
+        }
+        return Ok(Finding::Refused(format!(
+            "somebody has tried to start an older image of {service}"
+        )));
+    }
+    Ok(Finding::adopt(replacements))
 }
 
 /// Starts `litefs-py app update` in a transient service, to store the running containers as the new definition.
@@ -150,8 +184,9 @@ pub async fn watch(project: &Project, settings: &Arc<Settings>) -> String {
     loop {
         let since_ms = unix_ms();
         let began = Instant::now();
-        let to_adopt = match inspect(project, settings).await {
+        let to_adopt = match judge_replacements(project, settings).await {
             Ok(Finding::Refused(why)) => return why,
+            Ok(Finding::Nothing) => BTreeSet::new(),
             Ok(Finding::ToAdopt(ids)) => ids,
             Err(error) => {
                 tracing::debug!(%error, "cannot look at the containers");
@@ -160,7 +195,7 @@ pub async fn watch(project: &Project, settings: &Arc<Settings>) -> String {
             }
         };
         // This waits for the next container that is created or started, and yields false if Docker cannot be reached.
-        // Compose creates a new container before it stops the old one, so the next `inspect` records the new image
+        // Compose creates a new container before it stops the old one, so the next round records the new image
         // before that container starts.
         let next_event = project.docker.has_event(&filters, since_ms, None);
         if to_adopt.is_subset(&adopted) {

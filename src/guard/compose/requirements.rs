@@ -32,13 +32,11 @@ fn paths_outside_project(
     layout: &Layout,
     project_directories: &[&Path],
 ) -> BTreeSet<PathBuf> {
-    // `layout.local` has all that is not replicated: the sources of bind mounts, the names of volumes, and the paths of
-    // anonymous volumes inside their containers. Only the first kind is wanted.
-    let bind_sources =
-        layout.local.difference(&layout.anonymous).filter(|path| path.is_absolute()).cloned();
     let is_outside =
         |path: &PathBuf| !project_directories.iter().any(|directory| path.starts_with(directory));
-    bind_sources
+    layout
+        .local_bind_sources()
+        .cloned()
         // The system's places for devices, temporary files, logs and caches differ on each machine anyway.
         .filter(|path| !belongs_to_the_machine(path))
         .chain(model.config.files())
@@ -79,9 +77,7 @@ pub fn needs_of(
         }
     }
     // An unreplicated named volume has to exist if it is external, and so does the directory that its driver binds.
-    for (key, volume) in
-        config.volumes.iter().filter(|(key, _)| layout.local.contains(Path::new(key)))
-    {
+    for (key, volume) in config.volumes.iter().filter(|(key, _)| layout.is_local_volume(key)) {
         if volume.external {
             needs.push(Need::Volume(volume.name.clone().unwrap_or_else(|| key.clone())));
         }

@@ -7,22 +7,22 @@
 //! 1. [`invocation`](ProjectContainers::invocation) finds the options of `docker compose` with which the user has
 //!    started the project. From those, the caller reads the [`Model`] (the parsed configuration), and plans the
 //!    [`Layout`] (which volumes move to the mount).
-//! 2. [`check`](ProjectContainers::check) makes sure that the files still describe what runs.
+//! 2. [`ProjectContainers::check_matches_files`] makes sure that the files still describe what runs.
 //! 3. [`override_file`](ProjectContainers::override_file) writes down what the originals have beyond the files, in case
 //!    they have to be created again.
-//! 4. [`first_change`](ProjectContainers::first_change) checks that the successors have the same settings.
+//! 4. [`ProjectContainers::first_difference_from_successor`] checks that the successors have the same settings.
 //!
 //! The guard also uses the type to find the containers' processes and ports.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use super::config::{Config, Resource, Service, Text, Volume};
 use super::containers::{self, Container};
 use super::docker::Docker;
 use super::images::Image;
 use super::layout::{Layout, Origin};
-use super::model::{Invocation, Model, is_generated};
+use super::model::Model;
 use crate::error::GuardError;
 use crate::observation::{Port, list, listening_ports};
 use crate::places::normalize;
@@ -68,6 +68,7 @@ fn comparable_settings(container: &Container) -> BTreeMap<String, String> {
 
 /// Describes the first setting in which a container differs from what Compose would make of the service now. Returns
 /// `None` if there is none. [`Text::plain`] removes Compose's escaping of `$` from a value of the files.
+// RENAME first_difference -> first_difference_from_files
 fn first_difference(container: &Container, service: &Service, image: &Image) -> Option<String> {
     let actual = &container.config;
 
@@ -131,104 +132,7 @@ fn first_difference(container: &Container, service: &Service, image: &Image) -> 
     actual_ports.symmetric_difference(&wanted_ports).next().map(|port| format!("the port {port}"))
 }
 
-/// Guesses the profiles with which the `running` services were started.
-///
-/// Any profile of a service may have started it, or its name alone (Compose specification, "Profiles"). So for each
-/// running service, this takes the profile that has the fewest services which are not running. Returns these profiles,
-/// and those of their services that have to be left out because they were never `created`.
-fn profiles_for(
-    config: &Config,
-    running: &BTreeSet<&str>,
-    created: &BTreeSet<String>,
-) -> (BTreeSet<String>, BTreeSet<String>) {
-    let members = |profile: &String| {
-        let services =
-            config.services.iter().filter(|(_, service)| service.profiles.contains(profile));
-        services.map(|(name, _)| name.clone()).collect::<Vec<_>>()
-    };
-    let count_not_running = |profile: &&String| {
-        members(profile).iter().filter(|name| !running.contains(name.as_str())).count()
-    };
-    let profiles: BTreeSet<_> = running
-        .iter()
-        .filter_map(|name| config.services.get(*name))
-        .filter_map(|service| service.profiles.iter().min_by_key(count_not_running).cloned())
-        .collect();
-    let left_out =
-        profiles.iter().flat_map(members).filter(|name| !created.contains(name)).collect();
-    (profiles, left_out)
-}
-
 impl ProjectContainers {
-    /// Completes the options of `docker compose` that the user has `given` by the files, profiles and name with which
-    /// the project was really started. Compose notes the files and the name in the labels `com.docker.compose.*` of the
-    /// containers. If there is no container, the result is `given`.
-    pub async fn invocation(docker: &Docker, given: &Invocation) -> Result<Invocation, GuardError> {
-        // The project's containers are those with the same directory and the same first file. `expanded` also has the
-        // files that Compose loads by itself, such as `compose.override.yaml`.
-        let expanded = given.expanded()?;
-        let mut containers = containers::list(
-            docker,
-            "project.working_dir",
-            &expanded.directory().to_string_lossy(),
-        )
-        .await?;
-        let first_file = expanded.files.first().map(PathBuf::as_path);
-        containers.retain(|container| {
-            !container.is_one_off()
-                && container.listed_paths("project.config_files").next() == first_file
-        });
-        let created: BTreeSet<_> =
-            containers.iter().map(|container| container.service().to_owned()).collect();
-        // Stopped containers count only if they are all that is left of the project.
-        if containers.iter().any(Container::is_running) {
-            containers.retain(Container::is_running);
-        }
-        let names: BTreeSet<_> =
-            containers.iter().map(|container| container.label("project")).collect();
-        if names.len() > 1 {
-            return Err(GuardError::Input(format!(
-                "the file has been started as the projects {}; give each of them a directory of its own",
-                list(names)
-            )));
-        }
-
-        // The name and the files come from the newest container, which Docker lists first.
-        let Some(newest) = containers.first() else { return Ok(given.clone()) };
-        // This leaves out the files that are gone, and an override file that a guard has generated.
-        let files_in_label = |label| -> Vec<_> {
-            newest
-                .listed_paths(label)
-                .filter(|file| file.is_file() && !is_generated(file))
-                .map(Path::to_owned)
-                .collect()
-        };
-        let mut completed =
-            Invocation { name: Some(newest.label("project").to_owned()), ..given.clone() };
-        // A label is used only if the user has given no list, and if it differs from what Compose loads by itself.
-        let files = files_in_label("project.config_files");
-        if given.files.len() == 1 && files.iter().any(|file| !expanded.files.contains(file)) {
-            completed.files = files;
-        }
-        let env_files = files_in_label("project.environment_file");
-        if given.env_files.is_empty() && env_files != [expanded.directory().join(".env")] {
-            completed.env_files = env_files;
-        }
-
-        // The profiles are guessed from the configuration with all profiles on. Reading that fails if an unused profile
-        // is not valid, and the given profiles stay then.
-        let every_profile = Invocation { profiles: ["*".to_owned()].into(), ..completed.clone() };
-        if let Ok(Model { config, .. }) = Model::read(&every_profile).await {
-            let running = containers
-                .iter()
-                .filter(|container| container.is_running())
-                .map(Container::service);
-            (completed.profiles, completed.left_out) =
-                profiles_for(&config, &running.collect(), &created);
-        }
-        Ok(completed)
-    }
-
     /// Asks Docker for the containers of the project with this name.
     pub async fn find(docker: &Docker, project: &str) -> Result<Self, GuardError> {
         let mut all = containers::list(docker, "project", project).await?;
@@ -264,6 +168,7 @@ impl ProjectContainers {
 
     /// Fails unless the running containers have the settings that the `model` describes, and use the very directories
     /// and volumes that the `layout` would replicate.
+    // RENAME check -> check_matches_files
     pub async fn check(
         &self,
         docker: &Docker,
@@ -309,6 +214,7 @@ impl ProjectContainers {
 
     /// Describes the first setting of a running container that its successor does not have. `hostnames` has the host
     /// name that each service has to keep.
+    // RENAME first_change -> first_difference_from_successor
     pub fn first_change(
         &self,
         successors: &Self,

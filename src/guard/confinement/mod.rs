@@ -158,16 +158,17 @@ impl Confinement {
         if settings.choices.is_local(Path::new("/")) {
             return Self::Unwanted;
         }
-        // The application writes to a place at the path that it has without litefs-py, where the place is bind-mounted.
+        // Each place is bind-mounted at its usual path, such as `/var/lib/gitea`, and the application writes there.
         let bind_targets = places.iter().filter_map(|place| place.original.clone());
         let temporary_files_and_logs = DIRECTORIES_OF_THE_MACHINE.iter().map(PathBuf::from);
         let service_name = match &settings.workload {
             Workload::Units { units, .. } => units.main.stem(),
+            // A command has no service name.
             _ => "",
         };
         // When `litefs-py app add` took a service over, it may have found writable directories without any of its files.
         // Those stay writable, and the guard warns if data appears there.
-        let watched =
+        let empty_at_add =
             settings.mode.adopted().into_iter().flat_map(|observed| observed.watched.clone());
         Self::To(Writable {
             replicated: bind_targets.chain([settings.data()]).collect(),
@@ -176,7 +177,7 @@ impl Confinement {
                 .chain([settings.mount.clone()])
                 .chain(user.and_then(User::cache))
                 .chain(mail::directories_for(service_name))
-                .chain(watched)
+                .chain(empty_at_add)
                 .collect(),
         })
     }
@@ -202,6 +203,7 @@ impl Confinement {
 
     /// A note for the user if the application is confined, but this machine cannot run the BPF program that finds out
     /// which writes are refused.
+    // RENAME note -> note_if_refusals_unreported
     pub fn note(&self) -> Option<String> {
         self.writable()?;
         let why = kernel::check().err()?;
@@ -209,11 +211,13 @@ impl Confinement {
     }
 
     /// The note that litefs-py cannot name the paths of refused writes, for the reason `why`.
+    // RENAME unwatched_note -> unreported_refusals_note
     pub(crate) fn unwatched_note(why: &std::io::Error) -> String {
         format!("only its own errors will name a write that is refused, because {why}")
     }
 
     /// A warning for the user if the application can write anywhere, although nobody has asked for that.
+    // RENAME gap -> warning_if_unconfined
     pub fn gap(&self) -> Option<String> {
         matches!(self, Self::Unavailable).then(|| {
             "nothing keeps it from writing outside its directory, because this kernel lacks Landlock; \

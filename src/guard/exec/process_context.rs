@@ -1,5 +1,6 @@
 //! Starts a program in the context of a running process: as its user, in its directory and its control group, with its
-//! variables, and in its namespaces, which include its sandbox (`proc(5)`, `setns(2)`).
+//! variables, and in its namespaces, except those for PIDs and control groups (`proc(5)`, `setns(2)`). Its
+//! capabilities and seccomp filters are not taken over.
 //!
 //! `litefs-py app exec` uses this to run a command as if it were a part of a service or of a plain command, much as
 //! `nsenter` would. [`ProcessContext::from_pid`] opens all that is needed, and [`ProcessContext::apply`] makes the

@@ -88,6 +88,7 @@ fn remove_tables(application: &str, families: &[&str]) {
 }
 
 /// Removes the tables that a killed guard may have left. This call blocks.
+// RENAME remove -> remove_leftover_tables
 pub fn remove(application: &str) {
     if obstacle().is_some() {
         return;
@@ -118,6 +119,33 @@ pub struct Firewall {
     waiting_starts: Option<WaitingStarts>,
 }
 
+/// The parts of the rules that never change while the firewall is installed.
+async fn fixed_rules(
+    settings: &Settings,
+    payload: &Payload,
+    ports: BTreeSet<Port>,
+) -> io::Result<Rules> {
+    // The guard's own ports stay open, because it holds their clients back by itself.
+    let mut rules =
+        Rules { guard_ports: settings.listen.clone(), closed_ports: ports, ..Rules::default() };
+    if payload.project().is_some() {
+        // Docker's proxy may still reach the containers.
+        let docker = blocking::run(|| Ok(ControlGroup::for_docker())).await?;
+        rules.docker = Some(docker.ok_or(io::Error::other("Docker has no control group"))?);
+        // A later interface may be a network that Docker makes for the project.
+        rules.last_interface = last_interface()?;
+        // `litefs-py app add` has observed on which ports the containers listen.
+        let observation = payload.mode.observation();
+        let observed_ports =
+            observation.into_iter().flat_map(|observed| observed.ports.values().flatten());
+        rules.container_udp_ports = observed_ports
+            .filter(|port| port.protocol == Protocol::Udp)
+            .map(|port| port.number)
+            .collect();
+    }
+    Ok(rules)
+}
+
 impl Firewall {
     /// Closes these ports of the machine, all other ports of the application's programs, and those of its containers.
     /// Fails if that cannot be done, or would keep the guard out too.
@@ -131,22 +159,7 @@ impl Firewall {
             return Err(io::Error::other(why));
         }
 
-        // Begin with the parts of the rules that never change.
-        let mut rules =
-            Rules { guard_ports: settings.listen.clone(), closed_ports: ports, ..Rules::default() };
-        if payload.project().is_some() {
-            let docker = blocking::run(|| Ok(ControlGroup::for_docker())).await?;
-            rules.docker = Some(docker.ok_or(io::Error::other("Docker has no control group"))?);
-            rules.last_interface = last_interface()?;
-            // `litefs-py app add` has observed on which ports the containers listen.
-            let observation = payload.mode.observation();
-            let observed_ports =
-                observation.into_iter().flat_map(|observed| observed.ports.values().flatten());
-            rules.container_udp_ports = observed_ports
-                .filter(|port| port.protocol == Protocol::Udp)
-                .map(|port| port.number)
-                .collect();
-        }
+        let mut rules = fixed_rules(settings, payload, ports).await?;
         // Unless the guard is a service, this moves it into a new control group, which the rules can then name.
         let own_group = blocking::run(OwnGroup::enter).await?;
 
@@ -184,7 +197,7 @@ impl Firewall {
     /// The rules for the control groups and the containers that the application has now.
     async fn wanted_rules(&self) -> io::Result<Rules> {
         let mut rules = self.rules.clone();
-        rules.holds_answers = self.hold == Hold::ClientsAndAnswers;
+        rules.blocks_outbound = self.hold == Hold::ClientsAndAnswers;
         if let Some((project, (model, _))) = self.payload.planned_project() {
             rules.containers = Addresses::for_project(project, &model.config).await?;
             // A network that is shared with other projects needs a second table, of the family `bridge`. The flag is never
@@ -226,6 +239,7 @@ impl Firewall {
     }
 
     /// Returns when a service is about to start. The service then waits for the next [`Self::update_rules`].
+    // RENAME until_start -> accept_waiting_start
     pub async fn until_start(&mut self) {
         match &mut self.waiting_starts {
             Some(starts) => starts.next().await,
@@ -249,6 +263,7 @@ impl Firewall {
     }
 
     /// Lets the answers to the application's own connections pass from now on.
+    // RENAME admit_answers -> allow_outbound
     pub async fn admit_answers(&mut self) {
         self.hold = Hold::Clients;
         self.waiting_starts = None;
@@ -319,6 +334,7 @@ impl WaitingStarts {
     }
 
     /// Accepts the connection of one more service that wants to start, and keeps it open so that the service waits.
+    // RENAME next -> accept_one
     pub async fn next(&mut self) {
         match self.listener.accept().await {
             Ok((start, _)) => self.waiting.push(start),

@@ -1,4 +1,5 @@
-//! Keeps all clients away from an application while it is *on trial*, and before a planned stop.
+//! Keeps all clients away from an application while it is *on trial*. The same means keep them away before a
+//! planned stop.
 //!
 //! A new release is on trial from its start until its first passed health check. If it fails, its data is rolled back,
 //! which is safe only if no client has written to it. Clients that come through the ports of a *guard* (the supervising
@@ -17,13 +18,14 @@
 //!
 //! An application can also fetch work by itself, through a tunnel or from a queue. So the firewall drops the *answers*
 //! to its own connections too. Many applications cannot start without those, so the first dropped answer makes step 2
-//! fail. Once the Raft log has recorded the exposure, the guard calls [`admit_answers`](ClosedPorts::admit_answers). No
+//! fail. Once the Raft log has recorded the exposure, the guard calls [`allow_outbound`](ClosedPorts::allow_outbound). No
 //! firewall covers [`unix_sockets`], so step 2 also fails if the application uses one.
 //!
 //! # Rules
 //!
 //! - **No client reaches a release on trial.** Clients reach a new release only after the log says that it has passed,
-//!   on whatever address they try. The guards keep their own ports open until then. Without this, a version whose check
+//!   on whatever address they try. Until then, the guards accept connections and hold them back.
+//!   Without this, a version whose check
 //!   is pending takes orders, and its failure discards them.
 
 mod control_groups;
@@ -195,6 +197,7 @@ impl ClosedPorts {
     }
 
     /// Lets the application's own connections through. Call it only when the log says that the release is exposed.
+    // RENAME admit_answers -> allow_outbound
     pub async fn admit_answers(&mut self) {
         if let Mechanism::Firewall(firewall) = &mut self.mechanism {
             firewall.admit_answers().await;

@@ -1,17 +1,17 @@
 //! Keeps a *clone* away from all that its original has. A clone (`litefs-py app clone`) is a copy of an application for
 //! tests, which runs beside the original with the same settings.
 //!
-//! A clone's stored description names its [`Origin`]. How it is isolated depends on its kind:
+//! A clone's stored description has a [`CloneSpec`]. How it is isolated depends on its kind:
 //!
 //! - A Compose project has a Compose file of its own, which was rewritten when the clone was made.
 //! - A systemd service gets generated [`units`].
 //! - For a command, the *guard* (the supervising process) passes an [`Isolation`] to its *watchdog* (the process that
 //!   starts the command). The watchdog then enters new namespaces.
 //!
-//! A service or a command gets a network that has only itself, and a [`view`] of the files in which the original's paths
-//! lead to the clone's data. All three kinds see the machine's other files only in a [`sealed`] copy, which is read-only,
-//! and in which no Unix socket works. Clients get in over a [`bridge`]: a port of the machine that the watchdog relays to
-//! a port inside the clone's network.
+//! A clone's files have two layers. At the bottom is a [`sealed`] tree, which shows the machine's files read-only, and in
+//! which no Unix socket works. On top, a service or a command gets a [`view`]: bind mounts that lead the original's paths
+//! to the clone's data. It also gets a network that has only itself. Clients get in over a [`bridge`]: a port of the
+//! machine that the watchdog relays to a port inside the clone's network.
 //!
 //! # Rules
 //!
@@ -47,6 +47,7 @@ pub(crate) use sealed::SealedTree;
 
 /// The part of an application's stored description that makes it a clone.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+// RENAME Origin -> CloneSpec
 pub struct Origin {
     /// The name of the original.
     pub name: String,
@@ -54,7 +55,7 @@ pub struct Origin {
     pub directory: PathBuf,
     /// The original's services, in the order of the clone's own.
     pub units: Vec<Unit>,
-    /// The ports inside the clone. Each is reached through the machine's address at the same position of `--to`.
+    /// The ports inside the clone. The first address of `--to` leads to the first of them, and so on.
     pub ports: Vec<InnerPort>,
     pub outbound: Outbound,
 }
@@ -95,7 +96,7 @@ impl std::fmt::Display for InnerPort {
     }
 }
 
-/// What a guard tells its watchdog to do for a clone. The default does nothing.
+/// What a guard tells its watchdog to do for a clone. The default has no bridges and no namespaces.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct Isolation {
     /// Each port of the machine, with the clone's port that it leads to.
@@ -111,13 +112,14 @@ pub struct Bridges(Vec<Bridge>);
 /// Creates the mounts and directories that a clone needs before its start. It does nothing for other applications.
 /// This call blocks.
 pub fn prepare(settings: &Settings) -> io::Result<()> {
-    // The sealed copy for a service leaves the replicated mount out. That for a project keeps it, because containers
-    // see only the paths that they bind, and one of those may be on the mount.
-    let hidden_mount =
-        matches!(settings.workload, Workload::Units { .. }).then_some(&*settings.mount);
-    if let Some(sealed_copy) = SealedTree::from_settings(settings) {
-        let writable_directories = &[];
-        sealed_copy.mount(hidden_mount, writable_directories)?;
+    // A command mounts its sealed tree later, in its own namespace.
+    if let Some(sealed_tree) = SealedTree::from_settings(settings) {
+        // The tree for a service leaves the replicated mount out. That for a project keeps it, because containers see
+        // only the paths that they bind, and one of those may be on the mount.
+        let hidden_mount =
+            matches!(settings.workload, Workload::Units { .. }).then_some(&*settings.mount);
+        // These clones write only to their bind mounts, so the whole tree is read-only.
+        sealed_tree.mount(hidden_mount, &[])?;
     }
     // Only a service or a command has a view.
     let (Some(origin), Some(view)) = (settings.mode.origin(), View::from_settings(settings)) else {

@@ -2,8 +2,10 @@
 //!
 //! Each unit has the section `[Service]` of one of the original's services on this machine, without the settings that
 //! would reach the original's files. It runs in a sandbox (`systemd.exec(5)`) with a private network. Its root is a
-//! [`SealedTree`], a read-only copy of the machine's files in which no Unix socket works, and the binds of the [`View`]
-//! put the clone's own data on top. Timers and sockets are not cloned. All functions here block the calling thread.
+//! [`SealedTree`], which shows the machine's files read-only, and in which no Unix socket works. The [`View`] is a list
+//! of bind mounts on top of that. They show the clone's own data, and *private* directories such as an empty `/run`,
+//! whose files are really at [`View::backing_path`]. Timers and sockets are not cloned.
+//! All functions here block the calling thread.
 
 use std::fs;
 use std::io;
@@ -20,7 +22,8 @@ use crate::systemd::{Unit, systemctl, word, words, write_unit_file};
 /// The directory of the generated units, which is emptied at a reboot.
 const UNITS: &str = "/run/systemd/system";
 
-/// The settings that a clone does not get, because they reach the machine's own files or names.
+/// The settings that a clone does not get, because they reach the machine's own files or names, or interfere with
+/// the clone's sandbox.
 const DROPPED: [&str; 12] = [
     "PIDFile",
     "Sockets",
@@ -69,7 +72,7 @@ pub fn check(original: &Unit) -> Result<(), GuardError> {
     Err(original.failure(why.to_owned()))
 }
 
-/// Rewrites an entry of `BindPaths`, such as `-/srv/a:/a:rbind`, so that its source is in the sealed copy.
+/// Rewrites an entry of `BindPaths`, such as `-/srv/a:/a:rbind`, so that its source is in the sealed tree.
 fn sealed_bind(entry: &str, tree: &SealedTree) -> String {
     // A leading minus says that the source may be missing.
     let (minus, entry) = entry.split_at(usize::from(entry.starts_with('-')));
@@ -77,7 +80,7 @@ fn sealed_bind(entry: &str, tree: &SealedTree) -> String {
     let source = parts.next().unwrap_or_default();
     let target = parts.next().unwrap_or(source);
     let options = parts.next().map_or_default(|options| format!(":{options}"));
-    // `word` quotes a path for a unit file, and doubles each `%`. That is undone, so that specifiers such as `%i` work.
+    // Quoting doubles each `%`. That is undone, so that specifiers such as `%i` work.
     let quoted = |path: &Path| word(path).replace("%%", "%");
     format!(
         "{minus}{}:{}{options}",
@@ -117,6 +120,7 @@ fn kept_settings(printed: &str, tree: &SealedTree) -> String {
 /// The line for one setting, changed so that it does not lead out of the clone's sandbox.
 fn setting_for_clone(key: &str, value: &str, tree: &SealedTree) -> String {
     match key {
+        // A writable bind would change the machine's files, so it becomes read-only.
         "BindPaths" | "BindReadOnlyPaths" => {
             let binds: Vec<_> = words(value).iter().map(|entry| sealed_bind(entry, tree)).collect();
             format!("BindReadOnlyPaths={}\n", binds.join(" "))
@@ -216,8 +220,8 @@ pub(super) fn make_directories(original: &Unit, view: &View) -> io::Result<()> {
     };
     let (uid, gid) = owner.map(|user| (user.uid, user.gid)).unzip();
     for path in managed_directories(original)?.into_iter().flat_map(|(_, paths)| paths) {
-        fs::create_dir_all(view.private_path(&path))?;
-        chown(view.private_path(&path), uid, gid)?;
+        fs::create_dir_all(view.backing_path(&path))?;
+        chown(view.backing_path(&path), uid, gid)?;
     }
     Ok(())
 }

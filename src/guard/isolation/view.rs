@@ -5,14 +5,18 @@
 //!
 //! - The replicated mount has only the clone's directory, under its own name and under the original's.
 //! - Each path at which the original has replicated data shows the clone's.
-//! - The directories for sockets, temporary files, logs and caches are private to the clone.
+//! - The directories for sockets, temporary files, logs and caches are *private*: the clone has empty ones of its own.
 //!
-//! All else is read-only, and unless the clone may connect outwards, it is a [sealed copy](super::sealed), in which no
-//! Unix socket works. A command [enters](View::enter) the view in a mount namespace, and a service gets the binds in
-//! its unit file.
+//! A service gets the binds in its unit file. A command [enters](View::enter) the view in a mount namespace. What it
+//! sees apart from the binds depends on whether it may connect outwards:
 //!
-//! The view differs in a `litefs-py dev` cluster. All its nodes share one machine, and they and the user's programs
-//! may well be in `/tmp`. So the directories of the last item are not private there.
+//! | [`Outbound`] | `/run` | The machine's other files |
+//! |---|---|---|
+//! | `Blocked` | private | a [sealed tree](super::sealed): read-only overlays, in which no Unix socket works |
+//! | `Allowed` | the machine's, where its name servers are named | remounted read-only |
+//!
+//! The nodes of a `litefs-py dev` cluster share one machine, and they and the user's programs may well be in `/tmp`. So
+//! there, none of [`PRIVATE_DIRECTORIES`] is private, and the machine's own stay writable.
 
 use std::collections::BTreeMap;
 use std::env::set_current_dir;
@@ -43,7 +47,7 @@ const RUN: &str = "/run";
 
 /// The directories that are private to a clone. The number says how many levels of the machine's subdirectories are
 /// recreated in each, empty, because a program expects its own to be there, such as `/var/log/nginx`.
-const PRIVATE: [(&str, usize); 6] =
+const PRIVATE_DIRECTORIES: [(&str, usize); 6] =
     [(RUN, 2), ("/tmp", 0), ("/var/tmp", 0), ("/dev/shm", 0), ("/var/log", 2), ("/var/cache", 2)];
 
 /// The mounts below these stay writable.
@@ -51,13 +55,15 @@ const KERNEL_DIRECTORIES: [&str; 3] = ["/dev", "/proc", "/sys"];
 
 /// What a service needs of the machine's `/run` and `/dev`. [`PERMITS`] has the files that allow its unit to start. A
 /// missing path is skipped.
-const SHARED: [&str; 4] = [PERMITS, "/run/systemd/notify", "/run/systemd/journal", "/dev/pts"];
+const SHARED_WITH_SERVICES: [&str; 4] =
+    [PERMITS, "/run/systemd/notify", "/run/systemd/journal", "/dev/pts"];
 
 /// The bind mounts of one clone.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct View {
     /// The clone's private directories are below this one. The clone's `/tmp` is its subdirectory `tmp`, for example.
-    private: PathBuf,
+    #[serde(rename = "private")]
+    private_root: PathBuf,
     /// For each path that the clone sees, the source on the machine. The order puts a path before those below it.
     binds: BTreeMap<PathBuf, PathBuf>,
     /// The mount point of the replicated file system.
@@ -106,21 +112,18 @@ fn with_path(path: &Path) -> impl FnOnce(Errno) -> io::Error {
 impl View {
     /// The view for these settings. Returns `None` unless they are those of a cloned command or service.
     pub fn from_settings(settings: &Settings) -> Option<Self> {
+        // Only a clone has an origin, which names its original and has the clone's own `outbound` setting.
         let origin = settings.mode.origin()?;
         if matches!(settings.workload, Workload::Compose { .. }) {
             return None;
         }
-        let private = settings.installation.as_ref()?.directory.join("private");
-        let mut view = Self { private, binds: BTreeMap::new(), node_mount: settings.mount.clone() };
+        let private_root = settings.installation.as_ref()?.directory.join("private");
+        let mut view =
+            Self { private_root, binds: BTreeMap::new(), node_mount: settings.mount.clone() };
 
-        // Bind the private directories. A clone that may connect outwards keeps the machine's `/run`, because the name
-        // servers are named there. The replicated mount is replaced by a private, empty directory too.
-        let is_dev_cluster = settings.shares_machine;
-        let is_private =
-            |path: &&str| !is_dev_cluster && (*path != RUN || origin.outbound == Outbound::Blocked);
-        let private_paths = PRIVATE.iter().map(|(path, _)| *path).filter(is_private).map(Path::new);
-        for path in private_paths.filter(|path| path.is_dir()).chain([&*settings.mount]) {
-            view.binds.insert(path.to_owned(), view.private_path(path));
+        // The replicated mount becomes a private, empty directory too.
+        for path in private_directories(settings, origin.outbound).chain([&*settings.mount]) {
+            view.binds.insert(path.to_owned(), view.backing_path(path));
         }
 
         // Each path of `--replicate` shows the matching subdirectory of the clone's directory on the mount.
@@ -135,19 +138,24 @@ impl View {
 
         let is_service = !origin.units.is_empty();
         if is_service {
-            view.binds.extend(SHARED.map(|path| (path.into(), path.into())));
+            view.binds.extend(SHARED_WITH_SERVICES.map(|path| (path.into(), path.into())));
         }
         Some(view)
     }
 
     /// Where a path in one of the clone's private directories really is on the machine.
-    pub fn private_path(&self, path: &Path) -> PathBuf {
-        self.private.join(path.strip_prefix("/").unwrap_or(path))
+    pub fn backing_path(&self, path: &Path) -> PathBuf {
+        self.private_root.join(path.strip_prefix("/").unwrap_or(path))
     }
 
     /// Whether the path is one of the clone's private directories itself.
-    fn is_private(&self, path: &Path) -> bool {
-        self.binds.get(path) == Some(&self.private_path(path))
+    fn is_private_directory(&self, path: &Path) -> bool {
+        self.binds.get(path) == Some(&self.backing_path(path))
+    }
+
+    /// Whether this is a view in a `dev` cluster. Everywhere else, `/tmp` is private.
+    fn is_in_dev_cluster(&self) -> bool {
+        !self.is_private_directory(Path::new("/tmp"))
     }
 
     /// The bind mounts, in the order in which they have to be made.
@@ -155,33 +163,31 @@ impl View {
         self.binds.iter().map(|(path, source)| BindMount {
             source,
             path,
-            may_be_missing: SHARED.iter().any(|shared| path == Path::new(shared)),
+            may_be_missing: SHARED_WITH_SERVICES.iter().any(|shared| path == Path::new(shared)),
         })
     }
 
     /// Creates the clone's private directories, and the mount points in them. This call blocks.
     pub fn prepare(&self) -> io::Result<()> {
         // `/run` begins empty, as after a boot, so that no socket and no PID file of an earlier run is left.
-        remove_directory(&self.private_path(RUN.as_ref()))?;
+        remove_directory(&self.backing_path(RUN.as_ref()))?;
         for (path, source) in &self.binds {
-            let private_path = self.private_path(path);
-            if self.is_private(path) {
-                let entry = PRIVATE.iter().find(|(directory, _)| path == Path::new(directory));
-                copy_skeleton(path, &private_path, entry.map_or(0, |(_, levels)| *levels))?;
-            } else if path.ancestors().any(|above| self.is_private(above)) && source.exists() {
-                // This bind is within a private directory, and needs a mount point there, of the source's type.
-                if source.is_dir() {
-                    fs::create_dir_all(private_path)?;
-                } else {
-                    private_path.parent().iter().try_for_each(fs::create_dir_all)?;
-                    fs::write(private_path, "")?;
-                }
+            let backing_path = self.backing_path(path);
+            if self.is_private_directory(path) {
+                let entry =
+                    PRIVATE_DIRECTORIES.iter().find(|(directory, _)| path == Path::new(directory));
+                copy_skeleton(path, &backing_path, entry.map_or(0, |(_, levels)| *levels))?;
+            } else if path.ancestors().any(|above| self.is_private_directory(above))
+                && source.exists()
+            {
+                // This bind is within a private directory, which is empty. An optional source may be missing.
+                create_mount_point(&backing_path, source)?;
             }
         }
         Ok(())
     }
 
-    /// Mounts the view for this process, which has to have a mount namespace of its own.
+    /// Mounts a command's view, none of whose sources is optional. This process needs a mount namespace of its own.
     pub fn enter(&self, outbound: Outbound) -> io::Result<()> {
         // `DOWNSTREAM` is `MS_SLAVE`: the mounts below must not propagate to the machine.
         mount_change("/", MountPropagationFlags::DOWNSTREAM | MountPropagationFlags::REC)?;
@@ -208,17 +214,19 @@ impl View {
         working_directory.and_then(set_current_dir).or_else(|_| set_current_dir("/"))
     }
 
-    /// Makes a sealed copy of the machine's files the root, and calls `bind_all` to mount the view on it.
+    /// Makes a sealed tree the root, and calls `bind_all` to mount the view on it.
     fn change_root(&self, bind_all: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
-        let tree = SealedTree::within(&self.private);
-        // In a `dev` cluster, the directories of `PRIVATE` are not private. The clone sees the machine's files there, and
-        // its changes stay in memory.
-        let candidates = PRIVATE.iter().map(|(path, _)| PathBuf::from(path));
-        let scratch: Vec<_> = candidates.filter(|path| !self.is_private(path)).collect();
-        tree.mount(Some(&self.node_mount), &scratch)?;
+        let tree = SealedTree::within(&self.private_root);
+        // Where these directories are not private, the clone sees the machine's files, and its changes stay in memory.
+        let candidates = PRIVATE_DIRECTORIES.iter().map(|(path, _)| PathBuf::from(path));
+        let writable_in_memory: Vec<_> =
+            candidates.filter(|path| !self.is_private_directory(path)).collect();
+        let hidden_mount = Some(&*self.node_mount);
+        tree.mount(hidden_mount, &writable_in_memory)?;
         tree.mount_kernel_directories()?;
         // `pivot_root(".", ".")` stacks the old root on top of the new one, where no path leads to it (`pivot_root(2)`).
-        // The sources of the binds are in the old root, so that is detached only after them.
+        // The sources of the binds are in the old root, so that is detached only after them. Unmounting "." takes the top
+        // of the stack, which is the old root.
         set_current_dir(tree.root())?;
         pivot_root(".", ".")?;
         bind_all()?;
@@ -229,7 +237,7 @@ impl View {
     /// writes too, but a kernel may lack that.
     fn make_other_mounts_read_only(&self) -> io::Result<()> {
         // In a `dev` cluster, the clone has to write to the machine's `/tmp`, which may be on any mount.
-        if !self.is_private(Path::new("/tmp")) {
+        if self.is_in_dev_cluster() {
             return Ok(());
         }
         let stays_writable = |point: &Path| {
@@ -241,4 +249,27 @@ impl View {
             .filter(|point| !stays_writable(point))
             .try_for_each(|point| make_read_only(&point).map_err(with_path(&point)))
     }
+}
+
+/// Those of the [`PRIVATE_DIRECTORIES`] that exist, and that are private to this clone.
+fn private_directories<'a>(
+    settings: &Settings,
+    outbound: Outbound,
+) -> impl Iterator<Item = &'a Path> {
+    let is_dev_cluster = settings.shares_machine;
+    let should_be_private =
+        move |path: &&str| !is_dev_cluster && (*path != RUN || outbound == Outbound::Blocked);
+    let candidates = PRIVATE_DIRECTORIES.iter().map(|(path, _)| *path);
+    candidates.filter(should_be_private).map(Path::new).filter(|path| path.is_dir())
+}
+
+/// Creates a directory or an empty file at `point`, whichever `source` can be bound to.
+fn create_mount_point(point: &Path, source: &Path) -> io::Result<()> {
+    if source.is_dir() {
+        return fs::create_dir_all(point);
+    }
+    if let Some(parent) = point.parent() {
+        fs::create_dir_all(parent)?;
+    }
+    fs::write(point, "")
 }

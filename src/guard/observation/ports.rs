@@ -134,7 +134,7 @@ pub fn numbers_in(text: &str) -> impl Iterator<Item = u16> {
     text.split(|one: char| !one.is_ascii_alphanumeric()).filter_map(|word| word.parse().ok())
 }
 
-/// All listening ports in this process's network namespace, whoever has them.
+/// All listening TCP and UDP ports in this process's network namespace, whoever has them.
 pub fn ports_of_machine() -> Vec<Port> {
     Process::myself().iter().flat_map(listeners).map(|(_, port)| port).collect()
 }

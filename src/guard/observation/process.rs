@@ -16,7 +16,7 @@ use rustix::fs::{AtFlags, CWD, FileType, StatxFlags, makedev, statx};
 use litefs_py_base::clock::since_boot;
 use litefs_py_base::procfs::{Stat, pids, program_of, status_of};
 
-/// The names of interpreters and shells. The version of such a program says nothing about the format of an
+/// The names of interpreters, shells and `sleep`. The version of such a program says nothing about the format of an
 /// application's data.
 const INTERPRETERS: [&str; 14] = [
     "python", "node", "nodejs", "perl", "ruby", "java", "php", "php-cgi", "php-fpm", "bash",

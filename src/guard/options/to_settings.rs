@@ -96,6 +96,7 @@ impl Options {
     /// These options with their relative paths resolved against `root` instead of the working directory. In `--replicate`
     /// and `--local`, a word without a slash stays, as the name of a volume.
     #[must_use]
+    // RENAME within -> resolved_against
     pub fn within(&self, root: &Path) -> Self {
         let mut options = self.clone();
         let volume_paths = options

@@ -215,7 +215,8 @@ pub(super) mod write_behind {
     }
 }
 
-/// For `#[serde(with)]`: a switch that is on is an empty list, and one that is off is left out.
+/// For `#[serde(with)]`: a switch that is on is an empty list, and one that is off is left out. The field
+/// needs `skip_serializing_if` for that, because `serialize` writes every switch as on.
 pub(super) mod switch {
     use super::{Deserialize, Deserializer, Serialize, Serializer};
 

@@ -114,7 +114,7 @@ fn no_directory_above_a_derived_place_is_offered() {
     let top = top.path();
     let processes = [process(OWN)];
     let mut survey = Survey::skipping(&processes, &[], vec![top.join("wiki/state")]);
-    survey.derived.clone_from(&survey.skipped);
+    survey.implicit_places.clone_from(&survey.skipped);
     let found = survey.search(&[top], &[], &|_| true);
     assert_eq!(names(top, &found.with_data), ["wiki/key", "wiki/uploads"]);
 }

@@ -6,7 +6,7 @@
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use super::unit::{Properties, path_in, words};
+use super::unit::{Properties, first_path_of, words};
 use super::units::Units;
 use crate::accounts::User;
 use crate::error::GuardError;
@@ -23,7 +23,7 @@ fn directories(properties: &Properties, is_its_own: impl Fn(&Path) -> bool) -> [
     let mut state = properties.state_directories();
     // With a dynamic user, this is a link to the private directory.
     let is_state = |path: &Path| {
-        named.iter().any(|one| path.starts_with(Path::new("/var/lib").join(path_in(one))))
+        named.iter().any(|one| path.starts_with(Path::new("/var/lib").join(first_path_of(one))))
     };
     let working = properties.working_directory();
     let is_home = working.parent() == Some(Path::new("/home"));
@@ -33,14 +33,14 @@ fn directories(properties: &Properties, is_its_own: impl Fn(&Path) -> bool) -> [
     }
     let writable =
         [words(properties.get("ReadWritePaths")), words(properties.get("BindPaths"))].concat();
-    let writable = writable.iter().map(|one| normalize(path_in(one)));
+    let writable = writable.iter().map(|one| normalize(first_path_of(one)));
     [state, writable.filter(|path| !is_state(path) && !belongs_to_the_machine(path)).collect()]
 }
 
 /// What a service can write even if all else is read-only, apart from its logs, caches and runtime files.
 pub(super) fn own_writable(properties: &Properties) -> Vec<PathBuf> {
     let settings = words(properties.get("ConfigurationDirectory"));
-    let settings = settings.iter().map(|name| Path::new("/etc").join(path_in(name)));
+    let settings = settings.iter().map(|name| Path::new("/etc").join(first_path_of(name)));
     directories(properties, |_| false).into_iter().flatten().chain(settings).collect()
 }
 

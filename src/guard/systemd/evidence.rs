@@ -40,7 +40,7 @@ pub struct Evidence<'a> {
 
 /// The directory right below one of the [`DATA_ROOTS`] that contains this path, such as `/var/lib/wiki` for
 /// `/var/lib/wiki/db/a`.
-fn below_root(path: &Path) -> Option<PathBuf> {
+fn below_data_root(path: &Path) -> Option<PathBuf> {
     let root = DATA_ROOTS.iter().find(|root| path.starts_with(root))?;
     let directory = Path::new(root).join(path.strip_prefix(root).ok()?.iter().next()?);
     directory.is_dir().then_some(directory)
@@ -76,32 +76,38 @@ impl Evidence<'_> {
         self.owns(directory) || entries.any(|entry| self.owns(&entry.path()))
     }
 
+    /// Whether a directory has the executable of a process. If that were replicated, an upgrade of it would not reach the
+    /// machines that are not running the application.
+    fn has_program(&self, directory: &Path) -> bool {
+        self.processes.iter().any(|process| process.program.starts_with(directory))
+    }
+
+    /// Goes up from the path's directory while the directories belong to a system user of the application, and do not
+    /// have its executable.
+    fn outermost_of_system_user(&self, path: &Path) -> Option<PathBuf> {
+        let innermost = if path.is_dir() { path } else { path.parent()? };
+        let is_private = |ancestor: &&Path| {
+            self.owns(ancestor)
+                && ancestor
+                    .metadata()
+                    .is_ok_and(|metadata| (1..FIRST_PERSON).contains(&metadata.uid()))
+                && !self.has_program(ancestor)
+        };
+        Some(innermost.ancestors().take_while(is_private).last().unwrap_or(innermost).to_owned())
+    }
+
     /// The directory to replicate for a path with data. Returns `None` if other programs share that directory.
     fn directory_of(&self, path: &Path) -> Option<PathBuf> {
-        // The path is widened to no directory that has the executable. The executable would be replicated too, and an
-        // upgrade of it would then not reach the machines that are not running the application.
-        let has_program = |directory: &Path| {
-            self.processes.iter().any(|process| process.program.starts_with(directory))
-        };
-        let directory = if let Some(directory) = below_root(path) {
+        let directory = if let Some(directory) = below_data_root(path) {
             directory
         } else if let Some(directory) = within_home(path)
-            && !has_program(&directory)
+            && !self.has_program(&directory)
         {
             directory
         } else {
-            // Go up from the path for as long as the directories belong to a system user of the application.
-            let innermost = if path.is_dir() { path } else { path.parent()? };
-            let is_private = |ancestor: &&Path| {
-                self.owns(ancestor)
-                    && ancestor
-                        .metadata()
-                        .is_ok_and(|metadata| (1..FIRST_PERSON).contains(&metadata.uid()))
-                    && !has_program(ancestor)
-            };
-            innermost.ancestors().take_while(is_private).last().unwrap_or(innermost).to_owned()
+            self.outermost_of_system_user(path)?
         };
-        // The root is a component too, so `/srv` has two.
+        // The leading `/` is a component too, so `/srv` has two.
         let is_top_level = directory.iter().count() < 3;
         let is_shared = is_home(&directory)
             || is_system_directory(&directory)
@@ -126,44 +132,55 @@ impl Evidence<'_> {
     fn owned(&self) -> Vec<PathBuf> {
         let users = Accounts::users();
         let accounts: Vec<_> = self.uids.iter().filter_map(|uid| users.numbered(*uid)).collect();
-        // First, the directories that are named after a unit, in `/var/lib` and in the homes of the application's users.
-        let mut directories = Vec::new();
-        for name in &self.names {
-            directories.push(Path::new("/var/lib").join(name));
-            let homes = accounts.iter().map(|account| &account.home);
-            directories.extend(
-                homes.flat_map(|home| IN_HOME.map(|prefix| home.join(format!("{prefix}{name}")))),
-            );
-        }
-        directories.retain(|path| !path.is_symlink() && self.owns_something_in(path));
-        // A user that a package has created, unlike `www-data`, serves one application. So each directory of that user
-        // counts, whatever its name, if it is in `/var/lib` or a process names it.
-        for account in
-            accounts.iter().filter(|account| PACKAGE_ACCOUNT_NUMBERS.contains(&account.number))
-        {
-            // The suffix marks the old copy that litefs-py keeps of a directory which is replicated already.
-            let belongs_to_account = |path: &PathBuf| {
-                path.symlink_metadata()
-                    .is_ok_and(|metadata| metadata.is_dir() && metadata.uid() == account.number)
-                    && !path.to_string_lossy().contains(ASIDE_SUFFIX)
-            };
-            let in_var_lib =
-                fs::read_dir("/var/lib").into_iter().flatten().flatten().map(|entry| entry.path());
-            directories.extend(in_var_lib.filter(belongs_to_account));
-            let named_by_processes = self
-                .processes
-                .iter()
-                .flat_map(|process| process.named_paths.iter().chain([&process.working_directory]));
-            directories.extend(
-                named_by_processes
-                    .filter(|path| !path.starts_with("/etc"))
-                    .filter(|path| belongs_to_account(path))
-                    .cloned(),
-            );
+        let homes: Vec<&Path> = accounts.iter().map(|account| account.home.as_path()).collect();
+        let mut directories = self.owned_and_named_after_units(&homes);
+        for uid in accounts.iter().map(|account| account.number) {
+            if PACKAGE_ACCOUNT_NUMBERS.contains(&uid) {
+                directories.extend(self.owned_by_package_user(uid));
+            }
         }
         // Logs, caches and temporary files are not replicated. A working directory is, so those are added afterwards.
         directories.retain(|path| !belongs_to_the_machine(path));
         directories.extend(self.working_directories());
+        directories
+    }
+
+    /// The application's directories that are named after a unit, in `/var/lib` and in the `homes` of its users.
+    fn owned_and_named_after_units(&self, homes: &[&Path]) -> Vec<PathBuf> {
+        let mut directories = Vec::new();
+        for name in &self.names {
+            directories.push(Path::new("/var/lib").join(name));
+            directories.extend(
+                homes
+                    .iter()
+                    .flat_map(|home| IN_HOME.map(|prefix| home.join(format!("{prefix}{name}")))),
+            );
+        }
+        directories.retain(|path| !path.is_symlink() && self.owns_something_in(path));
+        directories
+    }
+
+    /// A user that a package has created, unlike `www-data`, serves one application. So each directory of that user
+    /// counts, whatever its name, if it is in `/var/lib`, or in the arguments or variables of a process.
+    fn owned_by_package_user(&self, uid: u32) -> Vec<PathBuf> {
+        // The suffix marks the old copy that litefs-py keeps of a directory which is replicated already.
+        let belongs_to_account = |path: &PathBuf| {
+            path.symlink_metadata().is_ok_and(|metadata| metadata.is_dir() && metadata.uid() == uid)
+                && !path.to_string_lossy().contains(ASIDE_SUFFIX)
+        };
+        let in_var_lib =
+            fs::read_dir("/var/lib").into_iter().flatten().flatten().map(|entry| entry.path());
+        let mut directories: Vec<_> = in_var_lib.filter(belongs_to_account).collect();
+        let named_by_processes = self
+            .processes
+            .iter()
+            .flat_map(|process| process.named_paths.iter().chain([&process.working_directory]));
+        directories.extend(
+            named_by_processes
+                .filter(|path| !path.starts_with("/etc"))
+                .filter(|path| belongs_to_account(path))
+                .cloned(),
+        );
         directories
     }
 
@@ -185,7 +202,7 @@ impl Evidence<'_> {
             .map(|process| process.working_directory.clone());
         directories.filter(|directory| {
             !directory.starts_with("/etc")
-                && below_root(directory).is_some_and(|outermost| outermost == *directory)
+                && below_data_root(directory).is_some_and(|outermost| outermost == *directory)
         })
     }
 
@@ -219,6 +236,7 @@ impl Evidence<'_> {
 
     /// The files and directories in `/etc` that seem to be the application's configuration. `data` has its replicated
     /// directories, whose names often recur there.
+    // RENAME settings_roots -> configuration_paths
     pub fn settings_roots(&self, data: &[PathBuf]) -> BTreeSet<PathBuf> {
         // `/etc/NAME` and `/etc/default/NAME`, for the name of each unit and each replicated directory.
         let names = self
@@ -234,7 +252,8 @@ impl Evidence<'_> {
         let named_files = named_paths.filter(|path| {
             path.starts_with("/etc") && !path.starts_with("/etc/ssl") && path.is_file()
         });
-        let by_process = named_files.map(|path| below_root(path).unwrap_or_else(|| path.clone()));
+        let by_process =
+            named_files.map(|path| below_data_root(path).unwrap_or_else(|| path.clone()));
         by_name.chain(by_process).filter(|path| path.exists()).collect()
     }
 }

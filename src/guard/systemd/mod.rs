@@ -10,8 +10,11 @@
 //! commands a service's variables.
 
 mod directories;
+mod discovery;
+mod dpkg_hook;
 mod environment;
 mod evidence;
+mod ownership;
 pub mod sandbox;
 pub mod software;
 mod unit;

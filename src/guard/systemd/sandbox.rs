@@ -27,40 +27,46 @@ const SYSTEM_DIRECTORIES: [&str; 4] = ["/usr", "/boot", "/efi", "/etc"];
 /// and one with a plus is below the unit's `RootDirectory`, if it has one.
 fn drop_in_text(properties: &Properties, writable: &Writable) -> String {
     let line = |setting: &str, prefix: &str, path: &Path| {
-        // `word` quotes the path for a unit file.
         format!("{setting}={}\n", word(format!("{prefix}{}", path.display()).as_ref()))
     };
-    let has_writable_homes = properties.get("ProtectHome") == "no";
-    let writable_homes: &[&str] = if has_writable_homes { &HOMES } else { &[] };
-    let homes = writable_homes.iter().map(PathBuf::from);
-    let must_be_read_only = |path: &PathBuf| {
-        !writable.includes(path) && !path.canonicalize().is_ok_and(|real| writable.includes(&real))
-    };
-    // The homes, and the paths that the unit itself declares writable, such as its `StateDirectory`, would stay writable
-    // below a read-only `/`. So each that `writable` does not allow is made read-only by name.
-    let read_only = own_writable(properties).into_iter().chain(homes).filter(must_be_read_only);
-    // The drop-in must not loosen the unit's own sandbox. So it leaves out the common directories that the sandbox makes
-    // read-only: all of them if it is strict, and those in a home if it protects the homes.
-    let is_strict =
-        properties.get("ProtectSystem") == "strict" || properties.get("DynamicUser") == "yes";
-    let is_in_protected_home =
-        |path: &Path| !has_writable_homes && HOMES.iter().any(|home| path.starts_with(home));
-    let common = writable.common.iter().filter(|path| !is_strict && !is_in_protected_home(path));
     let mut text = "[Service]\nReadOnlyPaths=+/\n".to_owned();
-    text.extend(read_only.map(|path| line("ReadOnlyPaths", "-", &path)));
-    text.extend(common.map(|path| line("ReadWritePaths", "-+", path)));
-    text.extend(
-        writable
-            .replicated
-            .iter()
-            .chain(&writable.local)
-            .map(|path| line("ReadWritePaths", "-", path)),
-    );
+    for path in paths_to_make_read_only(properties, writable) {
+        text += &line("ReadOnlyPaths", "-", &path);
+    }
+    for path in writable.common.iter().filter(|path| may_open_common_path(properties, path)) {
+        text += &line("ReadWritePaths", "-+", path);
+    }
+    for path in writable.replicated.iter().chain(&writable.local) {
+        text += &line("ReadWritePaths", "-", path);
+    }
     text
 }
 
+fn has_writable_homes(properties: &Properties) -> bool {
+    properties.get("ProtectHome") == "no"
+}
+
+/// The homes, and the paths that the unit itself declares writable, such as its `StateDirectory`, would stay writable
+/// below a read-only `/`. This returns those of them that `writable` does not allow.
+fn paths_to_make_read_only(properties: &Properties, writable: &Writable) -> Vec<PathBuf> {
+    let homes: &[&str] = if has_writable_homes(properties) { &HOMES } else { &[] };
+    let is_allowed = |path: &Path| {
+        writable.includes(path) || path.canonicalize().is_ok_and(|real| writable.includes(&real))
+    };
+    let candidates = own_writable(properties).into_iter().chain(homes.iter().map(PathBuf::from));
+    candidates.filter(|path| !is_allowed(path)).collect()
+}
+
+/// Whether a common directory can be made writable without loosening the unit's own sandbox.
+fn may_open_common_path(properties: &Properties, path: &Path) -> bool {
+    let is_strict =
+        properties.get("ProtectSystem") == "strict" || properties.get("DynamicUser") == "yes";
+    let is_in_home = HOMES.iter().any(|home| path.starts_with(home));
+    !is_strict && (has_writable_homes(properties) || !is_in_home)
+}
+
 /// Whether a unit's own sandbox keeps it from writing a path.
-fn is_closed(properties: &Properties, path: &Path) -> bool {
+fn own_sandbox_forbids_write(properties: &Properties, path: &Path) -> bool {
     let is_below = |tops: &[&str]| tops.iter().any(|top| path.starts_with(top));
     if own_writable(properties).iter().any(|top| path.starts_with(top)) {
         return false;
@@ -97,7 +103,7 @@ impl Unit {
     pub(super) fn show_unconfined(&self, names: &str) -> io::Result<Properties> {
         let mut properties = self.show(names)?;
         // The drop-in is either in /etc (`Lasting`) or in /run (`UntilReboot`). If both exist, systemd reads that in /etc.
-        let read = |kind| fs::read_to_string(self.drop_in(kind, WRITES_DROP_IN)).ok();
+        let read = |kind| fs::read_to_string(self.drop_in_path(kind, WRITES_DROP_IN)).ok();
         let text = read(DropIn::Lasting).or_else(|| read(DropIn::UntilReboot)).unwrap_or_default();
         let own = without_added(properties.get("ReadWritePaths"), &text);
         properties.0.insert("ReadWritePaths".to_owned(), own);
@@ -111,29 +117,25 @@ impl Unit {
 
     /// Whether the unit's own sandbox refuses a write to this path, so that the confinement is not to blame.
     /// This call blocks.
+    // RENAME closes_by_itself -> forbids_writing_to
     pub fn closes_by_itself(&self, path: &Path) -> bool {
-        self.sandbox().is_ok_and(|properties| is_closed(&properties, path))
-    }
-
-    /// Whether a control group, whose path is relative to the root group, is this unit's or within it.
-    pub fn has_control_group(&self, group: &Path) -> bool {
-        // A unit's group is the first one below the slices, as in `system.slice/wiki.service/worker`.
-        let mut names = group.iter().filter_map(|name| name.to_str());
-        let first = names.find(|name| name.rsplit('.').next() != Some("slice"));
-        // systemd puts an underscore before a name that could be a file of the kernel (`cg_escape` in its source).
-        first.is_some_and(|name| name.strip_prefix('_').unwrap_or(name) == self.0)
+        self.sandbox().is_ok_and(|properties| own_sandbox_forbids_write(&properties, path))
     }
 }
 
 impl Units {
     /// Writes the drop-in of each service, which takes effect at systemd's next reload. If `writable` is `None`, the
     /// services are not confined, and the drop-in has no settings.
-    pub(super) fn confine(&self, writable: Option<&Writable>, drop_in: DropIn) -> io::Result<()> {
+    pub(super) fn confine(
+        &self,
+        writable: Option<&Writable>,
+        persistence: DropIn,
+    ) -> io::Result<()> {
         for unit in self.all().filter(|unit| unit.is_service()) {
             let properties = unit.sandbox()?;
             let text = writable.map(|writable| drop_in_text(&properties, writable));
             unit.write_drop_in(
-                drop_in,
+                persistence,
                 WRITES_DROP_IN,
                 &text.unwrap_or_else(|| "[Service]\n".to_owned()),
             )?;
@@ -204,14 +206,11 @@ ReadWritePaths="-/srv/my 100%%"
                 [("ProtectSystem", system), ("ProtectHome", "no"), ("StateDirectory", "wiki")];
             let properties =
                 Properties(properties.map(|(name, it)| (name.into(), it.into())).into());
-            assert_eq!(is_closed(&properties, path.as_ref()), wanted, "{system} {path}");
+            assert_eq!(
+                own_sandbox_forbids_write(&properties, path.as_ref()),
+                wanted,
+                "{system} {path}"
+            );
         }
-    }
-
-    #[test]
-    fn a_unit_of_the_same_name_in_a_container_is_another_one() {
-        let has = |group: &str| Unit("cpu.service".into()).has_control_group(group.as_ref());
-        assert!(has("system.slice/_cpu.service") && has("a.slice/a-b.slice/_cpu.service/worker"));
-        assert!(!has("machine.slice/box.scope/system.slice/_cpu.service") && !has(""));
     }
 }

@@ -22,13 +22,13 @@ use crate::tool;
 use crate::usual_paths::PRIVATE_STATE;
 use litefs_py_base::procfs::own_program;
 
-/// The directory of the permits. Like [`DROP_INS`], it is emptied at a reboot.
+/// The directory of the permits. Like [`RUNTIME_UNIT_DIRECTORY`], it is emptied at a reboot.
 pub const PERMITS: &str = "/run/litefs-py-permits";
-/// The directories for [`DropIn::UntilReboot`] and [`DropIn::Lasting`].
-const DROP_INS: &str = "/run/systemd/system";
-const LASTING_DROP_INS: &str = "/etc/systemd/system";
+/// The directories for [`DropInPersistence::UntilReboot`] and [`DropInPersistence::Lasting`].
+const RUNTIME_UNIT_DIRECTORY: &str = "/run/systemd/system";
+const LASTING_UNIT_DIRECTORY: &str = "/etc/systemd/system";
 /// The name of the drop-in that checks the permit.
-pub const DROP_IN: &str = "litefs-py.conf";
+pub const PERMIT_DROP_IN: &str = "litefs-py.conf";
 /// The name of the drop-in that limits where a service can write.
 pub const WRITES_DROP_IN: &str = "litefs-py-writes.conf";
 
@@ -49,6 +49,7 @@ const BOOT_TARGETS: [&str; 11] = [
 
 /// How long the drop-in of a unit stays.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+// RENAME DropIn -> DropInPersistence
 pub enum DropIn {
     /// It is in `/run`, for a guard that was started by hand.
     UntilReboot,
@@ -59,8 +60,8 @@ pub enum DropIn {
 impl DropIn {
     fn directory(self) -> &'static str {
         match self {
-            Self::UntilReboot => DROP_INS,
-            Self::Lasting => LASTING_DROP_INS,
+            Self::UntilReboot => RUNTIME_UNIT_DIRECTORY,
+            Self::Lasting => LASTING_UNIT_DIRECTORY,
         }
     }
 }
@@ -76,12 +77,14 @@ pub fn is_permitted(permit: &Path) -> bool {
 }
 
 /// Quotes a path as one word of a setting in a unit file (`systemd.syntax(7)`, `systemd.unit(5)`).
+// RENAME word -> quote_unit_setting
 pub fn word(path: &Path) -> String {
     let text = path.to_string_lossy().replace('\\', "\\\\").replace('"', "\\\"");
     format!("\"{}\"", text.replace('%', "%%"))
 }
 
 /// Quotes a path as one word of a command line in a unit file (`systemd.service(5)`).
+// RENAME quoted -> quote_unit_argument
 pub fn quoted(path: &Path) -> String {
     word(path).replace('$', "$$")
 }
@@ -120,8 +123,8 @@ impl Unit {
     }
 
     /// The path of this unit's drop-in with this file name.
-    pub(super) fn drop_in(&self, kind: DropIn, name: &str) -> PathBuf {
-        Path::new(kind.directory()).join(format!("{}.d", self.0)).join(name)
+    pub(super) fn drop_in_path(&self, persistence: DropIn, name: &str) -> PathBuf {
+        Path::new(persistence.directory()).join(format!("{}.d", self.0)).join(name)
     }
 
     /// The name without its instance and its suffix.
@@ -143,6 +146,15 @@ impl Unit {
         cgroup::processes(&Path::new(cgroup::ROOT).join(group))
     }
 
+    /// Whether a control group, whose path is relative to the root group, is this unit's or within it.
+    pub fn has_control_group(&self, group: &Path) -> bool {
+        // A unit's group is the first one below the slices, as in `system.slice/wiki.service/worker`.
+        let mut names = group.iter().filter_map(|name| name.to_str());
+        let first = names.find(|name| name.rsplit('.').next() != Some("slice"));
+        // systemd puts an underscore before a name that could be a file of the kernel (`cg_escape` in its source).
+        first.is_some_and(|name| name.strip_prefix('_').unwrap_or(name) == self.0)
+    }
+
     pub fn is_service(&self) -> bool {
         self.0.rsplit('.').next() == Some("service")
     }
@@ -159,21 +171,24 @@ impl Unit {
         GuardError::Unit { unit: self.0.clone(), why }
     }
 
-    /// Fails if the unit does not exist, or cannot be guarded with this kind of drop-in. A reboot removes a drop-in of the
-    /// kind `UntilReboot`, so a unit that starts at boot would then run without a permit, and is refused.
-    pub fn check(&self, drop_in: DropIn) -> Result<(), GuardError> {
+    /// Fails if the unit does not exist, or cannot be guarded with this `persistence`. A reboot removes a drop-in that lasts
+    /// `UntilReboot`, so a unit that starts at boot would then run without a permit, and is refused.
+    pub fn check(&self, persistence: DropIn) -> Result<(), GuardError> {
         let unreachable = |error| self.failure(format!("{error}; --unit needs a running systemd"));
         if self.show("LoadState").map_err(unreachable)?.get("LoadState") != "loaded" {
             return Err(self.failure("it is missing or masked; install it on this machine".into()));
         }
-        if drop_in == DropIn::Lasting && access(LASTING_DROP_INS, Access::WRITE_OK).is_err() {
-            let why =
-                format!("{LASTING_DROP_INS} is read-only; on NixOS, use services.litefs-py.apps");
+        if persistence == DropIn::Lasting
+            && access(LASTING_UNIT_DIRECTORY, Access::WRITE_OK).is_err()
+        {
+            let why = format!(
+                "{LASTING_UNIT_DIRECTORY} is read-only; on NixOS, use services.litefs-py.apps"
+            );
             return Err(self.failure(why));
         }
-        match self.starter(&mut Vec::new()).map_err(unreachable)? {
+        match self.unit_to_disable().map_err(unreachable)? {
             // On NixOS, the litefs-py module installs a lasting drop-in itself, which guards the unit at boot too.
-            Some(starter) if drop_in == DropIn::UntilReboot && !self.has_drop_in() => {
+            Some(starter) if persistence == DropIn::UntilReboot && !self.has_lasting_drop_in() => {
                 Err(self.failure(format!("it starts at boot; run systemctl disable {}", starter.0)))
             }
             _ => Ok(()),
@@ -181,21 +196,25 @@ impl Unit {
     }
 
     /// The unit that has to be disabled so that this one does not start at boot: itself, or a target that wants it.
-    /// Returns `None` if it does not start at boot. `seen` has the targets that the search has visited, and is empty at
-    /// first.
-    pub fn starter(&self, seen: &mut Vec<String>) -> io::Result<Option<Self>> {
+    /// Returns `None` if it does not start at boot.
+    pub fn unit_to_disable(&self) -> io::Result<Option<Self>> {
+        self.find_unit_to_disable(&mut Vec::new())
+    }
+
+    /// `seen` has the targets that the search has visited.
+    fn find_unit_to_disable(&self, seen: &mut Vec<String>) -> io::Result<Option<Self>> {
         for target in self.wanted_by()?.into_iter().filter(Self::is_target) {
             // A target is taken to start at boot if it is a known one, or if a unit other than a target pulls it in, as
             // services do with network-online.target.
             if BOOT_TARGETS.contains(&target.0.as_str())
-                || !target.wanted_by()?.iter().all(Self::is_target)
+                || target.wanted_by()?.iter().any(|unit| !unit.is_target())
             {
                 return Ok(Some(self.clone()));
             }
             // Only other targets want this target, if anything does. So ask whether it starts at boot in turn.
             if !seen.contains(&target.0) {
                 seen.push(target.0.clone());
-                if let Some(starter) = target.starter(seen)? {
+                if let Some(starter) = target.find_unit_to_disable(seen)? {
                     return Ok(Some(starter));
                 }
             }
@@ -219,7 +238,7 @@ impl Unit {
     }
 
     /// Writes the drop-in that checks the permit. It takes effect at the next reload of systemd.
-    pub fn install_drop_in(&self, application: &str, drop_in: DropIn) -> io::Result<()> {
+    pub fn install_drop_in(&self, application: &str, persistence: DropIn) -> io::Result<()> {
         let program = own_program()?;
         let permit = self.permit_path();
         // A service needs `ExecCondition`, because systemd checks no condition of [Unit] before an automatic restart.
@@ -230,7 +249,7 @@ impl Unit {
             let permit = quoted(&permit);
             // A lasting drop-in is removed together with the application. The other kind may stay until the next reboot,
             // so `--until-forgotten` lets the unit start without a permit once the application has left the cluster.
-            let option = match drop_in {
+            let option = match persistence {
                 DropIn::Lasting => format!(" --application={application}"),
                 DropIn::UntilReboot => format!(" --until-forgotten={application}"),
             };
@@ -245,12 +264,17 @@ impl Unit {
             text = format!("{text}BindReadOnlyPaths=-{PERMITS} {}\n", word(&program));
         }
         fs::create_dir_all(PERMITS)?;
-        self.write_drop_in(drop_in, DROP_IN, &text)
+        self.write_drop_in(persistence, PERMIT_DROP_IN, &text)
     }
 
     /// Writes one of this unit's drop-ins, and creates its directory if necessary.
-    pub(super) fn write_drop_in(&self, kind: DropIn, name: &str, text: &str) -> io::Result<()> {
-        let path = self.drop_in(kind, name);
+    pub(super) fn write_drop_in(
+        &self,
+        persistence: DropIn,
+        name: &str,
+        text: &str,
+    ) -> io::Result<()> {
+        let path = self.drop_in_path(persistence, name);
         if let Some(directory) = path.parent() {
             fs::create_dir_all(directory)?;
         }
@@ -260,6 +284,7 @@ impl Unit {
     /// Makes systemd load `file_name`, which is this unit's file or one of its drop-ins. A reload takes seconds on a slow
     /// machine, and each application would ask for one at boot, so it is skipped if systemd has the file already.
     /// `NeedDaemonReload` shows a changed file, but not a new drop-in. So the list of loaded files is checked too.
+    // RENAME load -> reload_unless_loaded
     pub fn load(&self, file_name: &str) -> io::Result<()> {
         let properties = self.show("NeedDaemonReload,FragmentPath,DropInPaths")?;
         let mut files =
@@ -273,14 +298,17 @@ impl Unit {
     }
 
     /// Whether the unit has the lasting drop-in that checks the permit.
-    pub(super) fn has_drop_in(&self) -> bool {
-        self.drop_in(DropIn::Lasting, DROP_IN).exists()
+    pub(super) fn has_lasting_drop_in(&self) -> bool {
+        self.drop_in_path(DropIn::Lasting, PERMIT_DROP_IN).exists()
     }
 
     /// Removes all of the guard's drop-ins for this unit.
+    // RENAME remove_drop_in -> remove_drop_ins
     pub fn remove_drop_in(&self) {
-        let of_kind = |kind| [DROP_IN, WRITES_DROP_IN].map(|name| self.drop_in(kind, name));
-        for path in [DropIn::UntilReboot, DropIn::Lasting].into_iter().flat_map(of_kind) {
+        let paths = |persistence| {
+            [PERMIT_DROP_IN, WRITES_DROP_IN].map(|name| self.drop_in_path(persistence, name))
+        };
+        for path in [DropIn::UntilReboot, DropIn::Lasting].into_iter().flat_map(paths) {
             // Both calls may fail: not all of the files exist, and the directory may have the user's own drop-ins.
             let _ = fs::remove_file(&path);
             if let Some(directory) = path.parent() {
@@ -317,17 +345,18 @@ impl Properties {
         let base = if self.get("DynamicUser") == "yes" { PRIVATE_STATE } else { "/var/lib" };
         words(self.get("StateDirectory"))
             .iter()
-            .map(|one| Path::new(base).join(path_in(one)))
+            .map(|one| Path::new(base).join(first_path_of(one)))
             .collect()
     }
 
     pub(super) fn working_directory(&self) -> &Path {
-        path_in(self.get("WorkingDirectory"))
+        first_path_of(self.get("WorkingDirectory"))
     }
 }
 
 /// Splits a list as `systemctl show` prints it, which quotes a word that has spaces. A backslash escapes the next
 /// character.
+// RENAME words -> split_unit_list
 pub fn words(list: &str) -> Vec<String> {
     let mut words = Vec::new();
     let mut word = String::new();
@@ -347,7 +376,7 @@ pub fn words(list: &str) -> Vec<String> {
 }
 
 /// The first path of an entry such as `-/srv/a:/a:rbind`.
-pub(super) fn path_in(entry: &str) -> &Path {
+pub(super) fn first_path_of(entry: &str) -> &Path {
     entry.trim_start_matches(['-', '+', '!']).split(':').next().unwrap_or_default().as_ref()
 }
 
@@ -358,6 +387,13 @@ mod tests {
     #[test]
     fn a_path_stays_one_word_in_a_unit_file() {
         assert_eq!(quoted(Path::new(r#"/a b/100%/$x/"\"#)), r#""/a b/100%%/$$x/\"\\""#);
+    }
+
+    #[test]
+    fn a_unit_of_the_same_name_in_a_container_is_another_one() {
+        let has = |group: &str| Unit("cpu.service".into()).has_control_group(group.as_ref());
+        assert!(has("system.slice/_cpu.service") && has("a.slice/a-b.slice/_cpu.service/worker"));
+        assert!(!has("machine.slice/box.scope/system.slice/_cpu.service") && !has(""));
     }
 
     #[test]

@@ -3,32 +3,19 @@
 //! A *guard* supervises the application, and lets it run on only one machine at a time. It [installs](Units::install)
 //! drop-ins that let a unit start only with a *permit*, a file that is valid while this machine may run the
 //! application. It then starts the units, checks their [`Condition`], and kills them when that permission ends.
-//! `litefs-py app add`, which takes a running application over, uses the remaining methods to find out which units,
-//! users and timeouts the application has. What it sees then is stored as [`Observed`], and later health checks expect
-//! the same services and ports. All functions here block the calling thread.
+//! Health checks expect the services and ports that `litefs-py app add` has [`Observed`] when it took the application
+//! over. All functions here block the calling thread.
 
 use std::collections::BTreeSet;
 use std::io;
-use std::os::unix::fs::{MetadataExt, chown};
-use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::unit::{
-    DROP_IN, DropIn, Properties, Unit, WRITES_DROP_IN, path_in, systemctl, words, write_unit_file,
-};
-use crate::accounts::User;
+use super::unit::{DropIn, PERMIT_DROP_IN, Unit, WRITES_DROP_IN, systemctl};
 use crate::confinement::Writable;
 use crate::health::{Condition, ConditionQuery, Stage};
 use crate::observation::{Observed, listening_ports};
-use crate::owners;
-use crate::places::HOST_DIRECTORY;
-use crate::tool;
-use litefs_py_base::procfs::own_program;
-
-/// The configuration file of dpkg that [`Units::install_dpkg_hook`] writes.
-const DPKG_HOOK: &str = "/etc/dpkg/dpkg.cfg.d/litefs-py";
 
 /// What the main service is doing.
 pub struct MainState {
@@ -52,19 +39,6 @@ pub struct Units {
     pub others: Vec<Unit>,
 }
 
-/// Parses a time as `systemctl show` prints it, such as `1min 30s` or `infinity` (`systemd.time(7)`). Parts in other
-/// units than those below, such as `ms`, are ignored.
-fn timespan(text: &str) -> Duration {
-    let part = |word: &str| {
-        let (number, unit) = word.split_at(word.find(|letter: char| letter.is_ascii_alphabetic())?);
-        let (_, seconds) = [("d", 86_400), ("h", 3600), ("min", 60), ("s", 1)]
-            .into_iter()
-            .find(|(name, _)| *name == unit)?;
-        Some(Duration::from_secs(number.parse::<u64>().ok()? * seconds))
-    };
-    if text == "infinity" { Duration::MAX } else { text.split(' ').filter_map(part).sum() }
-}
-
 impl Units {
     /// Makes the first unit the main one. Returns `None` unless that is a service.
     pub fn new(all: Vec<Unit>) -> Option<Self> {
@@ -83,76 +57,28 @@ impl Units {
     }
 
     /// Writes the drop-ins that check the permit and that limit writes to the `writable` paths, and makes systemd load
-    /// them. With `None`, writes are not limited. `drop_in` says whether the drop-ins survive a reboot.
+    /// them. With `None`, writes are not limited.
     pub fn install(
         &self,
         application: &str,
-        drop_in: DropIn,
+        persistence: DropIn,
         writable: Option<&Writable>,
     ) -> io::Result<()> {
-        self.all().try_for_each(|unit| unit.install_drop_in(application, drop_in))?;
-        self.confine(writable, drop_in)?;
-        self.all().try_for_each(|unit| unit.load(DROP_IN))?;
+        self.all().try_for_each(|unit| unit.install_drop_in(application, persistence))?;
+        self.confine(writable, persistence)?;
+        self.all().try_for_each(|unit| unit.load(PERMIT_DROP_IN))?;
         self.all().filter(|unit| unit.is_service()).try_for_each(|unit| unit.load(WRITES_DROP_IN))
-    }
-
-    /// The user of the main service. Returns `None` if systemd makes one up for each start.
-    pub fn user(&self) -> Option<User> {
-        let properties = self.main.show("User,DynamicUser").ok()?;
-        if properties.get("DynamicUser") == "yes" {
-            return None;
-        }
-        let name = properties.get("User");
-        // A service without `User=` runs as root, whose id is 0.
-        User::named(if name.is_empty() { "0" } else { name }).ok()
-    }
-
-    /// The users that the services name.
-    pub fn users(&self) -> Vec<User> {
-        let names =
-            self.all().filter_map(|unit| Some(unit.show("User").ok()?.get("User").to_owned()));
-        let names: BTreeSet<_> = names.filter(|name| !name.is_empty()).collect();
-        names.iter().filter_map(|name| User::named(name).ok()).collect()
-    }
-
-    /// The directories that the services declare as caches, which anybody may empty (`systemd.exec(5)`).
-    pub fn caches(&self) -> Vec<PathBuf> {
-        let properties = self.all().filter_map(|unit| unit.show("CacheDirectory").ok());
-        let names = properties.flat_map(|properties| words(properties.get("CacheDirectory")));
-        // With `DynamicUser=`, the directory is below `private`.
-        let possible_paths = |name: String| {
-            ["/var/cache", "/var/cache/private"].map(|top| Path::new(top).join(path_in(&name)))
-        };
-        names.flat_map(possible_paths).collect()
-    }
-
-    /// Makes dpkg remove the *covers* before it works, and mount them again afterwards (`--pre-invoke` in dpkg(1),
-    /// dpkg.cfg(5)). A cover is a mount that makes an application's data directory inaccessible while the application
-    /// runs on another machine. The scripts of packages change the owners of those directories, and would fail on a
-    /// cover. It does nothing on a system without dpkg.
-    pub fn install_dpkg_hook() -> io::Result<()> {
-        let hook = Path::new(DPKG_HOOK);
-        if !hook.parent().is_some_and(Path::is_dir) {
-            return Ok(());
-        }
-        let program = tool::shell_word(&own_program()?);
-        let line = |option: &str, flag: &str| {
-            // `|| true` keeps dpkg working even if litefs-py fails or has been removed.
-            format!("{option}=true && {program} app cover{flag} 2>/dev/null || true\n")
-        };
-        write_unit_file(hook, &(line("pre-invoke", " --lift") + &line("post-invoke", "")))
     }
 
     /// Removes the drop-ins. It first disables the units, which would otherwise start at boot with old data.
     pub fn uninstall(units: &[&Unit]) -> io::Result<()> {
         // Without a drop-in, no guard has run here, and the unit is still the machine's own.
-        let units: Vec<_> = units.iter().filter(|unit| unit.has_drop_in()).collect();
+        let units: Vec<_> = units.iter().filter(|unit| unit.has_lasting_drop_in()).collect();
         for unit in &units {
-            // A *starter* is the unit that has to be disabled so that this one does not start at boot: itself, or a target
-            // that wants it. There may be several. One that is found again after its disabling would loop for ever.
-            while let Some(starter) = unit.starter(&mut Vec::new())? {
+            // Several units may have to be disabled. One that is found again after its disabling would loop for ever.
+            while let Some(starter) = unit.unit_to_disable()? {
                 systemctl(&["disable", "--", &starter.0])?;
-                if unit.starter(&mut Vec::new())?.as_ref() == Some(&starter) {
+                if unit.unit_to_disable()?.as_ref() == Some(&starter) {
                     let why = format!("{} still starts at boot; remove what starts it", starter.0);
                     return Err(io::Error::other(why));
                 }
@@ -195,7 +121,7 @@ impl Units {
         Ok(())
     }
 
-    /// A shell command for the user that undoes the disabling of [`Self::uninstall`], and starts the units.
+    /// A shell command for the user that enables and starts the units again after [`Self::uninstall`].
     pub fn enabling_command(&self) -> io::Result<String> {
         let mut names: BTreeSet<_> =
             self.names_to_start()?.into_iter().map(str::to_owned).collect();
@@ -262,55 +188,10 @@ impl Units {
         )))
     }
 
-    /// These units, together with their members: the units that are `PartOf=` them, and the timers and sockets that
-    /// trigger them. A member has to be active, or be wanted or required by its unit. The first service that is not a
-    /// `oneshot` becomes the main unit, because Debian's `postgresql.service`, for example, only stands for the real server.
-    pub fn with_members(&self) -> io::Result<Self> {
-        let mut all: Vec<_> = self.all().cloned().collect();
-        // The list grows while it is read, so members of members are found too.
-        let mut next = 0;
-        while let Some(unit) = all.get(next) {
-            next += 1;
-            let properties = unit.show("ConsistsOf,TriggeredBy,Wants,Requires")?;
-            let names = |property| properties.get(property).split_whitespace();
-            let is_wanted =
-                |name: &str| names("Wants").chain(names("Requires")).any(|wanted| wanted == name);
-            for member in names("ConsistsOf")
-                .chain(names("TriggeredBy"))
-                .filter_map(|name| Unit::named(name).ok())
-            {
-                if !all.contains(&member) && (is_wanted(&member.0) || member.is_active()) {
-                    all.push(member);
-                }
-            }
-        }
-        let is_server = |unit: &Unit| {
-            unit.is_service()
-                && unit.show("Type").is_ok_and(|properties| properties.get("Type") != "oneshot")
-        };
-        let main = all.remove(all.iter().position(is_server).unwrap_or(0));
-        Ok(Self { main, others: all })
-    }
-
-    /// The longest timeout that a service sets for itself in a `property` such as `TimeoutStartUSec`. Returns `None` if
-    /// all have systemd's default. Services of the type `oneshot` do not count.
-    pub fn own_timeout(&self, property: &str) -> Option<Duration> {
-        let default =
-            systemctl(&["show", "--value", "--property", &format!("Default{property}")]).ok()?;
-        let services = self
-            .all()
-            .filter(|unit| unit.is_service())
-            .filter_map(|unit| unit.show(&format!("Type,{property}")).ok());
-        let with_own_timeout = services.filter(|properties| {
-            properties.get("Type") != "oneshot" && properties.get(property) != default
-        });
-        with_own_timeout.map(|properties| timespan(properties.get(property))).max()
-    }
-
-    /// The units that make these start at boot.
+    /// For each unit that starts at boot, the first [unit to disable](Unit::unit_to_disable) against that.
     pub fn starters(&self) -> io::Result<BTreeSet<String>> {
         let starters =
-            self.all().map(|unit| unit.starter(&mut Vec::new())).collect::<io::Result<Vec<_>>>()?;
+            self.all().map(|unit| unit.unit_to_disable()).collect::<io::Result<Vec<_>>>()?;
         Ok(starters.into_iter().flatten().map(|starter| starter.0).collect())
     }
 
@@ -329,43 +210,5 @@ impl Units {
 
     pub fn processes(&self) -> Vec<u32> {
         self.all().flat_map(Unit::processes).collect()
-    }
-
-    /// The user that should own the files which the units see at `path`. Returns `None` if that is root, or
-    /// if systemd sets the owner itself, as it does for a state directory.
-    pub(crate) fn owner_of(&self, path: &Path) -> io::Result<Option<User>> {
-        let services = self.all().filter(|unit| unit.is_service());
-        let properties =
-            services.map(|unit| unit.show("User,DynamicUser,StateDirectory,WorkingDirectory"));
-        let properties = properties.collect::<io::Result<Vec<_>>>()?;
-        if properties.iter().flat_map(Properties::state_directories).any(|state| state == path) {
-            return Ok(None);
-        }
-        // The deciding service is the one whose working directory is at or below `path`, or else the main one.
-        let works_there = |service: &&Properties| service.working_directory().starts_with(path);
-        let Some(service) = properties.iter().find(works_there).or(properties.first()) else {
-            return Ok(None);
-        };
-        if service.get("User").is_empty() || service.get("DynamicUser") == "yes" {
-            return Ok(None);
-        }
-        User::named(service.get("User")).map(Some)
-    }
-
-    /// Changes the owner of `directory` on the replicated mount, which the units see at `path`, to their user.
-    /// Distributions number their system users in the order of installation, so the user's id can differ from that on the
-    /// previous machine. This is for an application without [`Observed`], which would list the owners of its files.
-    pub fn chown_to_service_user(&self, directory: &Path, path: &Path) -> io::Result<()> {
-        let Some(User { uid, gid, .. }) = self.owner_of(path)? else { return Ok(()) };
-        let metadata = directory.metadata()?;
-        // A directory of root gets a new owner only while it is empty, because the files in it may be meant to be root's.
-        if metadata.uid() == 0 {
-            // The application's top directory still counts as empty if it has only `HOST_DIRECTORY`, in which the other
-            // replicated directories are stored.
-            let mut entries = directory.read_dir()?.flatten();
-            let is_new = entries.all(|entry| entry.file_name() == HOST_DIRECTORY);
-            return if is_new { chown(directory, Some(uid), Some(gid)) } else { Ok(()) };
-        }
-        owners::give(directory, uid, gid)
     }
 }

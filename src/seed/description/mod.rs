@@ -6,9 +6,11 @@
 //! problems with their lines, and takes in the files that the description names: credentials, keys and Compose
 //! projects.
 //!
-//! [`application`] parses one application, [`settings`] the node settings, and [`values`] checks single values.
+//! [`application`] parses one application, and [`applications`] checks them together. [`settings`] parses the node
+//! settings, and [`values`] single values.
 
 mod application;
+mod applications;
 mod settings;
 mod values;
 
@@ -24,12 +26,10 @@ use serde_saphyr::Spanned;
 
 use crate::application::Application;
 use crate::error::failed;
-use crate::project::{Content, PROJECTS_BYTES_MAX};
-use crate::seed::{Machine, SECRETS_DIRECTORY, Seed, Witness, in_order_of_starting};
+use crate::project::Content;
+use crate::seed::{Machine, SECRETS_DIRECTORY, Seed, Witness};
 use application::DescribedApplication;
-use litefs_py_applications::definition::HostResources;
 use litefs_py_backup::Target;
-use litefs_py_base::applications::APPLICATIONS_MAX;
 use litefs_py_base::clock::unix_seconds;
 use litefs_py_base::member_address::{check_address, check_member};
 use litefs_py_config::{
@@ -57,8 +57,10 @@ type LineAndColumn = (u64, u64);
 /// The location of a problem that concerns no single value.
 const NO_LOCATION: Option<LineAndColumn> = None;
 
-/// `check_member` checks a name together with an address. With this valid address, it checks only the name.
-const DUMMY_ADDRESS: &str = "host:1";
+/// Checks the name of a machine or a cluster. `check_member` also wants an address, so it gets a valid one.
+fn check_name(name: &str) -> Result<(), impl Display> {
+    check_member(name, "host:1")
+}
 
 fn location_of<T>(value: &Spanned<T>) -> LineAndColumn {
     (value.referenced.line(), value.referenced.column())
@@ -213,7 +215,12 @@ impl Reader {
         self.problems.push(Problem { at, message: why.to_string() });
     }
 
-    /// Returns the value of a result, or reports its error and returns `None`. Many callers use it only for the report.
+    /// Reports the error of a result, if it has one.
+    fn report_error<T>(&mut self, at: LineAndColumn, result: Result<T, impl Display>) {
+        self.ok_or_report(at, result);
+    }
+
+    /// Returns the value of a result, or reports its error and returns `None`.
     fn ok_or_report<T>(
         &mut self,
         at: impl Into<Option<LineAndColumn>>,
@@ -235,8 +242,7 @@ impl Reader {
         check_application: CheckApplication<'_>,
     ) -> Option<Seed> {
         let cluster = described.cluster.value.clone();
-        // A cluster's name follows the rules for a member's.
-        self.ok_or_report(location_of(&described.cluster), check_member(&cluster, DUMMY_ADDRESS));
+        self.report_error(location_of(&described.cluster), check_name(&cluster));
         let valid_for = match described.expires {
             Some(expires) => self.ok_or_report(location_of(&expires), validity(&expires.value)),
             None => None,
@@ -269,7 +275,7 @@ impl Reader {
         };
         let mut taken: Vec<_> = machines.iter().map(address_of).collect();
         if let Some(gateway) = &described.gateway {
-            self.ok_or_report(location_of(gateway), check_gateway(gateway.value, &machines));
+            self.report_error(location_of(gateway), check_gateway(gateway.value, &machines));
             let host = gateway.value.to_string();
             taken.push(TakenAddress { host, owner: "the gateway".to_owned() });
         }
@@ -328,9 +334,9 @@ impl Reader {
         let is_host_without_port =
             check_address(&format!("{}:{PORT_DEFAULT}", address.value)).is_ok();
         if !is_host_without_port {
-            self.ok_or_report(location_of(&address), check_address(&address.value));
+            self.report_error(location_of(&address), check_address(&address.value));
         }
-        self.ok_or_report(location_of(&token), token.value.parse::<Token>());
+        self.report_error(location_of(&token), token.value.parse::<Token>());
         Witness { address: address.value, token: token.value }
     }
 
@@ -426,7 +432,7 @@ impl Reader {
         }
         let mut machines: Vec<Machine> = Vec::new();
         for DescribedMachine { name, address, mac } in &described.value {
-            self.ok_or_report(location_of(name), check_member(&name.value, DUMMY_ADDRESS));
+            self.report_error(location_of(name), check_name(&name.value));
             // After an invalid address, `host` is empty, and the further checks of the address are skipped.
             let (host, prefix) =
                 self.ok_or_report(location_of(address), host(&address.value)).unwrap_or_default();
@@ -470,112 +476,5 @@ impl Reader {
             });
         }
         machines
-    }
-
-    /// Checks the applications, each by itself and against the others, and reads their Compose projects.
-    ///
-    /// An application's `address` is a floating IP address that moves with it. `with` names the applications that must
-    /// run on the same machine, and start before it.
-    fn read_applications(
-        &mut self,
-        described: BTreeMap<String, Spanned<DescribedApplication>>,
-        machines: &[Machine],
-        mut taken: Vec<TakenAddress>,
-        config: &Config,
-        check_application: CheckApplication<'_>,
-    ) -> BTreeMap<String, Application> {
-        let mut applications: BTreeMap<String, Application> = BTreeMap::new();
-        if let Some(first_too_many) = described.values().nth(APPLICATIONS_MAX) {
-            let why = format!(
-                "a cluster has at most {APPLICATIONS_MAX} applications, and these are {}",
-                described.len()
-            );
-            self.report(Some(location_of(first_too_many)), why);
-            return applications;
-        }
-        let mut room_bytes = PROJECTS_BYTES_MAX;
-        // Where each application begins. This also serves as the set of their names.
-        let entry_locations: BTreeMap<_, _> =
-            described.iter().map(|(name, entry)| (name.clone(), location_of(entry))).collect();
-        for (name, entry) in described {
-            let entry_location = location_of(&entry);
-            let DescribedApplication { mut application, locations, value_errors } = entry.value;
-            let location_of_key = |key: &str| locations.get(key).copied().unwrap_or(entry_location);
-
-            // Check the application by itself.
-            for (location, why) in value_errors {
-                self.report(Some(location), why);
-            }
-            if config.engine != EngineKind::Embedded {
-                self.report(Some(entry_location), "applications need the embedded engine");
-            }
-            if let Err(error) = check_application(&name, &application, config) {
-                let location = error.options.iter().find_map(|option| locations.get(*option));
-                self.report(Some(location.copied().unwrap_or(entry_location)), &error);
-            }
-
-            // Check the other applications, the machine and the address that it names.
-            let options = &application.options;
-            if let Some(other) =
-                options.with.iter().find(|other| !entry_locations.contains_key(*other))
-            {
-                self.report(
-                    Some(location_of_key("with")),
-                    format!("there is no application {other:?}"),
-                );
-            }
-            if let Some(node) = &options.prefer
-                && !machines.iter().any(|machine| machine.name == *node)
-            {
-                self.report(
-                    Some(location_of_key("prefer")),
-                    format!("there is no machine {node:?}"),
-                );
-            }
-            if let Some(floating) = options.address.map(|address| address.ip.to_string()) {
-                if let Some(TakenAddress { owner, .. }) =
-                    taken.iter().find(|address| address.host == floating)
-                {
-                    self.report(
-                        Some(location_of_key("address")),
-                        format!("{owner} has this address; choose a free one"),
-                    );
-                }
-                taken.push(TakenAddress { host: floating, owner: name.clone() });
-            }
-
-            // Read its Compose project. This also finds the resources of a machine that it needs, such as ports, which
-            // no other application may need too.
-            let project = application.read_project(
-                |path| locate(&self.base, path),
-                &self.excluded,
-                &config.mount.path,
-                &mut room_bytes,
-            );
-            self.ok_or_report(location_of_key("compose"), project);
-            let none_exempt = HostResources::default();
-            for (other, earlier) in &applications {
-                if let Some(resource) =
-                    application.host_resources.collision(&earlier.host_resources, &none_exempt)
-                {
-                    self.report(Some(entry_location), format!("{other} has {resource}"));
-                }
-            }
-            applications.insert(name, application);
-        }
-
-        // An application that is missing from the order of starting waits for a cycle of `with`.
-        let ordered = in_order_of_starting(&applications);
-        let can_start =
-            |name: &String| ordered.iter().any(|(ordered_name, _)| *ordered_name == name);
-        if let Some((name, entry_location)) =
-            entry_locations.iter().find(|(name, _)| !can_start(name))
-        {
-            self.report(
-                Some(*entry_location),
-                format!("{name} cannot start, because applications name each other under with"),
-            );
-        }
-        applications
     }
 }

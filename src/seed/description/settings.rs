@@ -14,6 +14,7 @@ use serde_json::{Value, json};
 use litefs_py_config::{Config, ConfigError, EngineKind, Member, Problem};
 
 /// Returns a configuration with every default. Each machine replaces its identity.
+// RENAME placeholder -> fallback_config
 pub fn placeholder() -> Config {
     Config::new("seed", 1, vec![Member { id: 1, name: "seed".into(), address: "seed:1".into() }])
 }

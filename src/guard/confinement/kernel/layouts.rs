@@ -78,7 +78,7 @@ fn kind_of(entry: &[u8]) -> Option<u32> {
 
 /// The length of the type at the beginning of `entry`, which depends on its kind (`BTF_KIND_*`) and its number of
 /// members. Returns `None` for a kind that is unknown.
-fn size_of_type(entry: &[u8]) -> Option<usize> {
+fn record_len(entry: &[u8]) -> Option<usize> {
     let member_count = (word(entry, 1)? & 0xff_ffff) as usize;
     let further_bytes = match kind_of(entry)? {
         // PTR, FWD, TYPEDEF, VOLATILE, CONST, RESTRICT, FUNC, FLOAT and TYPE_TAG
@@ -109,7 +109,7 @@ impl<'a> Types<'a> {
         };
         let mut types = Self { all: Vec::new(), structures: Vec::new(), names: section(4)? };
         let mut rest = section(2)?;
-        while let Some(entry) = size_of_type(rest).and_then(|size| rest.split_off(..size)) {
+        while let Some(entry) = record_len(rest).and_then(|size| rest.split_off(..size)) {
             types.all.push(entry);
             if kind_of(entry)? == STRUCT {
                 types.structures.push((types.name_of(entry)?, entry));

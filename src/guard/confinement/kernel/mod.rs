@@ -7,6 +7,8 @@
 
 mod assembler;
 mod bpf;
+mod calls;
+mod event;
 mod layouts;
 mod program;
 
@@ -19,9 +21,11 @@ use std::path::PathBuf;
 
 use crate::cgroup;
 use bpf::Ring;
+pub use event::Change;
+use event::Header;
 use layouts::Layouts;
-pub use program::{Change, IGNORED_ANCESTOR};
-use program::{Header, Selection};
+pub use program::IGNORED_ANCESTOR;
+use program::Selection;
 
 /// Whose calls are watched.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

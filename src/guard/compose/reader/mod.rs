@@ -13,19 +13,21 @@
 //! provide, such as images, volumes, ports and devices. Its strings of the type [`Text`] are kept as a Compose file has
 //! them, with `$` doubled (`escaped`), and `plain` undoes that. All functions here block the calling thread.
 
+mod service;
+mod variables;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use serde_json::Value;
 
-use super::config::{
-    Build, Config, Deploy, Device, Published, Resource, Service, Text, Volume, VolumeKind,
-};
+use super::config::{Config, Service, VolumeKind};
 use super::model::{Invocation, Model};
 use crate::error::GuardError;
-use crate::observation::Protocol;
 use crate::places::normalize;
 use litefs_py_config::parse_documents;
+pub use service::{merge, resource};
+pub use variables::Variables;
 
 /// Files that include or extend each other more deeply than this are taken to form a cycle.
 const DEPTH_MAX: usize = 16;
@@ -105,7 +107,7 @@ impl Reader {
 
     /// Parses the YAML documents of a file, and replaces their variables. `depth` counts the `include`s and `extends`
     /// that have led here.
-    fn documents(&mut self, file: &Path, depth: usize) -> Result<Vec<Value>, GuardError> {
+    fn parse_file(&mut self, file: &Path, depth: usize) -> Result<Vec<Value>, GuardError> {
         if depth > DEPTH_MAX {
             return Err(refuse(file, "it includes or extends itself"));
         }
@@ -124,7 +126,7 @@ impl Reader {
     }
 
     /// The parts of a service of a document, beginning with those that it extends.
-    fn parts(
+    fn collect_parts(
         &mut self,
         document: &Value,
         name: &str,
@@ -134,14 +136,14 @@ impl Reader {
         let own = &document["services"][name];
         let mut parts = Vec::new();
         // `extends` is the name of a service, or a mapping with `service` and an optional `file`. The depth limit cuts
-        // a cycle within one file off silently. For a cycle across files, `documents` fails.
+        // a cycle within one file off silently. For a cycle across files, `parse_file` fails.
         if depth <= DEPTH_MAX
             && let Some(base) = scalar(&own["extends"]).or(scalar(&own["extends"]["service"]))
         {
             if let Some(file) = scalar(&own["extends"]["file"]).map(|file| locate(directory, &file))
             {
-                for other in self.documents(&file, depth + 1)? {
-                    parts.extend(self.parts(
+                for other in self.parse_file(&file, depth + 1)? {
+                    parts.extend(self.collect_parts(
                         &other,
                         &base,
                         file.parent().unwrap_or(directory),
@@ -149,7 +151,7 @@ impl Reader {
                     )?);
                 }
             } else {
-                parts = self.parts(document, &base, directory, depth + 1)?;
+                parts = self.collect_parts(document, &base, directory, depth + 1)?;
             }
         }
         parts.push(Part { definition: own.clone(), directory: directory.to_owned() });
@@ -158,7 +160,7 @@ impl Reader {
 
     /// Adds a file and those that it includes to the project. Its paths are relative to `directory`.
     fn load(&mut self, file: &Path, directory: &Path, depth: usize) -> Result<(), GuardError> {
-        for document in self.documents(file, depth)? {
+        for document in self.parse_file(file, depth)? {
             self.load_includes(&document, directory, depth)?;
             // An included file cannot name the project.
             if depth == 0
@@ -167,7 +169,7 @@ impl Reader {
                 self.config.name = name;
             }
             for (name, _) in document["services"].as_object().into_iter().flatten() {
-                let new_parts = self.parts(&document, name, directory, depth)?;
+                let new_parts = self.collect_parts(&document, name, directory, depth)?;
                 let service_parts = self.services.entry(name.clone()).or_default();
                 for mut part in new_parts {
                     apply_replacing_keys(&mut part.definition, service_parts);
@@ -179,7 +181,7 @@ impl Reader {
         Ok(())
     }
 
-    /// Loads the files under a document's `include`, each with the `.env` of its own directory.
+    /// Loads the files under a document's `include`. The `.env` beside each is added to the variables of the whole project.
     fn load_includes(
         &mut self,
         document: &Value,
@@ -312,7 +314,8 @@ impl Reader {
     }
 }
 
-/// Reads the project of an invocation. Fails if Compose would refuse it, as far as this reader can tell.
+/// Reads the project whose files, variable files and profiles `given` names. Fails if Compose would refuse it, as far as
+/// this reader can tell.
 pub fn read(given: &Invocation) -> Result<Reading, GuardError> {
     let invocation = given.expanded()?;
     let directory = invocation.directory();
@@ -348,114 +351,6 @@ pub fn read(given: &Invocation) -> Result<Reading, GuardError> {
     })
 }
 
-/// The variables that are replaced in a Compose file (the Compose specification, "Interpolation").
-#[derive(Default)]
-pub struct Variables {
-    values: BTreeMap<String, String>,
-    /// The names of the variables that were used without a value or a default.
-    pub unset: BTreeSet<String>,
-}
-
-/// The length of the text up to the brace that closes an expression, which may contain others.
-fn closing_brace(text: &str) -> Option<usize> {
-    let mut depth = 0_u32;
-    text.char_indices().find_map(|(at, character)| {
-        match character {
-            '{' => depth += 1,
-            '}' if depth == 0 => return Some(at),
-            '}' => depth -= 1,
-            _ => {}
-        }
-        None
-    })
-}
-
-/// Splits a text after the name of a variable at its beginning.
-fn split_name(text: &str) -> (&str, &str) {
-    text.split_at(
-        text.find(|it: char| !it.is_ascii_alphanumeric() && it != '_').unwrap_or(text.len()),
-    )
-}
-
-/// Splits the text after a `$` into the expression and the rest. The expression is what stands in braces, or else the
-/// name of a variable. It is empty if there is neither.
-fn split_expression(after_dollar: &str) -> (&str, &str) {
-    if let Some(after_brace) = after_dollar.strip_prefix('{')
-        && let Some(end) = closing_brace(after_brace)
-    {
-        (&after_brace[..end], &after_brace[end + 1..])
-    } else {
-        split_name(after_dollar)
-    }
-}
-
-impl Variables {
-    /// Adds the variables in the text of a file such as `.env`.
-    pub fn load(&mut self, text: &str) {
-        for line in text.lines().map(|line| line.trim().trim_start_matches("export ")) {
-            if line.starts_with('#') {
-                continue;
-            }
-            let Some((name, value)) = line.split_once('=') else { continue };
-            let value = value.trim();
-            let quoted =
-                |quote: char| Some(value.strip_prefix(quote)?.split(quote).next()?.to_owned());
-            // A value in single quotes is literal. In double quotes or without any, its variables are replaced.
-            let value = quoted('\'').unwrap_or_else(|| {
-                let bare = || value.split(" #").next().unwrap_or_default().trim().to_owned();
-                self.replace(&quoted('"').unwrap_or_else(bare)).unwrap_or_default()
-            });
-            self.values.insert(name.trim().to_owned(), value);
-        }
-    }
-
-    pub fn get(&self, name: &str) -> Option<&str> {
-        self.values.get(name).map(String::as_str)
-    }
-
-    /// Replaces each `$NAME`, `${...}` and `$$` in a text. Fails with the name of a required variable that has no
-    /// value.
-    pub fn replace(&mut self, text: &str) -> Result<String, String> {
-        let mut replaced = String::new();
-        let mut rest = text;
-        while let Some((literal, after_dollar)) = rest.split_once('$') {
-            replaced += literal;
-            let (expression, after_expression) = split_expression(after_dollar);
-            if expression.is_empty() {
-                // Both `$$` and a lone `$` stand for one dollar sign.
-                replaced.push('$');
-                rest = after_dollar.strip_prefix('$').unwrap_or(after_dollar);
-            } else {
-                replaced += &self.evaluate(expression)?;
-                rest = after_expression;
-            }
-        }
-        Ok(replaced + rest)
-    }
-
-    /// The value of an expression: `NAME`, `NAME-default`, `NAME+alternative` or `NAME?error`, as in a shell. With a
-    /// colon before the operator, an empty value counts as unset.
-    fn evaluate(&mut self, expression: &str) -> Result<String, String> {
-        let (name, operation) = split_name(expression);
-        let value = self
-            .values
-            .get(name)
-            .filter(|value| !(operation.starts_with(':') && value.is_empty()))
-            .cloned();
-        let operation = operation.trim_start_matches(':');
-        match (operation.chars().next(), value) {
-            (Some('+'), Some(_)) | (Some('-'), None) => self.replace(&operation[1..]),
-            (Some('+'), None) => Ok(String::new()),
-            (_, Some(value)) => Ok(value),
-            (Some('?'), None) => Err(name.to_owned()),
-            (_, None) => {
-                self.unset.insert(name.to_owned());
-                Ok(String::new())
-            }
-        }
-    }
-}
-
 /// The items of a list. A single value counts as a list of one, and null as an empty one.
 pub fn items(value: &Value) -> &[Value] {
     match value {
@@ -474,145 +369,8 @@ pub fn scalar(value: &Value) -> Option<String> {
     }
 }
 
-fn is_true(value: &Value) -> bool {
-    scalar(value).is_some_and(|text| text == "true")
-}
-
 /// Resolves a path that a Compose file in `directory` names. `~` is the home of root, who adds the project.
 pub fn locate(directory: &Path, path: &str) -> PathBuf {
     let in_home = path.strip_prefix('~').map(|rest| PathBuf::from(format!("/root/{rest}")));
     normalize(&in_home.unwrap_or_else(|| directory.join(path)))
-}
-
-/// Parses an entry of a service's `volumes`, in the short or the long syntax. Returns `None` if it has no target.
-fn volume(entry: &Value, directory: &Path) -> Option<Volume> {
-    let (kind, source, target, read_only) = if let Some(short) = entry.as_str() {
-        // The short syntax is `TARGET`, or `SOURCE:TARGET[:MODES]`.
-        let parts: Vec<_> = short.split(':').collect();
-        let source = if parts.len() > 1 { Some(parts[0].to_owned()) } else { None };
-        let is_path = source.as_ref().is_some_and(|source| source.starts_with(['.', '/', '~']));
-        let read_only = parts.get(2).is_some_and(|modes| modes.split(',').any(|mode| mode == "ro"));
-        let kind = if is_path { VolumeKind::Bind } else { VolumeKind::Volume };
-        (kind, source, (*parts.get(1).or(parts.first())?).to_owned(), read_only)
-    } else {
-        let kind = serde_json::from_value(entry["type"].clone()).unwrap_or_default();
-        (kind, scalar(&entry["source"]), scalar(&entry["target"])?, is_true(&entry["read_only"]))
-    };
-    let resolved = |source: String| match kind {
-        VolumeKind::Bind => Text::from_path(&locate(directory, &source)),
-        _ => Text::new(&source),
-    };
-    Some(Volume {
-        source: source.map(resolved),
-        kind,
-        target: Text::new(&target),
-        read_only,
-        ..Volume::default()
-    })
-}
-
-/// Parses an entry of a service's `ports`, in the short or the long syntax. Returns `None` for a range.
-fn port(entry: &Value) -> Option<Published> {
-    let (host_ip, published, target, protocol) = if let Some(short) = scalar(entry) {
-        // The short syntax is `[[HOST_IP:]PUBLISHED:]TARGET[/PROTOCOL]`.
-        let (numbers, protocol) = short.split_once('/').unwrap_or((&short, "tcp"));
-        let mut parts = numbers.rsplitn(3, ':').map(str::to_owned);
-        let target = parts.next()?;
-        let published = parts.next();
-        (parts.next(), published, target, Some(protocol.to_owned()))
-    } else {
-        (
-            scalar(&entry["host_ip"]),
-            scalar(&entry["published"]),
-            scalar(&entry["target"])?,
-            scalar(&entry["protocol"]),
-        )
-    };
-    Some(Published {
-        host_ip: host_ip.and_then(|ip| ip.trim_matches(['[', ']']).parse().ok()),
-        published,
-        target: target.parse().ok()?,
-        protocol: if protocol.as_deref() == Some("udp") { Protocol::Udp } else { Protocol::Tcp },
-        ..Published::default()
-    })
-}
-
-/// Merges one `part` of a service into what the earlier parts have said. Single values replace earlier ones, and lists
-/// are extended. A volume replaces one with the same target. The part's paths are relative to `directory`.
-pub fn merge(service: &mut Service, part: &Value, directory: &Path) {
-    for (key, field) in [
-        ("image", &mut service.image),
-        ("container_name", &mut service.container_name),
-        ("cgroup_parent", &mut service.cgroup_parent),
-        ("runtime", &mut service.runtime),
-    ] {
-        *field = scalar(&part[key]).or(field.take());
-    }
-    for (key, field) in [
-        ("pre_start", &mut service.pre_start),
-        ("provider", &mut service.provider),
-        ("models", &mut service.models),
-        ("gpus", &mut service.gpus),
-    ] {
-        *field = part.get(key).cloned().or(field.take());
-    }
-    if let Some(build) = part.get("build") {
-        let context = scalar(build).or(scalar(&build["context"])).unwrap_or_else(|| ".".to_owned());
-        let is_remote = context.contains("://") || context.starts_with("git@");
-        let context = if is_remote {
-            Text::new(&context)
-        } else {
-            Text::from_path(&locate(directory, &context))
-        };
-        service.build = Some(Build { context, ..Build::default() });
-    }
-    if let Some(deploy) = part.get("deploy") {
-        let replicas = deploy["replicas"].as_u64();
-        service.deploy = Some(Deploy {
-            replicas,
-            resources: deploy.get("resources").cloned(),
-            ..Deploy::default()
-        });
-    }
-    for entry in items(&part["volumes"]).iter().filter_map(|entry| volume(entry, directory)) {
-        service.volumes.retain(|earlier| earlier.target != entry.target);
-        service.volumes.push(entry);
-    }
-    service.ports.extend(items(&part["ports"]).iter().filter_map(port));
-    let devices = items(&part["devices"])
-        .iter()
-        .filter_map(|entry| scalar(entry).or(scalar(&entry["source"])));
-    service.devices.extend(devices.map(|source| Device::Short(Text::new(&source))));
-    service.profiles.extend(items(&part["profiles"]).iter().filter_map(scalar));
-    service.privileged |= is_true(&part["privileged"]);
-}
-
-/// Parses the declaration of a volume, a network, a secret or a config.
-pub fn resource(declared: &Value, directory: &Path) -> Resource {
-    let options = declared["driver_opts"].as_object().into_iter().flatten();
-    Resource {
-        name: scalar(&declared["name"]).or(scalar(&declared["external"]["name"])),
-        external: is_true(&declared["external"]) || declared["external"].is_object(),
-        driver: scalar(&declared["driver"]),
-        driver_opts: options
-            .filter_map(|(key, value)| Some((key.clone(), Text::new(&scalar(value)?))))
-            .collect(),
-        file: scalar(&declared["file"]).map(|file| Text::from_path(&locate(directory, &file))),
-        ..Resource::default()
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn each_form_of_a_variable_is_replaced() {
-        let mut variables = Variables::default();
-        variables.load("A=1 # one\r\nexport B=\"${A} 2\"\n#C=3\nE=\nQ='$A'");
-        let replaced = variables.replace("$A ${B} $$A ${C:-${A}x} ${E-y}${E:-z} ${A:+w} $Q $C$");
-        assert_eq!(replaced.unwrap(), "1 1 2 $A 1x z w $A $");
-        assert_eq!(variables.unset, ["C".to_owned()].into());
-        assert_eq!(variables.replace("${E:?say it}"), Err("E".to_owned()));
-    }
 }

@@ -1,0 +1,128 @@
+//! The nftables chains that keep clients from connecting to an application.
+//!
+//! They drop the first packet of a connection, so a client repeats it until the ports open. They need no tracking of TCP
+//! connections, which would take those that are already open for new ones. The application and its *guard*, the process
+//! that supervises it, may still connect. Their programs are *admitted* by their control groups, and their containers by
+//! their addresses. Within a chain, the first `accept` or `drop` that matches decides.
+//!
+//! A Compose project's [`Addresses`] are in three sets: `of_project` has its own containers, `of_others` the gateways and
+//! other projects' containers, and `subnets` its whole networks, including addresses whose owner is not known yet.
+
+use std::net::{IpAddr, SocketAddr};
+
+use super::{FIRST_PACKET, Rules, SENT_BY_ADMITTED, chain, for_addresses, sockets_of};
+use crate::holding::networks::Addresses;
+use crate::observation::{Port, Protocol};
+
+/// These chains see a packet before Docker translates its destination, which has the priority -100.
+const PRIORITY: i32 = -150;
+
+/// Matches the packets to an address.
+fn destination(ip: IpAddr) -> String {
+    format!("{} daddr {ip}", if ip.is_ipv4() { "ip" } else { "ip6" })
+}
+
+/// A base chain at the netfilter hook with this name.
+fn base_chain(name: &str, rules: &[String]) -> String {
+    let head = format!("type filter hook {name} priority {PRIORITY}; policy accept;");
+    chain(name, &[&[head], rules].concat())
+}
+
+impl Rules {
+    /// The chain for the clients that are programs of this machine.
+    pub(super) fn output_chain(&self) -> String {
+        let mut rules = Vec::new();
+        // An admitted program may send anything. What it sends to this machine is marked for the input chain.
+        for sockets in self.groups.iter().map(sockets_of) {
+            rules.push(format!("oif lo {sockets} meta mark set meta mark | {SENT_BY_ADMITTED}"));
+            rules.push(format!("{sockets} accept"));
+        }
+        // No other program may reach the closed ports, and only Docker's proxy may reach the containers.
+        rules.extend(self.drop_at_closed_ports());
+        rules.extend(self.docker.iter().map(|docker| format!("{} accept", sockets_of(docker))));
+        rules.extend(self.jump_to_containers_chain());
+        base_chain("output", &rules)
+    }
+
+    /// The chain that keeps other machines and other projects' containers from the closed ports. The packets on
+    /// loopback have passed the output chain already.
+    pub(super) fn prerouting_chain(&self) -> String {
+        let rules = [
+            vec!["iif lo accept".to_owned()],
+            self.accept_from_project(),
+            self.drop_at_closed_ports(),
+        ];
+        base_chain("prerouting", &rules.concat())
+    }
+
+    /// The chain that closes all further ports of the admitted programs, whose numbers need not be known.
+    pub(super) fn input_chain(&self) -> String {
+        let mut rules = self.accept_at_guard_ports();
+        rules.push(format!("meta mark & {SENT_BY_ADMITTED} != 0 accept"));
+        for sockets in self.groups.iter().map(sockets_of) {
+            rules.push(format!("{FIRST_PACKET} {sockets} drop"));
+            rules.push(format!("meta l4proto udp ct state new {sockets} drop"));
+        }
+        base_chain("input", &rules)
+    }
+
+    /// The chain for the clients that are routed or bridged to a container.
+    pub(super) fn forward_chain(&self) -> String {
+        base_chain(
+            "forward",
+            &[self.accept_from_project(), self.jump_to_containers_chain()].concat(),
+        )
+    }
+
+    /// The chain `containers`. It drops what goes into the project's networks, except to a gateway or to another
+    /// project's container.
+    pub(super) fn containers_chain(&self) -> String {
+        let Addresses { subnets, of_others, .. } = &self.containers;
+        let rules =
+            [for_addresses("daddr", of_others, "accept"), for_addresses("daddr", subnets, "drop")];
+        chain("containers", &rules.concat())
+    }
+
+    fn accept_from_project(&self) -> Vec<String> {
+        for_addresses("saddr", &self.containers.of_project, "accept")
+    }
+
+    fn accept_at_guard_ports(&self) -> Vec<String> {
+        let rule = |address: &SocketAddr| {
+            let to_address = if address.ip().is_unspecified() {
+                String::new()
+            } else {
+                destination(address.ip())
+            };
+            format!("{to_address} tcp dport {} accept", address.port())
+        };
+        self.guard_ports.iter().map(rule).collect()
+    }
+
+    /// The rules that drop connections to the closed ports of the machine. The guard's own ports are accepted first.
+    fn drop_at_closed_ports(&self) -> Vec<String> {
+        let rule = |Port { number, protocol, ip }: &Port| {
+            // A port that is not on loopback is closed on all addresses of this machine, because its `ip` may be that of
+            // another machine, on which the application was first seen.
+            let to_address = match ip {
+                Some(ip) if ip.is_loopback() => destination(*ip),
+                _ => "fib daddr type local".to_owned(),
+            };
+            match protocol {
+                Protocol::Tcp => format!("{FIRST_PACKET} tcp dport {number} {to_address} drop"),
+                Protocol::Udp => format!("udp dport {number} {to_address} drop"),
+                Protocol::Sctp => format!("sctp dport {number} {to_address} drop"),
+            }
+        };
+        self.accept_at_guard_ports().into_iter().chain(self.closed_ports.iter().map(rule)).collect()
+    }
+
+    /// The rules that send the first packet of a TCP connection, and any packet for a container's UDP port, to the
+    /// chain `containers`.
+    fn jump_to_containers_chain(&self) -> Vec<String> {
+        let udp = self.container_udp_ports.iter().map(|port| format!("udp dport {port}"));
+        udp.chain([FIRST_PACKET.to_owned()])
+            .map(|packets| format!("{packets} jump containers"))
+            .collect()
+    }
+}

@@ -1,0 +1,144 @@
+//! Judges by its files whether a directory that an application can write has data that a failover would leave behind.
+//!
+//! The [`Survey`] calls [`Survey::classify`] for each such directory. The first row that applies decides:
+//!
+//! | The directory | [`Verdict`] |
+//! |---|---|
+//! | contains a path that is replicated implicitly | `ContainsPlace` |
+//! | is in `/etc`, or is hidden in a home | `Data` if the application has changed a file since its start, or else `Foreign` |
+//! | has no file | `Empty` |
+//! | has backups, or only the installed program | `Unneeded` |
+//! | has other files | `Data` |
+//!
+//! Logs, PID files and the paths that the survey skips never count as files.
+
+use std::fs::Metadata;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime};
+
+use super::{Survey, WRITE, entries};
+use crate::gaps::is_database;
+use crate::places::is_runtime_file;
+
+/// Other units of a package keep copies of the data here, under the same user, as PostgreSQL's `pg_dump@.service` does.
+const BACKUPS: &str = "/var/backups";
+
+/// What is written to a program's directory within this time of its creation is taken for a part of the program.
+const INSTALLATION_TIME: Duration = Duration::from_mins(10);
+
+/// What a writable directory holds.
+pub(super) enum Verdict {
+    /// A replicated path is below it. So only these files right in it are data, and each subdirectory needs a verdict.
+    ContainsPlace {
+        data_files: Vec<PathBuf>,
+    },
+    /// Settings, or the files of other programs.
+    Foreign,
+    Empty,
+    /// Nothing that a failover needs.
+    Unneeded,
+    Data,
+}
+
+fn is_changed_after(metadata: &Metadata, time: SystemTime) -> bool {
+    metadata.modified().is_ok_and(|changed| changed > time)
+}
+
+impl Survey<'_> {
+    /// Applies the table at the top of this file.
+    pub(super) fn classify(&self, directory: &Path, metadata: &Metadata) -> Verdict {
+        // For example `~/.config` or `~/.local/share/app`.
+        let is_hidden_in_home = self.homes.iter().any(|home| {
+            directory.strip_prefix(home).is_ok_and(|it| it.to_string_lossy().starts_with('.'))
+        });
+        if self.implicit_places.iter().any(|place| place.starts_with(directory)) {
+            let counts = |_: &Path, file: &Metadata| !is_hidden_in_home || self.has_changed(file);
+            Verdict::ContainsPlace { data_files: self.files_in(directory, &counts) }
+        } else if directory.starts_with("/etc") || is_hidden_in_home {
+            let has_changed_file = self.has_file(directory, &|_, file| self.has_changed(file));
+            if has_changed_file { Verdict::Data } else { Verdict::Foreign }
+        } else if !self.has_data(directory, metadata) {
+            Verdict::Empty
+        } else if directory.starts_with(BACKUPS) || self.is_installation(directory, metadata) {
+            Verdict::Unneeded
+        } else {
+            Verdict::Data
+        }
+    }
+
+    /// Whether the application owns a file, and that has changed since the application's start.
+    fn has_changed(&self, file: &Metadata) -> bool {
+        self.identity.owns(file) && is_changed_after(file, self.started)
+    }
+
+    /// Whether a home is the working directory of a process, and has a visible file of the application that has changed
+    /// since the start.
+    pub(super) fn keeps_files_in_home(&self, home: &Path) -> bool {
+        let is_visible_and_changed = |file: &Path, metadata: &Metadata| {
+            let is_hidden =
+                file.file_name().is_some_and(|it| it.as_encoded_bytes().starts_with(b"."));
+            !is_hidden && self.has_changed(metadata)
+        };
+        self.processes.iter().any(|process| process.working_directory == home)
+            && !self.files_in(home, &is_visible_and_changed).is_empty()
+    }
+
+    /// Whether a directory has a file at any depth. If anybody can write there, only the files of the application's own
+    /// users count.
+    pub(super) fn has_data(&self, directory: &Path, metadata: &Metadata) -> bool {
+        // `WRITE`, not shifted, is the bit for "others".
+        let is_public = metadata.mode() & WRITE != 0
+            && !self.identity.owns(metadata)
+            && !self.identity.uids.is_empty();
+        self.has_file(directory, &|_, file| !is_public || self.identity.owns(file))
+    }
+
+    /// Whether a directory has the application's program, no database, and nothing that was written after the
+    /// installation.
+    fn is_installation(&self, directory: &Path, metadata: &Metadata) -> bool {
+        let mut programs =
+            self.processes.iter().flat_map(|it| it.script.iter().chain([&it.program]));
+        let Ok(created) = metadata.created() else { return false };
+        // The installation is taken to have ended when the application started, or `INSTALLATION_TIME` after the
+        // directory was created, whichever came first.
+        let installed = self.started.min(created + INSTALLATION_TIME);
+        programs.any(|program| program.starts_with(directory))
+            && !self.has_file(directory, &|path, file| {
+                is_changed_after(file, installed) || is_database(path)
+            })
+    }
+
+    /// Whether this is a regular file that needs a decision, is no log or PID file, and passes `filter`.
+    fn is_data_file(&self, file: &Path, filter: &dyn Fn(&Path, &Metadata) -> bool) -> bool {
+        self.is_in_scope(file)
+            && !is_runtime_file(file)
+            && file
+                .symlink_metadata()
+                .is_ok_and(|metadata| metadata.is_file() && filter(file, &metadata))
+    }
+
+    /// The files right in a directory that pass `filter`.
+    pub(super) fn files_in(
+        &self,
+        directory: &Path,
+        filter: &dyn Fn(&Path, &Metadata) -> bool,
+    ) -> Vec<PathBuf> {
+        let paths = entries(directory).map(|(path, _)| path);
+        paths.filter(|path| self.is_data_file(path, filter)).collect()
+    }
+
+    /// Whether there is a [data file](Self::is_data_file) at any depth. `__pycache__` is left out, because Python compiles
+    /// its modules again where they are missing (PEP 3147).
+    fn has_file(&self, directory: &Path, filter: &dyn Fn(&Path, &Metadata) -> bool) -> bool {
+        entries(directory).any(|(path, kind)| {
+            if kind.is_dir() {
+                self.is_in_scope(&path)
+                    && !path.ends_with("__pycache__")
+                    && self.has_file(&path, filter)
+            } else {
+                self.is_data_file(&path, filter)
+            }
+        })
+    }
+}
