@@ -186,15 +186,18 @@ fn check_paths(config: &Config, problems: &mut Problems) {
 fn check_backup(config: &Config, problems: &mut Problems) {
     let backup = &config.backup;
     for (index, BackupTarget { url, .. }) in backup.targets.iter().enumerate() {
+        // The other messages show the URL, so they must not be given for one with credentials.
+        if url.contains("://") && !url.starts_with("file://") && url.contains('@') {
+            problems.add(
+                "backup.targets: a URL is shown in logs and metrics; put credentials into the file that `credentials` names",
+            );
+            continue;
+        }
         let is_same =
             |other: &BackupTarget| other.url.trim_end_matches('/') == url.trim_end_matches('/');
         problems.require(
             !backup.targets.iter().take(index).any(is_same),
             format!("backup.targets: {url} is named twice"),
-        );
-        problems.require(
-            !url.starts_with("s3://") || !url.contains('@'),
-            "backup.targets: a URL is shown in logs and metrics; put credentials into the file that `credentials` names",
         );
         let path = url.strip_prefix("file://").map(Path::new);
         let is_bucket = url.strip_prefix("s3://").is_some_and(|rest| !rest.is_empty());
