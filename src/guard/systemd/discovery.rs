@@ -11,14 +11,23 @@ use super::Units;
 use super::unit::{Unit, first_path_of, systemctl, words};
 use crate::accounts::User;
 
+/// The units in which systemd prints a time, with their seconds (`systemd.time(7)`).
+const TIME_UNITS: [(&str, u64); 7] = [
+    ("y", 31_557_600),
+    ("month", 2_629_800),
+    ("w", 604_800),
+    ("d", 86_400),
+    ("h", 3600),
+    ("min", 60),
+    ("s", 1),
+];
+
 /// Parses a time as `systemctl show` prints it, such as `1min 30s` or `infinity` (`systemd.time(7)`). Parts in other
-/// units than those below, such as `ms`, are ignored.
+/// units than the [`TIME_UNITS`], such as `ms`, are ignored.
 fn parse_timespan(text: &str) -> Duration {
     let part = |word: &str| {
         let (number, unit) = word.split_at(word.find(|letter: char| letter.is_ascii_alphabetic())?);
-        let (_, seconds) = [("d", 86_400), ("h", 3600), ("min", 60), ("s", 1)]
-            .into_iter()
-            .find(|(name, _)| *name == unit)?;
+        let (_, seconds) = TIME_UNITS.into_iter().find(|(name, _)| *name == unit)?;
         Some(Duration::from_secs(number.parse::<u64>().ok()? * seconds))
     };
     if text == "infinity" { Duration::MAX } else { text.split(' ').filter_map(part).sum() }
@@ -99,5 +108,15 @@ impl Units {
             properties.get("Type") != "oneshot" && properties.get(property) != default
         });
         with_own_timeout.map(|properties| parse_timespan(properties.get(property))).max()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_timeout_of_a_week_is_not_taken_for_none() {
+        assert_eq!(parse_timespan("1w 1h"), Duration::from_hours(7 * 24 + 1));
     }
 }
