@@ -203,7 +203,11 @@ pub async fn watch(project: &Project, settings: &Arc<Settings>) -> String {
             if !next_event.await {
                 sleep_until(began + RETRY_DELAY).await;
             }
-        } else if timeout_at(began + QUIET_TIME, next_event).await.is_err() {
+        } else if let Ok(has_event) = timeout_at(began + QUIET_TIME, next_event).await {
+            if !has_event {
+                sleep_until(began + RETRY_DELAY).await;
+            }
+        } else {
             // No further event has come, so Compose has finished.
             tracing::info!("somebody has replaced containers, so the definition is updated");
             match start_update(settings).await {
