@@ -110,3 +110,27 @@ impl ProjectContainers {
         Ok(completed)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_profile_starts_no_service_that_never_ran() {
+        let config = serde_json::from_value(json!({"services": {
+            "web": {},
+            "mail": {"profiles": ["debug", "live"]},
+            "reset": {"profiles": ["debug"]},
+            "proxy": {"profiles": ["tools"]},
+            "wipe": {"profiles": ["tools"]},
+            "migrate": {"profiles": ["tools"]},
+        }}))
+        .unwrap();
+        let created = ["web", "mail", "proxy", "migrate"].map(String::from).into();
+        let (profiles, left_out) =
+            profiles_for(&config, &["web", "mail", "proxy"].into(), &created);
+        assert_eq!((list(profiles), list(left_out)), ("live, tools".into(), "wipe".into()));
+    }
+}

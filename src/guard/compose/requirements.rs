@@ -36,9 +36,9 @@ fn paths_outside_project(
         |path: &PathBuf| !project_directories.iter().any(|directory| path.starts_with(directory));
     layout
         .local_bind_sources()
-        .cloned()
         // The system's places for devices, temporary files, logs and caches differ on each machine anyway.
         .filter(|path| !belongs_to_the_machine(path))
+        .cloned()
         .chain(model.config.files())
         .filter(is_outside)
         .collect()

@@ -1,6 +1,7 @@
 //! These give files to other users, so they need root.
 
 use std::os::unix::fs::{PermissionsExt, chown};
+use std::time::Duration;
 
 use super::*;
 

@@ -190,8 +190,7 @@ impl Units {
 
     /// For each unit that starts at boot, the first [unit to disable](Unit::unit_to_disable) against that.
     pub fn starters(&self) -> io::Result<BTreeSet<String>> {
-        let starters =
-            self.all().map(|unit| unit.unit_to_disable()).collect::<io::Result<Vec<_>>>()?;
+        let starters = self.all().map(Unit::unit_to_disable).collect::<io::Result<Vec<_>>>()?;
         Ok(starters.into_iter().flatten().map(|starter| starter.0).collect())
     }
 

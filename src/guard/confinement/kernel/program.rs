@@ -153,7 +153,7 @@ impl Program<'_> {
             self.code.jump_if(CALL_NUMBER, JumpCondition::Unequal32, number as i32, next_block);
             match directory {
                 Some(position) => {
-                    self.read(DIRECTORY_FD, CALLER_REGISTERS, ARGUMENT_OFFSETS[position])
+                    self.read(DIRECTORY_FD, CALLER_REGISTERS, ARGUMENT_OFFSETS[position]);
                 }
                 None => self.code.set(DIRECTORY_FD, libc::AT_FDCWD),
             }
