@@ -1,6 +1,7 @@
 //! These give files to other users, so they need root.
 
 use std::os::unix::fs::{PermissionsExt, chown};
+use std::time::Duration;
 
 use super::*;
 
@@ -114,7 +115,7 @@ fn no_directory_above_a_derived_place_is_offered() {
     let top = top.path();
     let processes = [process(OWN)];
     let mut survey = Survey::skipping(&processes, &[], vec![top.join("wiki/state")]);
-    survey.derived.clone_from(&survey.skipped);
+    survey.implicit_places.clone_from(&survey.skipped);
     let found = survey.search(&[top], &[], &|_| true);
     assert_eq!(names(top, &found.with_data), ["wiki/key", "wiki/uploads"]);
 }
