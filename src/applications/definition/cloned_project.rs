@@ -33,9 +33,9 @@ pub(super) struct ProjectCloner<'a> {
     pub clone_directory: &'a Path,
     /// What the original replicates, relative to its directory on the mount, such as `volumes/db` for the volume `db`.
     /// The clone gets its own copies of these.
-    pub places: &'a [PathBuf],
+    pub replicated_on_mount: &'a [PathBuf],
     /// The paths of the machine that the original replicates, as given to `--replicate`.
-    pub replicated: &'a [PathBuf],
+    pub replicated_host_paths: &'a [PathBuf],
     /// Whether the clone may connect to anything but itself.
     pub outbound: Outbound,
 }
@@ -88,14 +88,15 @@ impl ProjectCloner<'_> {
         let mut notes = Vec::new();
         self.name.clone_into(&mut config.name);
         self.turn_directory_volumes_into_binds(config);
-        let shared_volumes = self.rename_volumes(config);
+        let shared_volumes = self.shared_volumes(config);
+        self.rename_volumes(config);
         for (name, service) in &mut config.services {
             if let Some(why) = why_not_isolable(service) {
                 return Err(GuardError::Input(format!(
                     "the service {name} {why}, so its clone could change the original; leave it out with --without {name}"
                 )));
             }
-            // `escaped` is a text as the Compose file has it, with `$$` for `$`, and `plain` is the text itself.
+            // A source names a volume by its key as the Compose file has it, which is `escaped`, with `$$` for `$`.
             let mut sources = service.volumes.iter().filter_map(|entry| entry.source.as_ref());
             if let Some(volume) = sources.find(|source| shared_volumes.contains(source.escaped()))
                 && self.outbound == Outbound::Blocked
@@ -106,7 +107,9 @@ impl ProjectCloner<'_> {
                     volume.plain()
                 )));
             }
-            self.isolate_service(name, service, &shared_volumes, &mut notes);
+            self.isolate_service(name, service, &mut notes);
+            isolate_networks(service);
+            self.protect_shared_mounts(name, service, &shared_volumes, &mut notes);
         }
         // Every network becomes a new one of the clone's own, also an external one and the implicit `default`.
         config.networks.entry("default".to_owned()).or_default();
@@ -132,7 +135,7 @@ impl ProjectCloner<'_> {
             let key = entry.source.as_ref().map_or("", Text::escaped);
             let directory = config.volumes.get(key).and_then(Resource::bound_directory);
             if let Some(mut directory) = directory
-                && !self.is_replicated(key)
+                && !self.is_replicated_volume(key)
             {
                 // Append the entry's `volume.subpath`, if it has one.
                 directory.extend(
@@ -144,43 +147,43 @@ impl ProjectCloner<'_> {
         }
     }
 
-    fn is_replicated(&self, volume: &str) -> bool {
-        self.places.contains(&Path::new("volumes").join(volume))
+    fn is_replicated_volume(&self, volume: &str) -> bool {
+        self.replicated_on_mount.contains(&Path::new("volumes").join(volume))
     }
 
-    /// Gives the volumes names of the clone's own. Returns the keys of the *shared* volumes, whose files stay the same
-    /// as the original's, such as external volumes and network shares.
-    fn rename_volumes(&self, config: &mut Config) -> BTreeSet<String> {
+    /// The keys of the *shared* volumes, whose files stay the same as the original's, such as external volumes and
+    /// network shares.
+    fn shared_volumes(&self, config: &Config) -> BTreeSet<String> {
         let mut shared = BTreeSet::new();
-        for (key, volume) in &mut config.volumes {
-            let name = Some(format!("{}_{key}", self.name));
+        for (key, volume) in &config.volumes {
             let is_in_memory =
                 volume.driver_opts.get("type").is_some_and(|kind| kind.escaped() == "tmpfs");
             let has_other_driver = volume.driver.as_ref().is_some_and(|driver| driver != "local");
             // The local driver's options can name an NFS share, a device or a directory.
             let mounts_storage = !volume.driver_opts.is_empty() && !is_in_memory;
-            if self.is_replicated(key) {
-                *volume = Resource { name, ..Resource::default() };
-                continue;
-            }
-            if volume.external || has_other_driver || mounts_storage {
+            if !self.is_replicated_volume(key)
+                && (volume.external || has_other_driver || mounts_storage)
+            {
                 shared.insert(key.clone());
-            }
-            if !volume.external {
-                volume.name = name;
             }
         }
         shared
     }
 
-    /// Removes a service's name, ports, labels, devices and fixed addresses, and makes its shared mounts read-only.
-    fn isolate_service(
-        &self,
-        name: &str,
-        service: &mut Service,
-        shared_volumes: &BTreeSet<String>,
-        notes: &mut Vec<String>,
-    ) {
+    /// Gives the volumes that Compose creates names of the clone's own. A replicated volume becomes a plain one.
+    fn rename_volumes(&self, config: &mut Config) {
+        for (key, volume) in &mut config.volumes {
+            let name = Some(format!("{}_{key}", self.name));
+            if self.is_replicated_volume(key) {
+                *volume = Resource { name, ..Resource::default() };
+            } else if !volume.external {
+                volume.name = name;
+            }
+        }
+    }
+
+    /// Removes a service's container name, ports, labels and devices, and keeps its logs on the machine if need be.
+    fn isolate_service(&self, name: &str, service: &mut Service, notes: &mut Vec<String>) {
         service.container_name = None;
         service.ports.clear();
         // A proxy such as Traefik would send the original's clients here.
@@ -200,20 +203,16 @@ impl ProjectCloner<'_> {
             service.devices.clear();
             notes.push(format!("{name} gets no devices"));
         }
+    }
 
-        // A mode such as `host` or `bridge` is replaced by the clone's default network. `none` and `service:NAME` stay.
-        if service.network_mode.as_ref().is_some_and(|mode| mode != "none" && !mode.contains(':')) {
-            service.network_mode = None;
-            service.rest.insert("networks".to_owned(), json!({"default": null}));
-        }
-        // Fixed addresses would not fit the new networks, so only the aliases stay.
-        let networks = service.rest.get_mut("networks").and_then(Value::as_object_mut);
-        for attachment in
-            networks.into_iter().flatten().filter_map(|(_, options)| options.as_object_mut())
-        {
-            attachment.retain(|key, _| key == "aliases");
-        }
-
+    /// Points a service's binds to the clone's project directory, and makes read-only what it shares with the original.
+    fn protect_shared_mounts(
+        &self,
+        name: &str,
+        service: &mut Service,
+        shared_volumes: &BTreeSet<String>,
+        notes: &mut Vec<String>,
+    ) {
         // The clone has its own copies of the project's directory and of all that is replicated. Any other bind is
         // shared.
         for entry in &mut service.volumes {
@@ -221,7 +220,10 @@ impl ProjectCloner<'_> {
                 Some(source) => {
                     entry.source = Some(Text::from_path(&self.relocate(&source)));
                     !source.starts_with(self.original_directory)
-                        && !self.replicated.iter().any(|replicated| source.starts_with(replicated))
+                        && !self
+                            .replicated_host_paths
+                            .iter()
+                            .any(|replicated| source.starts_with(replicated))
                 }
                 None => entry
                     .source
@@ -240,6 +242,22 @@ impl ProjectCloner<'_> {
     }
 }
 
+/// Moves a service into the clone's networks.
+fn isolate_networks(service: &mut Service) {
+    // A mode such as `host` or `bridge` is replaced by the clone's default network. `none` and `service:NAME` stay.
+    if service.network_mode.as_ref().is_some_and(|mode| mode != "none" && !mode.contains(':')) {
+        service.network_mode = None;
+        service.rest.insert("networks".to_owned(), json!({"default": null}));
+    }
+    // Fixed addresses would not fit the new networks, so only the aliases stay.
+    let networks = service.rest.get_mut("networks").and_then(Value::as_object_mut);
+    for attachment in
+        networks.into_iter().flatten().filter_map(|(_, options)| options.as_object_mut())
+    {
+        attachment.retain(|key, _| key == "aliases");
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -249,8 +267,8 @@ mod tests {
             name: "copy",
             original_directory: "/apps/shop".as_ref(),
             clone_directory: "/apps/copy".as_ref(),
-            places: &["volumes/db".into()],
-            replicated: &["/srv/uploads".into()],
+            replicated_on_mount: &["volumes/db".into()],
+            replicated_host_paths: &["/srv/uploads".into()],
             outbound,
         };
         let mut config: Config = serde_json::from_value(model).unwrap();

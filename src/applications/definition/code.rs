@@ -4,8 +4,8 @@
 //! Git checkout, or a folder that is bound into a container. The user can replace those at the same path, and a
 //! rollback does not bring them back, so it would run the new code on the old data.
 //!
-//! Each definition therefore records hashes of that code in a [`Code`]. A rollback or a failed update starts an earlier
-//! definition on its earlier data only while [`Code::why_replaced`] finds no change.
+//! Each definition therefore records hashes of that code in a [`CodeFingerprint`]. A rollback or a failed update starts an earlier
+//! definition on its earlier data only while [`CodeFingerprint::why_replaced`] finds no change.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -20,22 +20,37 @@ use litefs_py_guard::compose::{Layout, Model, PROJECT_DIRECTORY};
 use litefs_py_guard::gaps::is_database;
 use litefs_py_guard::observation::{is_interpreter, path_in};
 use litefs_py_guard::payload::{Payload, PayloadKind};
-use litefs_py_guard::places::is_runtime_file;
+use litefs_py_guard::places::{Choices, is_runtime_file};
 use litefs_py_guard::settings::Settings;
+use litefs_py_guard::systemd::Units;
 use litefs_py_guard::tree::{join, walk};
 
 /// A fingerprint of the code that an application runs, and that its definition does not contain.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Code {
-    /// The hash of each path when the definition was made. A relative path is a folder in the application's directory
-    /// on the replicated mount.
+pub struct CodeFingerprint {
+    /// The hash of each path when the definition was made. [`CodePath`] explains the two kinds of path.
     pub paths: BTreeMap<PathBuf, String>,
-    /// Covers changes of code that no hash shows. An update that changes nothing visible, or that has a new
-    /// `--app-version`, is taken to deploy new code all the same. It stores here the revision (a growing counter) of the
-    /// definition that it replaces. Other updates copy the value, which starts at 0. So two definitions differ here if
-    /// such an update lies between them.
+    /// Differs between two definitions if an update between them has deployed code that no hash shows. That is assumed
+    /// of an update that changes nothing visible, or that has a new `--app-version`. Such an update stores its own
+    /// growing number here, and others inherit the value, which starts at 0.
+    #[serde(rename = "unseen_revision")]
+    // RENAME unseen_revision -> last_unhashed_deploy
     pub unseen_revision: u64,
+}
+
+/// Where code is.
+enum CodePath<'a> {
+    /// An absolute path: a program or a directory that each machine provides itself.
+    OnMachine(&'a Path),
+    /// A relative path: a folder in the application's directory on the replicated mount.
+    OnMount(&'a Path),
+}
+
+impl<'a> CodePath<'a> {
+    fn new(path: &'a Path) -> Self {
+        if path.is_relative() { Self::OnMount(path) } else { Self::OnMachine(path) }
+    }
 }
 
 /// The commit that is checked out at or above a path (`gitrepository-layout(5)`).
@@ -53,24 +68,29 @@ fn commit_of(path: &Path) -> Option<String> {
     packed.lines().find_map(|line| Some(line.strip_suffix(branch)?.strip_suffix(' ')?.to_owned()))
 }
 
-/// Hashes the code at a path. For an absolute path, the hash covers where its links lead, its Git commit, and the
-/// content if it is a file. For a folder in the application's directory `data`, it covers the names and contents of all
-/// files.
+/// Hashes the code at a path. `data` is the application's directory on the mount.
 fn hash_of(path: &Path, data: &Path) -> String {
     let mut hash = Sha256::new();
     // Each part is hashed by itself first, so that the borders between the parts count.
     let mut add = |part: &[u8]| hash.update(Sha256::digest(part));
-    if path.is_relative() {
-        let top = data.join(path);
-        let entries = walk(&top).unwrap_or_default().into_iter();
-        for relative in entries.map(|(relative, _)| relative).collect::<BTreeSet<_>>() {
-            add(relative.as_os_str().as_encoded_bytes());
-            add(&fs::read(join(&top, &relative)).unwrap_or_default());
+    match CodePath::new(path) {
+        // The names and the contents of all its files.
+        CodePath::OnMount(folder) => {
+            let top = data.join(folder);
+            let entries = walk(&top).unwrap_or_default().into_iter();
+            for relative in entries.map(|(relative, _)| relative).collect::<BTreeSet<_>>() {
+                add(relative.as_os_str().as_encoded_bytes());
+                add(&fs::read(join(&top, &relative)).unwrap_or_default());
+            }
         }
-    } else if let Ok(real) = path.canonicalize() {
-        add(real.as_os_str().as_encoded_bytes());
-        add(commit_of(&real).unwrap_or_default().as_bytes());
-        add(&fs::read(&real).unwrap_or_default());
+        // Where its links lead, its Git commit, and the content if it is a file. The files of a directory are not read.
+        CodePath::OnMachine(path) => {
+            if let Ok(real) = path.canonicalize() {
+                add(real.as_os_str().as_encoded_bytes());
+                add(commit_of(&real).unwrap_or_default().as_bytes());
+                add(&fs::read(&real).unwrap_or_default());
+            }
+        }
     }
     hex(&hash.finalize()[..16])
 }
@@ -91,7 +111,7 @@ fn code_paths_in(command_line: &str, is_data: &dyn Fn(&Path) -> bool) -> BTreeSe
     directories.into_iter().filter(|path| may_have_code(path)).chain(program).collect()
 }
 
-/// Whether this is a directory, and none for settings, devices, temporary files, logs or caches.
+/// Whether this is a directory that may hold code. Those for settings, devices, temporary files, logs and caches do not.
 fn may_have_code(directory: &Path) -> bool {
     directory.is_dir() && !belongs_to_the_machine(directory) && !directory.starts_with("/etc")
 }
@@ -118,49 +138,61 @@ fn folders_of_jobs(model: &Model, layout: &Layout) -> BTreeSet<PathBuf> {
     folders.filter(|folder| folder.starts_with(PROJECT_DIRECTORY) && !is_shared(folder)).collect()
 }
 
-impl Code {
+/// Whether a path on a command line holds data, and so no code: it is on the mount, will be replicated, or is local.
+fn is_data(path: &Path, settings: &Settings, payload: &Payload) -> bool {
+    let mut replicated = payload.places.iter().filter_map(|place| place.original.as_ref());
+    path.starts_with(&settings.mount)
+        || replicated.any(|top| path.starts_with(top))
+        || is_local_data(path, &settings.choices)
+}
+
+/// Whether a path holds data that the user has left to each machine. With `--local /srv/shop`, that directory does, and
+/// so do logs and locks such as `/srv/shop/shop.log`. But `/srv/shop/app.py` may be the program.
+fn is_local_data(path: &Path, choices: &Choices) -> bool {
+    choices.is_local(path)
+        && (is_runtime_file(path) || choices.local.iter().any(|local| local == path))
+}
+
+/// Finds the code in the command lines and working directories of systemd units.
+fn code_paths_of_units(units: &Units, is_data: &dyn Fn(&Path) -> bool) -> BTreeSet<PathBuf> {
+    let properties = units.all().filter_map(|unit| unit.show("ExecStart,WorkingDirectory").ok());
+    let command_lines = properties
+        .map(|unit| format!("{} {}", unit.get("ExecStart"), unit.get("WorkingDirectory")));
+    command_lines.flat_map(|line| code_paths_in(&line, is_data)).collect()
+}
+
+/// Finds the code that a Compose project binds into its containers. `layout` says which volumes are replicated.
+fn code_paths_of_project(model: &Model, layout: &Layout, choices: &Choices) -> BTreeSet<PathBuf> {
+    // Unreplicated binds from inside the project's directory are stored in the definition. Those from
+    // outside are not, and may be code unless the user has declared them local.
+    let is_outside = |path: &&PathBuf| path.is_absolute() && !path.starts_with(model.directory());
+    let outside = layout
+        .local
+        .iter()
+        .filter(is_outside)
+        .filter(|path| may_have_code(path) && !choices.is_local(path));
+    outside.cloned().chain(folders_of_jobs(model, layout)).collect()
+}
+
+impl CodeFingerprint {
     /// Finds and hashes the code of an application on this machine. `payload` is its command, units or Compose project.
     pub(super) fn read(settings: &Settings, payload: &Payload) -> Self {
-        let choices = &settings.choices;
-        // Data is what is on the mount, what will be replicated to it, and what the user has given to `--local`. But a
-        // local directory may have the program beside its data. So below it, only logs, locks and the like are data.
-        let is_data = |path: &Path| {
-            let mut replicated = payload.places.iter().filter_map(|place| place.original.as_ref());
-            let is_local_data = choices.is_local(path)
-                && (is_runtime_file(path) || choices.local.iter().any(|local| local == path));
-            path.starts_with(&settings.mount)
-                || replicated.any(|top| path.starts_with(top))
-                || is_local_data
-        };
-        // For a project, `payload.plan` has the Compose configuration, and a layout that says which volumes are
-        // replicated.
-        let paths = match (&payload.kind, payload.plan.as_deref()) {
+        Self::at(Self::paths_in(settings, payload), &settings.data())
+    }
+
+    /// Finds the code of an application, without hashing it.
+    pub(super) fn paths_in(settings: &Settings, payload: &Payload) -> BTreeSet<PathBuf> {
+        let is_data = |path: &Path| is_data(path, settings, payload);
+        match (&payload.kind, payload.plan.as_deref()) {
             (PayloadKind::Command(words), _) => {
                 code_paths_in(&words.join(" ".as_ref()).to_string_lossy(), &is_data)
             }
-            (PayloadKind::Units(units), _) => {
-                let properties =
-                    units.all().filter_map(|unit| unit.show("ExecStart,WorkingDirectory").ok());
-                let command_lines = properties.map(|unit| {
-                    format!("{} {}", unit.get("ExecStart"), unit.get("WorkingDirectory"))
-                });
-                command_lines.flat_map(|line| code_paths_in(&line, &is_data)).collect()
-            }
+            (PayloadKind::Units(units), _) => code_paths_of_units(units, &is_data),
             (PayloadKind::Compose(_), Some((model, layout))) => {
-                // Unreplicated binds from inside the project's directory are stored in the definition. Those from
-                // outside are not, and may be code unless the user has declared them local.
-                let is_outside =
-                    |path: &&PathBuf| path.is_absolute() && !path.starts_with(model.directory());
-                let outside = layout
-                    .local
-                    .iter()
-                    .filter(is_outside)
-                    .filter(|path| may_have_code(path) && !choices.is_local(path));
-                outside.cloned().chain(folders_of_jobs(model, layout)).collect()
+                code_paths_of_project(model, layout, &settings.choices)
             }
             (PayloadKind::Compose(_), None) => BTreeSet::new(),
-        };
-        Self::at(paths, &settings.data())
+        }
     }
 
     /// Hashes these paths. `data` is the application's directory.
@@ -174,12 +206,16 @@ impl Code {
 
     /// Says why a rollback from the definition with the `later` code to the one with this code would not run this code
     /// again. Returns `None` if it would. `data` is the application's directory.
+    ///
+    /// For a folder on the mount, its present hash is not enough, as this sequence shows:
+    ///
+    /// 1. This definition records the hash of `migrations/`.
+    /// 2. The user adds a script there.
+    /// 3. The later update saves the data, with that script, and records the new hash.
+    /// 4. The rollback restores the saved data. The script is then there, even if the user has deleted it since.
     pub fn why_replaced(&self, later: &Self, data: &Path) -> Option<String> {
         let has_changed = |(path, hash): &(&PathBuf, &String)| {
-            // A rollback restores the folders on the mount (relative paths) as they were saved during the later update.
-            // If that update recorded another hash, the user had edited the folder before, so the saved one is wrong
-            // too.
-            let was_edited_before_save = path.is_relative()
+            let was_edited_before_save = matches!(CodePath::new(path), CodePath::OnMount(_))
                 && later.paths.get(*path).is_some_and(|later_hash| later_hash != *hash);
             was_edited_before_save || hash_of(path, data) != **hash
         };
@@ -250,7 +286,10 @@ mod tests {
             &|| fs::write(path("data/project/db/2.sql"), "").unwrap(),
         ];
         for change in changes {
-            let code = Code::at(paths.iter().cloned().chain(["project/db".into()]), &path("data"));
+            let code = CodeFingerprint::at(
+                paths.iter().cloned().chain(["project/db".into()]),
+                &path("data"),
+            );
             assert_eq!(code.why_replaced(&code, &path("data")), None);
             change();
             assert!(code.why_replaced(&code, &path("data")).is_some());

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::code::Code;
+use super::code::CodeFingerprint;
 use super::host_resources::HostResources;
 use litefs_py_guard::address::AddressSpec;
 use litefs_py_guard::compose::Invocation;
@@ -31,6 +31,8 @@ pub struct Definition {
     /// The node on whose machine it was made.
     pub node: String,
     /// The options as the user gave them, with absolute paths.
+    #[serde(rename = "given")]
+    // RENAME given -> given_options
     pub given: Options,
     /// The options with which the guards run: the given ones, completed by all that was derived on the first machine.
     pub options: Options,
@@ -50,7 +52,9 @@ pub struct Definition {
     /// Hashes of the programs that each machine provides itself. Only updates and rollbacks read them. A definition that
     /// litefs-py 0.5 has made has none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub code: Option<Code>,
+    #[serde(rename = "code")]
+    // RENAME code -> code_fingerprint
+    pub code: Option<CodeFingerprint>,
 }
 
 impl Definition {
@@ -69,7 +73,8 @@ impl Definition {
         }
     }
 
-    /// Tells the guards what kind of definition this is: a clone's, one with an observation, or one without.
+    /// Tells the guards how to run it. A `Cloned` application is isolated. An `Adopted` one stands in for the user's own
+    /// installation, and takes over its paths. A `Defined` one, of the first format, does neither.
     pub fn mode(&self) -> Mode {
         match (self.observed.clone().map(Box::new), self.origin.clone()) {
             (observed, Some(origin)) => {
@@ -80,7 +85,8 @@ impl Definition {
         }
     }
 
-    /// Whether it is a command without any replicated directory or file.
+    /// Whether it is a command without any replicated directory or file, so that a machine has no paths to take over.
+    // RENAME is_plain -> is_command_without_places
     pub fn is_plain(&self) -> bool {
         !self.command.is_empty() && self.places.is_empty()
     }
@@ -162,6 +168,7 @@ impl Definition {
         let Some(project) = &self.project else { return self.host_resources_with(None) };
         match project.config() {
             Ok(config) => self.host_resources_with(Some((&config, project.directory()))),
+            // If the stored configuration cannot be parsed, only what the options and the observation show is counted.
             Err(_) => self.host_resources_with(None),
         }
     }

@@ -44,7 +44,7 @@ pub(super) struct DatabaseCopy {
     copy: PathBuf,
     /// The hash of each block of the original as it was last copied.
     block_hashes: Vec<u64>,
-    /// The state of the original that the copy equals, if the last pass has found the copy exact.
+    /// The state of the original that the copy equals, if the previous pass has found the copy exact.
     exact_state: Option<Fingerprint>,
 }
 
@@ -145,14 +145,14 @@ impl DatabaseCopy {
         })
     }
 
-    /// Whether the last pass has found the copy equal to one committed state of the original.
+    /// Whether the previous pass has found the copy equal to one committed state of the original.
     pub fn is_exact(&self) -> bool {
         self.exact_state.is_some()
     }
 
-    /// Writes the blocks that have changed since the last pass. If the original cannot be read, this succeeds, but the
+    /// Writes the blocks that have changed since the previous pass. If the original cannot be read, this succeeds, but the
     /// copy is not exact. After an error, the copy is of no use.
-    pub fn pass(
+    pub fn copy_changes(
         &mut self,
         hasher: &RandomState,
         advance: &(dyn Fn(u64) + Sync),

@@ -3,9 +3,8 @@
 //!
 //! The stored *definition* of a release has two identifiers for each image. Its *reference* is a digest or a generated
 //! tag that always means the same image. Its *name* is what the user's Compose file says, such as `shop:latest`, and is
-//! kept pointing to the current image for the user's own commands. Two JSON files record the references and the names
-//! that an application has used, so that only its own images are ever removed. The parameter `installation` is always
-//! the application's local directory, which has these files.
+//! kept pointing to the current image for the user's own commands. Two JSON files in the application's local `directory`
+//! record the references and the names that it has used, so that only its own images are ever removed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -23,45 +22,58 @@ use litefs_py_guard::tool::{self, docker};
 /// The file with the references of the images that an installation has used.
 const REFERENCES_FILE: &str = "images.json";
 
-/// The file with the [`Names`] of those images.
+/// The file with the [`NamesByReference`] of those images.
 const NAMES_FILE: &str = "image-names.json";
 
 /// For each reference, the names under which the user's Compose files have listed the image.
-type Names = BTreeMap<String, BTreeSet<String>>;
+type NamesByReference = BTreeMap<String, BTreeSet<String>>;
 
 /// The id of the image with this name or reference, or `None` if Docker lacks it or does not answer.
-fn id_of(name: &str) -> Option<String> {
-    docker(&["image", "inspect", "--format={{.Id}}", name]).ok()
+fn id_of(name_or_reference: &str) -> Option<String> {
+    docker(&["image", "inspect", "--format={{.Id}}", name_or_reference]).ok()
 }
 
-/// Whether the definition manages the names of its images. That of a test clone does not. Its images are the original
-/// application's, or ones that the user only wants to try.
+/// Whether the application stands in for the user's own installation, and so manages the names of its images. A test
+/// clone does not. Its images are the original application's, or ones that the user only wants to try.
 fn owns_names(definition: &Definition) -> bool {
     definition.mode().policy().replaces_original
 }
 
-/// Applies `change` to the value in a JSON file, and writes it only if it has changed. An unreadable file counts as
-/// empty.
+/// Reads a JSON file. An unreadable file counts as empty.
+fn read_file<T: Default + DeserializeOwned>(path: &Path) -> T {
+    serde_json::from_slice(&fs::read(path).unwrap_or_default()).unwrap_or_default()
+}
+
+/// Writes `new` to a JSON file that has the value `old`, unless they are equal.
+fn write_if_changed<T: PartialEq + Serialize>(
+    path: &Path,
+    old: &T,
+    new: &T,
+) -> Result<(), GuardError> {
+    if new == old {
+        return Ok(());
+    }
+    let write = || durable::write(path, &serde_json::to_vec(new)?);
+    write().map_err(failed("write", path))
+}
+
+/// Applies `change` to the value in a JSON file.
 fn change_file<T: Clone + Default + PartialEq + Serialize + DeserializeOwned>(
     path: &Path,
     change: impl FnOnce(&mut T),
 ) -> Result<(), GuardError> {
-    let old: T = serde_json::from_slice(&fs::read(path).unwrap_or_default()).unwrap_or_default();
+    let old: T = read_file(path);
     let mut new = old.clone();
     change(&mut new);
-    if new == old {
-        return Ok(());
-    }
-    let write = || durable::write(path, &serde_json::to_vec(&new)?);
-    write().map_err(failed("write", path))
+    write_if_changed(path, &old, &new)
 }
 
 /// Records the images of a definition that is or was installed, so that [`remove_except`] can remove them later.
-pub(super) fn record(definition: &Definition, installation: &Path) -> Result<(), GuardError> {
-    change_file(&installation.join(REFERENCES_FILE), |references: &mut BTreeSet<String>| {
+pub(super) fn record(definition: &Definition, directory: &Path) -> Result<(), GuardError> {
+    change_file(&directory.join(REFERENCES_FILE), |references: &mut BTreeSet<String>| {
         references.extend(definition.images().map(|image| image.reference.clone()));
     })?;
-    change_file(&installation.join(NAMES_FILE), |names: &mut Names| {
+    change_file(&directory.join(NAMES_FILE), |names: &mut NamesByReference| {
         if !owns_names(definition) {
             return;
         }
@@ -73,8 +85,8 @@ pub(super) fn record(definition: &Definition, installation: &Path) -> Result<(),
 
 /// Drops the names of this definition's images from the record, when the application is removed. [`remove_except`] then
 /// leaves those tags alone, so that the user keeps the images.
-pub(super) fn forget_names(definition: &Definition, installation: &Path) -> Result<(), GuardError> {
-    change_file(&installation.join(NAMES_FILE), |names: &mut Names| {
+pub(super) fn forget_tags(definition: &Definition, directory: &Path) -> Result<(), GuardError> {
+    change_file(&directory.join(NAMES_FILE), |names: &mut NamesByReference| {
         names.retain(|reference, _| definition.images().all(|image| image.reference != *reference));
     })
 }
@@ -84,17 +96,17 @@ pub(super) fn forget_names(definition: &Definition, installation: &Path) -> Resu
 pub(super) fn fetch(
     definition: &Definition,
     store: &Store,
-    installation: &Path,
+    directory: &Path,
 ) -> Result<(), GuardError> {
-    record(definition, installation)?;
+    record(definition, directory)?;
     for PinnedImage { name, reference, archive } in definition.images() {
         if id_of(reference).is_none() {
             tracing::info!("fetching the image {name}");
             let mut command = tool::command("docker");
             match archive {
-                Some(archive) => command
-                    .args(["load", "--quiet"])
-                    .stdin(store.open(archive.ids(), installation)?),
+                Some(archive) => {
+                    command.args(["load", "--quiet"]).stdin(store.open(archive.ids(), directory)?)
+                }
                 None => command.args(["pull", "--quiet", reference]),
             };
             tool::output(&mut command).map_err(failed("fetch the image", name.as_ref()))?;
@@ -109,8 +121,8 @@ pub(super) fn fetch(
 
 /// Moves the user's names from the images of `old` to those of `new`. If a new image has not been fetched yet, the name
 /// is removed, and [`fetch`] sets it later.
-pub(super) fn move_names(old: &Definition, new: &Definition) {
-    // A name with a digest, or one that is the reference itself, always means the same image.
+pub(super) fn move_tags(old: &Definition, new: &Definition) {
+    // A name with a digest always means the same image. So does one that is the reference itself, as all of a clone's are.
     for image in
         old.images().filter(|image| !image.name.contains('@') && image.name != image.reference)
     {
@@ -136,7 +148,7 @@ pub(super) fn move_names(old: &Definition, new: &Definition) {
 fn try_remove(reference: &str, names: Option<&BTreeSet<String>>, kept: &BTreeSet<String>) -> bool {
     // No id means that the image is gone, provided that Docker answers at all.
     let Some(id) = id_of(reference) else { return docker(&["version"]).is_ok() };
-    let is_this_image = |name: &String| id_of(name).as_ref() == Some(&id);
+    let is_this_image = |name_or_reference: &String| id_of(name_or_reference).as_ref() == Some(&id);
     // The names stay if a kept reference means the same image.
     if let Some(names) = names
         && !kept.iter().any(is_this_image)
@@ -157,27 +169,21 @@ fn try_remove(reference: &str, names: Option<&BTreeSet<String>>, kept: &BTreeSet
 
 /// Removes the images of an installation, except those with the references in `kept`. An image that a container still
 /// uses stays recorded, and is tried again at the next call.
-pub(super) fn remove_except(
-    kept: &BTreeSet<String>,
-    installation: &Path,
-) -> Result<(), GuardError> {
-    // Both files are changed together. The outer closure cannot return the inner call's error, so that is passed out
-    // here.
-    let mut references_written = Ok(());
-    change_file(&installation.join(NAMES_FILE), |names: &mut Names| {
-        references_written = change_file(
-            &installation.join(REFERENCES_FILE),
-            |references: &mut BTreeSet<String>| {
-                references.retain(|reference| {
-                    if kept.contains(reference) {
-                        return true;
-                    }
-                    let is_gone = try_remove(reference, names.get(reference), kept);
-                    !is_gone
-                });
-                names.retain(|reference, _| references.contains(reference));
-            },
-        );
-    })?;
+pub(super) fn remove_except(kept: &BTreeSet<String>, directory: &Path) -> Result<(), GuardError> {
+    let names_file = directory.join(NAMES_FILE);
+    let references_file = directory.join(REFERENCES_FILE);
+    let old_names: NamesByReference = read_file(&names_file);
+    let old_references: BTreeSet<String> = read_file(&references_file);
+
+    let mut references = old_references.clone();
+    references.retain(|reference| {
+        kept.contains(reference) || !try_remove(reference, old_names.get(reference), kept)
+    });
+    let mut names = old_names.clone();
+    names.retain(|reference, _| references.contains(reference));
+
+    // The names are written even if the references could not be.
+    let references_written = write_if_changed(&references_file, &old_references, &references);
+    write_if_changed(&names_file, &old_names, &names)?;
     references_written
 }

@@ -7,7 +7,7 @@
 //! 2. Optionally, [`Mirror::convert`] makes the mount turn a large copied SQLite file into a replicated database. That
 //!    is slow, and would otherwise happen at the application's start. Further passes update such a *converted* database
 //!    page by page, through a [`DatabaseCopy`].
-//! 3. [`Mirror::last_pass`] makes the copy exact, once the application has stopped.
+//! 3. [`Mirror::final_pass`] makes the copy exact, once the application has stopped.
 //!
 //! # Rules
 //!
@@ -16,7 +16,7 @@
 //!   settled at the pass before, and its timestamps are the same. All other files are read again, and compared by the
 //!   hashes of their blocks. Without this, the copy would lack writes that change no timestamp: two writes can fall into
 //!   one tick of the clock, and a write through a mapping changes none once its page is dirty.
-//! - **A converted database has to match.** It is kept only if, after the last pass, the mount's checksum of its pages
+//! - **A converted database has to match.** It is kept only if, after the final pass, the mount's checksum of its pages
 //!   is that of the stopped original. Otherwise the original's files are copied again. Without this, the application
 //!   could start on a mix of several states, or without its last commits.
 
@@ -71,11 +71,11 @@ struct Entry {
 /// A database that the mount has converted.
 struct Converted {
     copy: DatabaseCopy,
-    /// The original and the files beside it, as the last pass has found them.
+    /// The original and the files beside it, as the previous pass has found them.
     files: Vec<Entry>,
 }
 
-/// The copy of one directory or file, with what the last pass has learnt about the original.
+/// The copy of one directory or file, with what the previous pass has learnt about the original.
 pub struct Mirror {
     /// The name of the original in progress reports.
     label: String,
@@ -191,7 +191,7 @@ impl Mirror {
         &self.to
     }
 
-    /// The metadata of all entries that the last pass has found in the original.
+    /// The metadata of all entries that the previous pass has found in the original.
     pub fn entries(&self) -> impl Iterator<Item = &Metadata> {
         let converted = self.converted.values().flat_map(|entry| &entry.files);
         self.copied.values().chain(converted).map(|entry| &entry.metadata)
@@ -259,6 +259,7 @@ impl Mirror {
 
     /// Like [`Self::pass`], for when nothing writes any more. A converted database that does not match its original even
     /// then, for example because that has a hot journal, is copied again as ordinary files.
+    // RENAME last_pass -> final_pass
     pub fn last_pass(&mut self, progress: Progress<'_>) -> Result<(), GuardError> {
         self.pass(progress)?;
         let inexact: Vec<_> =
@@ -283,7 +284,7 @@ impl Mirror {
 
         // Sort what may have changed by its kind.
         present.retain(|relative, now| {
-            !self.copied.get(relative).is_some_and(|last| last.shows_no_change(now))
+            !self.copied.get(relative).is_some_and(|previous| previous.shows_no_change(now))
         });
         let (directories, others): (Vec<_>, Vec<_>) =
             present.into_iter().partition(|(_, entry)| entry.metadata.is_dir());
@@ -393,14 +394,12 @@ impl Mirror {
             // `now[0]` is the database itself, provided that `has_regular_files` holds.
             let now: Vec<_> = files_of(&relative).filter_map(|file| present.get(&file)).collect();
             let shows_no_change = now.len() == files.len()
-                && files.iter().zip(&now).all(|(last, now)| last.shows_no_change(now));
-            let is_usable = if !has_regular_files(present, &relative) {
-                false
-            } else if shows_no_change && copy.is_exact() {
-                true
-            } else {
-                self.write_changed_pages(&mut copy, &now[0].metadata, progress)
-            };
+                && files.iter().zip(&now).all(|(previous, now)| previous.shows_no_change(now));
+            // `is_exact` means that the previous pass has left the copy with the checksum of the original.
+            let mut is_usable = has_regular_files(present, &relative);
+            if is_usable && !(shows_no_change && copy.is_exact()) {
+                is_usable = self.write_changed_pages(&mut copy, &now[0].metadata, progress);
+            }
             if is_usable {
                 self.copy_metadata(&relative, &now[0].metadata)?;
                 let files = files_of(&relative).filter_map(|file| present.remove(&file)).collect();
@@ -425,25 +424,28 @@ impl Mirror {
             progress(&self.label, done.min(metadata.len()), metadata.len());
         };
         let warn = |error: &_| tracing::warn!(%error, "a database is copied again");
-        copy.pass(&self.hasher, &advance).inspect_err(warn).is_ok()
+        copy.copy_changes(&self.hasher, &advance).inspect_err(warn).is_ok()
     }
 
     /// Removes the entries of the copy that are gone from the original, or that cannot be updated in place.
     fn remove_outdated(&mut self, present: &BTreeMap<PathBuf, Entry>) -> io::Result<()> {
-        let is_kept = |relative: &PathBuf, last: &Entry| {
+        let is_kept = |relative: &PathBuf, previous: &Entry| {
             let Some(now) = present.get(relative) else { return false };
             // Writing into a copied file changes all its hard links. That is right only if the original is still the
             // same inode with the same first name, or if it has no other name, neither then nor now.
             let is_same_file = FileId::from_metadata(&now.metadata)
-                == FileId::from_metadata(&last.metadata)
-                && now.link_to == last.link_to;
-            let has_one_name = now.metadata.nlink() == 1 && last.metadata.nlink() == 1;
-            let can_be_overwritten = last.metadata.is_file() && (is_same_file || has_one_name);
+                == FileId::from_metadata(&previous.metadata)
+                && now.link_to == previous.link_to;
+            let has_one_name = now.metadata.nlink() == 1 && previous.metadata.nlink() == 1;
+            let can_be_overwritten = previous.metadata.is_file() && (is_same_file || has_one_name);
             // A symbolic link or a special file that may have changed is created anew.
-            now.metadata.file_type() == last.metadata.file_type()
-                && (last.metadata.is_dir() || can_be_overwritten || last.shows_no_change(now))
+            now.metadata.file_type() == previous.metadata.file_type()
+                && (previous.metadata.is_dir()
+                    || can_be_overwritten
+                    || previous.shows_no_change(now))
         };
-        let outdated = self.copied.iter().filter(|(relative, last)| !is_kept(relative, last));
+        let outdated =
+            self.copied.iter().filter(|(relative, previous)| !is_kept(relative, previous));
         let outdated: Vec<_> = outdated.map(|(relative, _)| relative.clone()).collect();
         // Removing a directory removes its entries, so those are dropped from the list. The paths are sorted, so they
         // follow their directory directly.
@@ -511,7 +513,7 @@ impl Mirror {
         self.copy_metadata(relative, metadata).map(|()| Some(hashes))
     }
 
-    /// Writes the blocks of `source` that differ from the last pass, and returns the hashes of all its blocks.
+    /// Writes the blocks of `source` that differ from the previous pass, and returns the hashes of all its blocks.
     ///
     /// If the original has holes, new blocks of zeros become holes. Other files get none, because a program may take a
     /// file with holes for unfinished (`monitor.c` of `minidlna`).
@@ -522,8 +524,8 @@ impl Mirror {
         metadata: &Metadata,
         advance: &dyn Fn(u64),
     ) -> io::Result<Vec<u64>> {
-        let last_hashes = self.copied.get(relative).map(|last| &last.block_hashes[..]);
-        let is_new_file = last_hashes.is_none();
+        let previous_hashes = self.copied.get(relative).map(|previous| &previous.block_hashes[..]);
+        let is_new_file = previous_hashes.is_none();
         let open = || {
             File::options()
                 .write(true)
@@ -542,10 +544,11 @@ impl Mirror {
             for block in buffer.chunks(BLOCK_BYTES) {
                 let hash = self.hasher.hash_one(block);
                 let block_number = hashes.len();
-                let needs_no_write = match last_hashes.and_then(|last| last.get(block_number)) {
-                    Some(last_hash) => *last_hash == hash,
-                    None => has_holes && block.iter().all(|byte| *byte == 0),
-                };
+                let needs_no_write =
+                    match previous_hashes.and_then(|previous| previous.get(block_number)) {
+                        Some(previous_hash) => *previous_hash == hash,
+                        None => has_holes && block.iter().all(|byte| *byte == 0),
+                    };
                 if !needs_no_write {
                     let file = match &target {
                         Some(file) => file,
@@ -564,7 +567,8 @@ impl Mirror {
         }
 
         // Set the length, which can change without any write: the original may have shrunk, or have grown by a hole.
-        if target.is_some() || last_hashes != Some(&hashes[..]) {
+        let has_changed = target.is_some() || previous_hashes != Some(&hashes[..]);
+        if has_changed {
             let file = target.map_or_else(open, Ok)?;
             if file.metadata()?.len() != offset {
                 file.set_len(offset)?;

@@ -5,7 +5,7 @@
 //! it. Its *places* are the directories and files that it expects at their usual paths, and that are kept on the mount.
 //!
 //! - A [`Definition`] holds the options of the guards, and what was observed of the running application. For a Compose
-//!   project it also holds a [`ProjectCopy`], which a [`Capture`] makes. [`Code`] has hashes of the programs that each
+//!   project it also holds a [`ProjectCopy`], which a [`ProjectBundle`] makes. [`CodeFingerprint`] has hashes of the programs that each
 //!   machine provides itself, and [`HostResources`] lists what two applications must not share.
 //! - The [`Store`] keeps the definitions on the mount. Root *approves* one of them by its hash, and each machine then
 //!   makes a local [`Installation`] of that one.
@@ -35,18 +35,19 @@ mod observation;
 mod original;
 mod store;
 mod transfer;
+mod undo_plan;
 
 pub use adoption::{Adoption, AdoptionOptions, InitialContent};
 pub use capture::{Capture, Pull, provide_images};
 pub use cloning::{CloneOptions, ClonePair, Cloning};
-pub use code::Code;
+pub use code::CodeFingerprint;
 pub use content::{Definition, ProjectCopy};
 pub use handback::Handback;
 pub use host_resources::HostResources;
 pub use installation::{Installation, SERVICE};
 pub(crate) use mirror::Mirror;
 pub use mirror::{Progress, copy_all};
-pub use original::{StoredUndoPlan, Successor, UndoPlan};
 pub use store::Store;
 pub use transfer::Transfer;
 pub(crate) use transfer::catch_up;
+pub use undo_plan::{StoredUndoPlan, Successor, UndoPlan};

@@ -6,10 +6,12 @@
 //!
 //! An interrupted copy must never be taken for the application's data. There are two protections:
 //!
-//! - Each copy is made in [`PARTIAL_DIRECTORY`], and renamed to its final path when it is complete.
-//! - `app add` also puts a marker file into the application's directory, which stays until the application first starts
-//!   there. A repeated `app add` overwrites a directory with that marker, and never any other. `app update` cannot use
-//!   the marker, because the directory already has live data.
+//! - `app add` puts a marker file into the application's directory, which stays until the application first starts
+//!   there. `app update` cannot use the marker, because the directory already has live data.
+//! - Each copy is made in [`PARTIAL_DIRECTORY`], and renamed to its final path when it is complete. Only under the
+//!   marker may it be renamed earlier.
+//!
+//! A transfer overwrites its final paths. The caller has checked that they are free, or left by an interrupted `app add`.
 
 use std::collections::HashSet;
 use std::fs;
@@ -37,7 +39,7 @@ const EARLY_PASSES_MAX: usize = 5;
 pub struct Transfer {
     /// The application's directory on the mount.
     data: PathBuf,
-    mirrors: Vec<PlaceCopy>,
+    place_copies: Vec<PlaceCopy>,
 }
 
 /// The copy of one place.
@@ -47,13 +49,23 @@ struct PlaceCopy {
     target: PathBuf,
 }
 
+/// Whether the application's directory gets the marker of an incomplete copy.
+#[derive(Clone, Copy)]
+pub(super) enum TransferKind<'a> {
+    /// For `app add`. The marker holds the name of this node.
+    Marked {
+        node: &'a str,
+    },
+    Unmarked,
+}
+
 /// Fails if a process other than those in `except` has one of these files open for writing. The copy could be damaged,
 /// and that process would keep writing to the original after the application has switched to the copy.
 pub(super) fn check_unwritten(files: &HashSet<FileId>, except: &[u32]) -> Result<(), GuardError> {
-    let writer = find_user_of(except, |file, is_written| is_written && files.contains(&file));
-    let Some(writer) = writer else { return Ok(()) };
-    // `writer` is the beginning of a sentence that names the process and the file.
-    Err(GuardError::Input(format!("{writer} for writing; stop it first")))
+    let who_has_which_file =
+        find_user_of(except, |file, is_written| is_written && files.contains(&file));
+    let Some(who_has_which_file) = who_has_which_file else { return Ok(()) };
+    Err(GuardError::Input(format!("{who_has_which_file} for writing; stop it first")))
 }
 
 /// Repeats the passes of these mirrors until a round is quick, so that little is left for the pass after the stop.
@@ -73,20 +85,19 @@ pub(crate) fn catch_up<'a>(
 }
 
 impl Transfer {
-    /// Copies the places into `data`, the application's directory, while the application may still run. `marker` is the
-    /// content of the marker file: this node's name for an addition, and `None` for an update.
+    /// Copies the places into `data`, the application's directory, while the application may still run.
     pub(super) fn begin(
         data: &Path,
         places: &[&Place],
-        marker: Option<&str>,
+        kind: TransferKind<'_>,
         progress: Progress<'_>,
     ) -> Result<Self, GuardError> {
-        if let Some(node) = marker {
+        if let TransferKind::Marked { node } = kind {
             durable::write(&data.join(MARKER), node.as_bytes())
                 .map_err(failed("write to", data))?;
         }
         let partial = data.join(PARTIAL_DIRECTORY);
-        let mut mirrors = Vec::new();
+        let mut place_copies = Vec::new();
         if !places.is_empty() {
             let cannot_create = failed("create", &partial);
             remove_all(&partial).map_err(&cannot_create)?;
@@ -98,12 +109,12 @@ impl Transfer {
             let target = data.join(&place.directory);
             remove_all(&target).map_err(failed("remove", &target))?;
             let mirror = Mirror::new(&place.label, original, &partial.join(number.to_string()));
-            mirrors.push(PlaceCopy { mirror, target });
+            place_copies.push(PlaceCopy { mirror, target });
         }
-        catch_up(mirrors.iter_mut().map(|place| &mut place.mirror), progress)?;
-        let mut transfer = Self { data: data.to_owned(), mirrors };
+        catch_up(place_copies.iter_mut().map(|copy| &mut copy.mirror), progress)?;
+        let mut transfer = Self { data: data.to_owned(), place_copies };
         // Converting needs the final paths before the copy is complete, which is safe only under the marker.
-        if marker.is_some() {
+        if matches!(kind, TransferKind::Marked { .. }) {
             transfer.convert_databases(progress)?;
         }
         Ok(transfer)
@@ -113,39 +124,40 @@ impl Transfer {
     /// when the application first opens them, which would delay the start.
     fn convert_databases(&mut self, progress: Progress<'_>) -> Result<(), GuardError> {
         let mut needs_more_passes = false;
-        for PlaceCopy { mirror, target } in &mut self.mirrors {
+        for PlaceCopy { mirror, target } in &mut self.place_copies {
             for database in mirror.large_databases() {
-                // Rename first, because a later rename would turn the databases back into ordinary files.
+                // Rename first, because a later rename would turn the databases back into ordinary files. Once the
+                // copy is at `target`, further calls of `move_to` do nothing.
                 mirror.move_to(target).map_err(failed("create", target))?;
                 mirror.convert(&database, progress)?;
                 needs_more_passes = true;
             }
         }
-        let mirrors = self.mirrors.iter_mut().map(|place| &mut place.mirror);
+        let mirrors = self.place_copies.iter_mut().map(|copy| &mut copy.mirror);
         if needs_more_passes { catch_up(mirrors, progress) } else { Ok(()) }
     }
 
     /// Where the copies are now, within the application's directory.
     pub(super) fn copies(&self) -> Vec<&Path> {
-        let copies = self.mirrors.iter().map(|place| place.mirror.destination());
+        let copies = self.place_copies.iter().map(|copy| copy.mirror.destination());
         copies.filter_map(|copy| copy.strip_prefix(&self.data).ok()).collect()
     }
 
     /// The uid and the gid of each file.
     pub(super) fn owners(&self) -> impl Iterator<Item = (u32, u32)> {
-        self.mirrors
+        self.place_copies
             .iter()
-            .flat_map(|place| place.mirror.entries())
+            .flat_map(|copy| copy.mirror.entries())
             .map(|metadata| (metadata.uid(), metadata.gid()))
     }
 
     /// Copies what has changed, and renames the copies to their final paths. The application has to be stopped.
     pub(super) fn complete(&mut self, progress: Progress<'_>) -> Result<(), GuardError> {
-        self.mirrors.iter_mut().try_for_each(|place| place.mirror.last_pass(progress))?;
+        self.place_copies.iter_mut().try_for_each(|copy| copy.mirror.last_pass(progress))?;
         // The application has stopped, so no process at all may still be writing to an original.
-        let originals = self.mirrors.iter().flat_map(|place| place.mirror.entries());
+        let originals = self.place_copies.iter().flat_map(|copy| copy.mirror.entries());
         check_unwritten(&originals.map(FileId::from_metadata).collect(), &[])?;
-        for PlaceCopy { mirror, target } in &mut self.mirrors {
+        for PlaceCopy { mirror, target } in &mut self.place_copies {
             mirror.move_to(target).map_err(failed("create", target))?;
         }
         let partial = self.data.join(PARTIAL_DIRECTORY);

@@ -4,17 +4,13 @@
 //! clone is a second application with a copy of the data, for tests. It must not affect the original, so it loses the
 //! floating address, the health checks and the links to other applications, and by default runs in a network of its own.
 //!
-//! Clients then reach it in two hops. With `app clone --listen 127.0.0.1:3000 --to web:8080`:
-//!
-//! 1. As for any application, the guard forwards from `--listen` to the definition's option `to`. For a clone, that is a
-//!    free port of the machine, the *bridge port*.
-//! 2. From there, the connection goes into the clone's network, to the [`InnerPort`] `web:8080`. So the user's `--to`
-//!    does not become the definition's `to`, but is stored in its [`Origin`], the part that makes it a clone.
-//!
-//! [`Cloning::plan`] makes the definition. For a Compose project, [`ProjectCloner`] rewrites the configuration, and
+//! [`Cloning::plan`] makes the definition, which gets an [`Origin`], the part that marks it as a clone. [`ports`] decides
+//! how clients reach the clone. For a Compose project, [`ProjectCloner`] rewrites the configuration, and
 //! [`Cloning::store_project`] stores the files and images.
 
-use std::collections::BTreeSet;
+mod ports;
+
+use self::ports::{ClonePorts, ports_of_original};
 use std::path::{Path, PathBuf};
 
 use super::capture::pack_image;
@@ -27,7 +23,6 @@ use litefs_py_guard::compose::images::Image;
 use litefs_py_guard::error::GuardError;
 use litefs_py_guard::isolation::{InnerPort, Origin, Outbound, units};
 use litefs_py_guard::needs::Need;
-use litefs_py_guard::observation::{Protocol, list};
 use litefs_py_guard::options::{Endpoint, Options};
 
 /// What the user can choose about a clone.
@@ -74,58 +69,21 @@ pub struct Cloning {
 /// The names and the directories of the original and of its clone.
 pub struct ClonePair<'a> {
     /// The original's name.
+    // RENAME original -> original_name
     pub original: &'a str,
     /// The original's directory, relative to the mount.
+    // RENAME directory -> original_directory
     pub directory: &'a Path,
     /// The clone's name.
+    // RENAME name -> clone_name
     pub name: &'a str,
     /// The absolute path of the clone's directory on the mount.
+    // RENAME data -> clone_directory
     pub data: PathBuf,
 }
 
 fn usage<T>(why: String) -> Result<T, GuardError> {
     Err(GuardError::Usage(why))
-}
-
-/// The TCP ports on which the original accepts clients, numbered as inside its containers. They are those behind its
-/// `--to`, in that order, or else the published ones, or else those on which it was seen listening. `config` is its
-/// Compose configuration, if it is a project.
-fn served_ports(original: &Definition, config: Option<&Config>) -> Vec<InnerPort> {
-    // Both iterators yield pairs of a service's name and a port. The name is empty unless the original is a project.
-    let services = config.iter().flat_map(|config| &config.services);
-    let published =
-        services.flat_map(|(name, service)| service.ports.iter().map(move |port| (name, port)));
-    let published = published.filter(|(_, port)| port.protocol == Protocol::Tcp);
-    let listening = original.observed.iter().flat_map(|observed| &observed.ports);
-    let listening = listening.flat_map(|(name, ports)| ports.iter().map(move |port| (name, port)));
-    let listening = listening.filter(|(_, port)| port.protocol == Protocol::Tcp);
-
-    let inner_port = |service: &String, number| InnerPort {
-        service: (!service.is_empty()).then(|| service.clone()),
-        number,
-    };
-    // An endpoint is a port of the machine. Either a container publishes it, or a process listens on it directly.
-    let inner_port_behind = |endpoint: &Endpoint| {
-        let publisher = published
-            .clone()
-            .find(|(_, entry)| entry.port().is_some_and(|on_host| on_host.number == endpoint.port));
-        if let Some((name, entry)) = publisher {
-            return inner_port(name, entry.target);
-        }
-        match listening.clone().find(|(_, port)| port.number == endpoint.port) {
-            Some((name, _)) => inner_port(name, endpoint.port),
-            None => InnerPort { service: None, number: endpoint.port },
-        }
-    };
-    if !original.options.to.is_empty() {
-        return original.options.to.iter().map(inner_port_behind).collect();
-    }
-    let mut ports: BTreeSet<_> =
-        published.map(|(name, entry)| inner_port(name, entry.target)).collect();
-    if ports.is_empty() {
-        ports.extend(listening.map(|(name, port)| inner_port(name, port.number)));
-    }
-    ports.into_iter().collect()
 }
 
 impl CloneOptions {
@@ -155,36 +113,22 @@ impl CloneOptions {
         }
     }
 
-    /// Returns the port inside the clone for each `--listen`. The default is the ports that the original has `served`.
-    fn inner_ports(
-        &self,
-        served: Vec<InnerPort>,
-        config: Option<&Config>,
-    ) -> Result<Vec<InnerPort>, GuardError> {
-        if self.listen.is_empty() {
-            return Ok(Vec::new());
+    /// Fails if `--without` or `--image` names an unknown service, and drops those of `--without` from a project.
+    fn select_services(&self, config: Option<&mut Config>) -> Result<(), GuardError> {
+        for service in self.without.iter().chain(self.image.iter().map(|(service, _)| service)) {
+            if !config.as_ref().is_some_and(|config| config.services.contains_key(service)) {
+                return usage(format!("the project has no service {service:?}"));
+            }
         }
-        let advice = format!(
-            "give one --to for each --listen; the original has {}",
-            if served.is_empty() { "no known port".to_owned() } else { list(&served) }
-        );
-        let ports = if self.to.is_empty() { served } else { self.to.clone() };
-        // In a project, a port has to name one of the services, unless there is only one. Otherwise it must name none.
-        let is_known = |port: &InnerPort| match (config, &port.service) {
-            (Some(config), Some(service)) => config.services.contains_key(service),
-            (Some(config), None) => config.services.len() == 1,
-            (None, service) => service.is_none(),
-        };
-        if ports.len() == self.listen.len() && ports.iter().all(is_known) {
-            Ok(ports)
-        } else {
-            usage(advice)
+        if let Some(config) = config {
+            config.services.retain(|name, _| !self.without.contains(name));
         }
+        Ok(())
     }
 }
 
 impl Cloning {
-    /// Makes the clone's definition on the machine of `node`. `free_ports` yields unused ports, for use as bridge ports.
+    /// Makes the clone's definition on the machine of `node`. `free_ports` yields unused ports of the machine.
     pub async fn plan(
         original: &Definition,
         pair: &ClonePair<'_>,
@@ -194,36 +138,14 @@ impl Cloning {
     ) -> Result<Self, GuardError> {
         clone_options.check(original)?;
 
-        // `config` is the Compose configuration, and `None` for a command or units. Drop the services of `--without`.
+        // `config` is the Compose configuration, and `None` for a command or units.
         let config = original.project.as_ref().map(super::ProjectCopy::config).transpose();
         let mut config = config
             .map_err(|error| GuardError::Input(format!("cannot read the project: {error}")))?;
-        let served = served_ports(original, config.as_ref());
-        for service in clone_options
-            .without
-            .iter()
-            .chain(clone_options.image.iter().map(|(service, _)| service))
-        {
-            if !config.as_ref().is_some_and(|config| config.services.contains_key(service)) {
-                return usage(format!("the project has no service {service:?}"));
-            }
-        }
-        if let Some(config) = &mut config {
-            config.services.retain(|name, _| !clone_options.without.contains(name));
-        }
-
-        // Choose an inner port for each `--listen`, and the port of the machine to which the guard forwards.
-        let mut inner_ports = clone_options.inner_ports(served.clone(), config.as_ref())?;
-        let mut forwarded_ports: Vec<_> = free_ports.take(inner_ports.len()).collect();
-        if clone_options.allow_outbound && config.is_none() {
-            // Such a command runs in the machine's network. The guard forwards directly to its ports, without a bridge.
-            if let Some(taken) = inner_ports.iter().find(|port| served.contains(port)) {
-                return usage(format!(
-                    "the port {taken} is the original's; give another with --to"
-                ));
-            }
-            forwarded_ports = inner_ports.drain(..).map(|port| port.number).collect();
-        }
+        let original_ports = ports_of_original(original, config.as_ref());
+        clone_options.select_services(config.as_mut())?;
+        let ports =
+            ClonePorts::choose(clone_options, &original_ports, config.as_ref(), free_ports)?;
 
         // Start from the original's definition, and replace what the clone must not share.
         let mut definition = original.clone();
@@ -231,8 +153,8 @@ impl Cloning {
         definition.options = Options {
             data: Some(pair.data.clone()),
             listen: clone_options.listen.clone(),
-            proxy_protocol: original.options.proxy_protocol && !forwarded_ports.is_empty(),
-            to: forwarded_ports.into_iter().map(Endpoint::from_port).collect(),
+            proxy_protocol: original.options.proxy_protocol && !ports.on_machine.is_empty(),
+            to: ports.on_machine.into_iter().map(Endpoint::from_port).collect(),
             ..standalone_options(&original.options)
         };
         if !clone_options.command.is_empty() {
@@ -249,14 +171,17 @@ impl Cloning {
             name: pair.original.to_owned(),
             directory: pair.directory.to_owned(),
             units: Vec::new(),
-            ports: inner_ports,
+            ports: ports.inner,
             outbound: clone_options.outbound(),
         };
         let installation = Installation::new(pair.name);
         let mut cloning = Self { definition, notes: Vec::new(), installation, images: Vec::new() };
         match config {
             Some(config) => cloning.plan_project(config, pair, clone_options).await?,
-            None => origin.units = cloning.plan_units(pair.name)?,
+            None => {
+                cloning.drop_local_paths();
+                origin.units = cloning.rename_units(pair.name)?;
+            }
         }
         cloning.definition.origin = Some(origin);
         // `given` normally has the options as the user typed them. The original's would be wrong here.
@@ -264,19 +189,22 @@ impl Cloning {
         Ok(cloning)
     }
 
+    /// Drops the original's `--local` paths, which are writable but not replicated. The clone of a command or a service
+    /// has no copy of them, and must not write there.
+    fn drop_local_paths(&mut self) {
+        let read_only = std::mem::take(&mut self.definition.options.local);
+        self.notes.extend(read_only.iter().map(|path| {
+            format!("it cannot write to {}, because the original has that too", path.display())
+        }));
+    }
+
     /// Gives the clone's systemd units names of their own. Returns the original's units that are cloned: the main one, and
     /// the services that keep running beside it. For a command, there are none.
-    fn plan_units(
+    fn rename_units(
         &mut self,
         name: &str,
     ) -> Result<Vec<litefs_py_guard::systemd::Unit>, GuardError> {
         let Definition { options, observed, .. } = &mut self.definition;
-        // The original's `--local` paths are writable but not replicated. The clone has no copy of them, and must not
-        // write.
-        let read_only = std::mem::take(&mut options.local);
-        self.notes.extend(read_only.iter().map(|path| {
-            format!("it cannot write to {}, because the original has that too", path.display())
-        }));
         let observed = observed.get_or_insert_default();
         // `observed.lasting` names the units that had running processes when the original was added.
         let main = options.unit.first().cloned();
@@ -291,7 +219,7 @@ impl Cloning {
         Ok(cloned)
     }
 
-    /// Rewrites the Compose project in the clone's definition, and looks up the images that the user has chosen.
+    /// Rewrites the Compose project in the clone's definition, whose stored `model` becomes the rewritten `config`.
     async fn plan_project(
         &mut self,
         mut config: Config,
@@ -310,8 +238,8 @@ impl Cloning {
             name: &pair.name.to_lowercase().replace('.', "-"),
             original_directory: &original_directory,
             clone_directory: &clone_directory,
-            places,
-            replicated: &options.replicate.clone(),
+            replicated_on_mount: places,
+            replicated_host_paths: &options.replicate.clone(),
             outbound: clone_options.outbound(),
         };
         // Remove what refers to the services that were left out.
@@ -323,17 +251,7 @@ impl Cloning {
         }
         self.notes = cloner.rewrite(&mut config)?;
 
-        // The guard would refuse a `--replicate` or `--local` that no remaining service mounts, as a typing error.
-        let is_used = |choice: &PathBuf| {
-            config
-                .mounts()
-                .filter_map(|(_, entry)| entry.source.as_ref())
-                .any(|source| source.path().starts_with(choice))
-        };
-        options.replicate =
-            options.replicate.iter().map(|path| cloner.relocate(path)).filter(is_used).collect();
-        // A value of `--local` that is not absolute is the name of a volume.
-        options.local.retain(|choice| choice.is_absolute() || is_used(choice));
+        keep_mounted_paths(options, &config, &cloner);
 
         // A clone has no directory of the user's, and cannot be updated. Its only Compose file is the installed one.
         options.compose = vec![self.installation.compose_file()];
@@ -341,6 +259,11 @@ impl Cloning {
         project.invocation = None;
         project.model = serde_json::to_value(&config).unwrap_or_default();
 
+        self.find_images(clone_options).await
+    }
+
+    /// Looks up the images of `--image` on this machine.
+    async fn find_images(&mut self, clone_options: &CloneOptions) -> Result<(), GuardError> {
         for (service, name) in &clone_options.image {
             let image = Image::find(&Docker::find().await?, name).await?;
             let image = image.ok_or_else(|| GuardError::MissingImage(name.clone()))?;
@@ -351,10 +274,14 @@ impl Cloning {
     }
 
     /// Gives the clone's store the files and the images of its project, and completes the definition.
-    pub fn store_project(&mut self, original: &Store, store: &Store) -> Result<(), GuardError> {
+    pub fn store_project(
+        &mut self,
+        original_store: &Store,
+        store: &Store,
+    ) -> Result<(), GuardError> {
         let Some(project) = &mut self.definition.project else { return Ok(()) };
         // Hard-link the original's archives, and export the images of `--image`.
-        project.stored_files().try_for_each(|id| store.share(original, id))?;
+        project.stored_files().try_for_each(|id| store.share(original_store, id))?;
         for (service, image) in &self.images {
             let pinned = pack_image(service, image, store, &self.installation)?;
             project.model["services"][service]["image"] = pinned.reference.clone().into();
@@ -375,6 +302,20 @@ impl Cloning {
     }
 }
 
+/// Drops the values of `--replicate` and the volume names of `--local` that no remaining service mounts, which the guard
+/// would refuse as typing errors. Absolute paths of `--local` stay, because they may be paths inside a container.
+fn keep_mounted_paths(options: &mut Options, config: &Config, cloner: &ProjectCloner<'_>) {
+    let is_mounted = |choice: &PathBuf| {
+        config
+            .mounts()
+            .filter_map(|(_, entry)| entry.source.as_ref())
+            .any(|source| source.path().starts_with(choice))
+    };
+    options.replicate =
+        options.replicate.iter().map(|path| cloner.relocate(path)).filter(is_mounted).collect();
+    options.local.retain(|choice| choice.is_absolute() || is_mounted(choice));
+}
+
 /// Returns the options without those that lead to the original, or that link it to other applications. A clone runs on
 /// one machine at a time.
 fn standalone_options(options: &Options) -> Options {
@@ -385,8 +326,8 @@ fn standalone_options(options: &Options) -> Options {
         health_command: None,
         prefer: None,
         app_version: None,
-        // `--with` names applications to share a machine with, and `--apart` turns off the automatic choice of such
-        // ones.
+        // The clone need not run on the same machine as any other application, whether that was named (`--with`) or
+        // would be found automatically (unless `--apart`).
         with: Vec::new(),
         apart: true,
         every_machine: false,

@@ -1,0 +1,147 @@
+//! Describes an [`Adoption`], the plan of `app add` or `app update`, to the user: how long the application will be
+//! down, which of its paths are not replicated, on which ports it listens, and where its old files remain.
+//!
+//! A *place* is a directory or file of the application that is kept on the replicated mount. The *definition* is the
+//! stored description from which the *guard*, the supervisor on each machine, runs the application. A *project* is a
+//! Docker Compose project, whose `layout` says of each volume whether it is `moved` to the mount or stays `local`.
+
+use super::{Adoption, InitialContent};
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use crate::definition::{Capture, Installation};
+use litefs_py_guard::holding;
+use litefs_py_guard::places::Place;
+use litefs_py_guard::usual_paths::UsualPaths;
+
+/// Figures of a small machine, for [`Adoption::expected_downtime`]: the time to install a definition, and the rates of
+/// the work that is done while the application is stopped. *Converting* turns a copied SQLite file into a replicated
+/// database of the mount.
+const INSTALLATION_TIME: Duration = Duration::from_secs(5);
+const CHECKED_FILES_PER_SECOND: u64 = 20_000;
+const COMPARED_BYTES_PER_SECOND: u64 = 500 << 20;
+const CONVERTED_BYTES_PER_SECOND: u64 = 25 << 20;
+
+impl Adoption {
+    /// Estimates how long the application will be down, apart from its own stop and start. An addition converts the
+    /// databases to replicated ones beforehand, and only has to compare them. An update converts them during the
+    /// downtime.
+    pub fn expected_downtime(&self) -> Duration {
+        let speed =
+            if self.is_addition() { COMPARED_BYTES_PER_SECOND } else { CONVERTED_BYTES_PER_SECOND };
+        let seconds = self.size_to_copy().files / CHECKED_FILES_PER_SECOND
+            + self.database_bytes / speed
+            + self.container_layer_bytes / CONVERTED_BYTES_PER_SECOND;
+        INSTALLATION_TIME + Duration::from_secs(seconds)
+    }
+
+    /// The paths that are not replicated, so that each machine has its own.
+    fn local_paths(&self) -> BTreeSet<PathBuf> {
+        if let Some((_, layout)) = self.payload.plan.as_deref()
+            && let Some(bundle) = &self.capture
+        {
+            // A project's unreplicated volumes, apart from those whose files are stored in the definition.
+            return layout
+                .local
+                .iter()
+                .filter(|path| !bundle.is_relocated(path))
+                .cloned()
+                .collect();
+        }
+        // What the user has given to `--local`, and what the inspection has added, such as caches.
+        self.settings.choices.local.iter().chain(&self.observation.local_paths).cloned().collect()
+    }
+
+    /// Lists [`Self::local_paths`] for the user, together with what stays in the containers' writable layers.
+    pub fn local_names(&self) -> impl Iterator<Item = String> {
+        let paths = self.local_paths().into_iter().map(|path| path.display().to_string());
+        paths.chain(self.observation.local_in_containers.iter().cloned())
+    }
+
+    /// The unreplicated directories in which the application has no file yet. The guard reports files that appear there.
+    pub fn watched(&self) -> impl Iterator<Item = &Path> {
+        self.observation.observed.watched.iter().map(PathBuf::as_path)
+    }
+
+    /// Each service of a project, or the main unit, with a list of the ports on which it has to listen.
+    pub fn ports(&self) -> impl Iterator<Item = (&str, String)> {
+        let listening =
+            self.observation.observed.ports.iter().filter(|(_, ports)| !ports.is_empty());
+        listening.map(|(service, ports)| {
+            // The ports of units are all recorded under the empty name.
+            let name = match self.payload.units() {
+                Some(units) if service.is_empty() => units.main.0.as_str(),
+                _ => service.as_str(),
+            };
+            (name, litefs_py_guard::observation::list(ports))
+        })
+    }
+
+    /// Lists for the user where the original files and containers are kept once the guard has started here.
+    pub fn describe_kept_originals(&self) -> Vec<String> {
+        // The guard renames this machine's old files or mounts over them, and records that in its local directory.
+        let usual_paths = UsualPaths::load(Installation::new(&self.settings.name).directory()).ok();
+        let describe = |(place, content): &(Place, InitialContent)| {
+            let InitialContent::Copy(size) = content else { return None };
+            let source = place.original.as_ref()?;
+            let location = match usual_paths.as_ref().and_then(|paths| paths.aside(place)) {
+                Some(renamed) => renamed.display().to_string(),
+                None if size.bytes == 0 => return None,
+                None if place.has_usual_path() => {
+                    format!("beneath the mounts at {}", source.display())
+                }
+                // An anonymous Docker volume stays where it is.
+                None => source.display().to_string(),
+            };
+            Some(format!("{}: {location}", place.label))
+        };
+        let containers = self
+            .kept_containers()
+            .iter()
+            .map(|copy| format!("the container {}: {}", copy.original, copy.name));
+        self.places.iter().filter_map(describe).chain(containers).collect()
+    }
+
+    /// The remarks for the user that planning has collected.
+    pub fn notes(&self) -> impl Iterator<Item = &String> {
+        let of_project =
+            self.payload.plan.as_deref().into_iter().flat_map(|(_, layout)| &layout.notes);
+        of_project
+            .chain(self.capture.iter().flat_map(Capture::notes))
+            .chain(&self.observation.notes)
+    }
+
+    /// Whether the application can run other code although its definition stays the same. A command or a service always
+    /// can. A project can if it binds a directory, replicated or local, whose files are not stored in the definition.
+    pub fn has_outside_code(&self) -> bool {
+        let Some((_, layout)) = self.payload.plan.as_deref() else { return true };
+        layout.moved.iter().any(|volume| volume.entry.bind_source().is_some())
+            || self.local_paths().iter().any(|path| path.is_absolute() && path.is_dir())
+    }
+
+    /// Why this machine could not make all clients wait until a new release has passed its first health check, or `None`
+    /// if it can. The guard holds clients back with a firewall, which does not cover Unix sockets.
+    pub fn obstacle_to_holding_clients(&self) -> Option<&'static str> {
+        let observed = Some(&self.observation.observed);
+        if let Some(why) = holding::obstacle(&self.settings, &self.payload, observed) {
+            Some(why)
+        } else if holding::shared_socket(&self.payload).is_some() {
+            Some("other users can reach its Unix socket")
+        } else if holding::outside_socket(&self.payload.processes()).is_some() {
+            Some("it is connected to the Unix socket of another program")
+        } else {
+            None
+        }
+    }
+
+    /// Whether the guard restricts the paths to which the application can write.
+    pub fn is_confined(&self) -> bool {
+        self.payload.confinement.writable().is_some()
+    }
+
+    /// Whether it is a command without directories of its own, so that nothing has to be stopped or copied.
+    pub fn is_plain(&self) -> bool {
+        self.payload.is_plain()
+    }
+}

@@ -1,0 +1,218 @@
+//! Sets up a Compose project that leaves the cluster (`app remove --copy-to DIR`) to run from `DIR`, the *destination*.
+//!
+//! The destination gets the project's stored files, a copy of each *place* (a volume or directory that was kept on the
+//! replicated mount), and an override file that mounts those copies. Paths move like this:
+//!
+//! | What | Before | In the destination |
+//! |---|---|---|
+//! | A Compose file | `compose.yaml` in the user's first directory, `project.directory()` | `compose.yaml` |
+//! | A read-only bind | `nginx.conf` in the *installed* directory, from which the cluster ran it | `nginx.conf` |
+//! | The place `./data` | `project/data` on the mount | `data` |
+//! | The volume `db` | `volumes/db` on the mount | `replicated/volumes/db` |
+
+use super::{Handback, MARKER};
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use crate::definition::mirror::{Progress, copy_all};
+use crate::definition::{Installation, ProjectCopy, Store};
+use litefs_py_guard::compose::config::{Config, Text, Volume};
+use litefs_py_guard::compose::{Invocation, Layout, Model, PROJECT_DIRECTORY, override_link};
+use litefs_py_guard::error::{GuardError, failed};
+use litefs_py_guard::places::Place;
+use litefs_py_guard::tool::{self, shell_word};
+use litefs_py_guard::tree::{join, remove_all};
+
+/// The subdirectory of the destination that gets the volumes of a project.
+const VOLUMES_DIRECTORY: &str = "replicated";
+
+impl Handback {
+    /// Unpacks the stored `project`, copies its data beside it, and returns the command that starts it. `model` is the
+    /// configuration that the cluster has run, and `layout` says which of its volumes were replicated.
+    pub(super) fn copy_project(
+        &self,
+        project: &ProjectCopy,
+        model: &Model,
+        layout: &Layout,
+        store: &Store,
+        progress: Progress<'_>,
+    ) -> Result<String, GuardError> {
+        store.unpack(project, &self.destination)?;
+        self.copy_volumes(progress)?;
+        tag_images(project);
+        let mut overrides = layout.override_file(|place: &Place| self.target_of(place));
+        project.name().clone_into(&mut overrides.name);
+        let installed = Installation::new(&self.settings.name).project_directory();
+        self.add_unreplicated_binds(&mut overrides, model, layout, &installed);
+        self.add_hostnames(&mut overrides);
+        self.write_compose_files(project, &installed, overrides)
+    }
+
+    /// The path of a place's copy.
+    fn target_of(&self, place: &Place) -> PathBuf {
+        match place.directory.strip_prefix(PROJECT_DIRECTORY) {
+            // Unlike `Path::join`, this adds no trailing slash if `relative` is empty.
+            Ok(relative) => join(&self.destination, relative),
+            Err(_) => self.destination.join(VOLUMES_DIRECTORY).join(&place.directory),
+        }
+    }
+
+    fn copy_volumes(&self, progress: Progress<'_>) -> Result<(), GuardError> {
+        for place in &self.payload.places {
+            let target = self.target_of(place);
+            let source = self.settings.data().join(&place.directory);
+            if source.exists() {
+                // Empty the target. If the whole project directory is replicated, it has the files that were just
+                // unpacked.
+                let entries = fs::read_dir(&target).into_iter().flatten().flatten();
+                for entry in entries.filter(|entry| entry.file_name() != MARKER) {
+                    remove_all(&entry.path()).map_err(failed("remove", &entry.path()))?;
+                }
+                copy_all(&place.directory.to_string_lossy(), &source, &target, progress)?;
+            } else {
+                fs::create_dir_all(&target).map_err(failed("create", &target))?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Repeats the unreplicated binds with absolute paths, because a relative path in the user's file may lead elsewhere
+    /// from the destination.
+    fn add_unreplicated_binds(
+        &self,
+        overrides: &mut Config,
+        model: &Model,
+        layout: &Layout,
+        installed: &Path,
+    ) {
+        for (name, entry) in model.config.mounts() {
+            let Some(source) = entry.bind_source().filter(|source| layout.local.contains(source))
+            else {
+                continue;
+            };
+            let source = source
+                .strip_prefix(installed)
+                .map_or(source.clone(), |relative| self.destination.join(relative));
+            let entry = Volume { source: Some(Text::from_path(&source)), ..entry.clone() };
+            overrides.services.entry(name.clone()).or_default().volumes.push(entry);
+        }
+    }
+
+    /// Lets the containers keep the host names that were recorded when the application was added.
+    fn add_hostnames(&self, overrides: &mut Config) {
+        for (name, hostname) in
+            self.settings.mode.observation().iter().flat_map(|observed| &observed.hostnames)
+        {
+            overrides.services.entry(name.clone()).or_default().hostname = Some(hostname.clone());
+        }
+    }
+
+    /// Writes `overrides` to an override file, and returns the `docker compose up` command that uses it.
+    fn write_compose_files(
+        &self,
+        project: &ProjectCopy,
+        installed: &Path,
+        mut overrides: Config,
+    ) -> Result<String, GuardError> {
+        let mut invocation = self.users_invocation(project);
+        // A path such as `compose.override.yaml`, which Compose loads by itself, so that the command needs no `--file`.
+        let mut default_override_path =
+            if let [only_file] = &invocation.files[..] { override_link(only_file) } else { None };
+
+        if let Ok(printed) = tool::output(invocation.command().args(["config", "--format=json"])) {
+            remove_redundant_binds(
+                &mut overrides,
+                &serde_json::from_str(&printed).unwrap_or_default(),
+            );
+        } else {
+            // Compose cannot read the user's files, as when they refer to files that were not stored.
+            invocation = self.write_resolved_file(project, installed)?;
+            default_override_path = None;
+        }
+
+        let lists_files = default_override_path.is_none();
+        let override_path = default_override_path
+            .unwrap_or_else(|| self.destination.join("compose.replicated.yaml"));
+        // If the project's directory is replicated as a whole, the copy has a symbolic link here, to the override of the
+        // cluster's supervisor. Writing must not follow it.
+        let _ = fs::remove_file(&override_path);
+        write(&override_path, serde_json::to_string_pretty(&overrides).unwrap_or_default() + "\n")?;
+        invocation.files.push(override_path);
+        Ok(up_command(&self.destination, &invocation, lists_files))
+    }
+
+    /// The options with which the user has called Compose, but with the files that were unpacked in the destination.
+    fn users_invocation(&self, project: &ProjectCopy) -> Invocation {
+        let in_destination = |file: &PathBuf| {
+            self.destination.join(file.strip_prefix(project.directory()).unwrap_or(file))
+        };
+        let given = project.invocation.clone().unwrap_or_default();
+        Invocation {
+            files: project.files.iter().map(in_destination).collect(),
+            env_files: given.env_files.iter().map(in_destination).collect(),
+            profiles: given.profiles,
+            left_out: given.left_out,
+            name: None,
+        }
+    }
+
+    /// Writes the configuration that the cluster has run, with its paths changed to the destination. Returns the options
+    /// with which Compose reads it.
+    fn write_resolved_file(
+        &self,
+        project: &ProjectCopy,
+        installed: &Path,
+    ) -> Result<Invocation, GuardError> {
+        let text = format!("{:#}", project.model).replace(
+            Text::from_path(installed).escaped(),
+            Text::from_path(&self.destination).escaped(),
+        );
+        let resolved = self.destination.join("compose.resolved.yaml");
+        write(&resolved, text)?;
+        Ok(Invocation::from_files(vec![resolved], Vec::new()))
+    }
+}
+
+fn write(path: &Path, text: String) -> Result<(), GuardError> {
+    fs::write(path, text).map_err(failed("write", path))
+}
+
+/// Makes the names in the user's Compose file mean the images that the cluster has run, because the data belong to those
+/// versions. Tagging fails for a name with a digest, which needs no tag.
+fn tag_images(project: &ProjectCopy) {
+    for image in &project.images {
+        let _ = tool::docker(&["tag", &image.reference, &image.name]);
+    }
+}
+
+/// Removes the bind mounts from `overrides` that the user's own Compose files have anyway, so that later edits of those
+/// files take effect.
+fn remove_redundant_binds(overrides: &mut Config, user_config: &Config) {
+    for (name, service) in &mut overrides.services {
+        let is_redundant = |entry: &Volume| {
+            let mut user_entries =
+                user_config.services.get(name).into_iter().flat_map(|service| &service.volumes);
+            user_entries.any(|user_entry| {
+                user_entry.target == entry.target
+                    && user_entry.bind_source().is_some()
+                    && user_entry.bind_source() == entry.bind_source()
+            })
+        };
+        service.volumes.retain(|entry| !is_redundant(entry));
+    }
+}
+
+/// The `docker compose up` command for an invocation, to be run in `directory`. With `lists_files`, it lists the Compose
+/// files, and otherwise Compose finds them by itself.
+fn up_command(directory: &Path, invocation: &Invocation, lists_files: bool) -> String {
+    let word = |file: &PathBuf| shell_word(file.strip_prefix(directory).unwrap_or(file));
+    let named_files = if lists_files { &invocation.files[..] } else { &[] };
+    let files = named_files.iter().map(|file| format!(" --file {}", word(file)));
+    let env_files = invocation.env_files.iter().map(|file| format!(" --env-file {}", word(file)));
+    let profiles = invocation
+        .profiles
+        .iter()
+        .map(|profile| format!(" --profile {}", shell_word(profile.as_ref())));
+    let options: String = files.chain(env_files).chain(profiles).collect();
+    format!("cd {} && docker compose{options} up --detach", shell_word(directory))
+}

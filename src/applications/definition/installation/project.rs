@@ -1,0 +1,202 @@
+//! Installs the files of an application's Compose project on this machine, which has them twice.
+//!
+//! The *guard*, the process that supervises the application, runs the *installed* copy, which nobody edits. The
+//! *editable* directory is at the path where the user first had the project, and is the input of `app update`. When a
+//! new *definition* (the stored description of the application) arrives, the installed copy is replaced, and
+//! [`merge_project`] brings the changes into the editable directory.
+
+use super::Installation;
+use super::paths::create_private_parent;
+use std::collections::BTreeSet;
+use std::fs;
+use std::io;
+use std::path::{Path, PathBuf};
+
+use crate::definition::mirror::copy_attributes;
+use crate::definition::{Definition, Store};
+use litefs_py_guard::compose::PROJECT_DIRECTORY;
+use litefs_py_guard::compose::frozen::is_same;
+use litefs_py_guard::error::{GuardError, failed};
+use litefs_py_guard::paths::resolve;
+use litefs_py_guard::tree::{remove_tree, unless_removed, walk};
+
+/// Lists the files of the user's Compose project that both the user and an update have changed.
+const CONFLICTS_FILE: &str = "conflicts.json";
+
+impl Installation {
+    /// Replaces the guard's copy of the Compose project, and merges the changes into the user's editable directory.
+    pub(super) fn install_project(
+        &self,
+        definition: &Definition,
+        store: &Store,
+    ) -> Result<(), GuardError> {
+        let installed = self.project_directory();
+        let new = self.directory.join("project.new");
+        remove_tree(&new)?;
+        let Some(project) = &definition.project else { return remove_tree(&installed) };
+        store.unpack(project, &new)?;
+
+        // Create the directories above the project and its data, with the owners and modes of the first machine.
+        if let Some(observed) = definition.mode().adopted() {
+            observed.create_parents()?;
+        }
+        // A test clone has no editable directory, and one that is replicated as a whole is up to date anyway.
+        let has_editable_directory = definition.mode().policy().replaces_original;
+        let is_replicated =
+            definition.places.iter().any(|place| place == Path::new(PROJECT_DIRECTORY));
+        if has_editable_directory && !is_replicated {
+            // The guard runs its own copy, so a failure here is no error. It counts as a conflict of the whole
+            // directory.
+            let merged =
+                merge_project(project.directory(), Some(&installed), &new, &self.conflicts());
+            let conflicts = merged.unwrap_or_else(|error| {
+                tracing::warn!(
+                    "cannot update the project in {}: {error}",
+                    project.directory().display()
+                );
+                [PathBuf::from(".")].into()
+            });
+            self.store_conflicts(&conflicts).map_err(failed("write to", &self.directory))?;
+        }
+
+        remove_tree(&installed)?;
+        let install = || {
+            fs::rename(&new, &installed)?;
+            fs::write(self.compose_file(), project.model.to_string())?;
+            // Sync each file. `syncfs` would wait for the writes of all other programs, while the application is down.
+            for (relative, _) in walk(&installed)?
+                .iter()
+                .filter(|(_, metadata)| metadata.is_file() || metadata.is_dir())
+            {
+                fs::File::open(installed.join(relative))?.sync_all()?;
+            }
+            Ok(())
+        };
+        install().map_err(failed("write to", &self.directory))
+    }
+
+    /// Creates the user's editable directory of the Compose project from the installed copy, if this machine lacks it.
+    pub fn create_editable_project(&self) -> Result<(), GuardError> {
+        let Some(project) =
+            self.definition()?.project.filter(|project| !project.directory().exists())
+        else {
+            return Ok(());
+        };
+        merge_project(project.directory(), None, &self.project_directory(), &BTreeSet::new())
+            .map(drop)
+            .map_err(failed("write to", project.directory()))
+    }
+
+    /// The files of the user's Compose project that an update has left alone, because the user has changed them too.
+    pub fn conflicts(&self) -> BTreeSet<PathBuf> {
+        serde_json::from_slice(&fs::read(self.directory.join(CONFLICTS_FILE)).unwrap_or_default())
+            .unwrap_or_default()
+    }
+
+    fn store_conflicts(&self, conflicts: &BTreeSet<PathBuf>) -> io::Result<()> {
+        fs::write(self.directory.join(CONFLICTS_FILE), serde_json::to_vec(conflicts)?)
+    }
+}
+
+/// The regular files and the directories below `directory`, which may be missing.
+fn files_in(directory: &Path) -> io::Result<Vec<(PathBuf, fs::Metadata)>> {
+    let mut entries = unless_removed(walk(directory))?.unwrap_or_default();
+    entries.retain(|(_, metadata)| metadata.is_file() || metadata.is_dir());
+    Ok(entries)
+}
+
+/// Merges a new version of a Compose project into the user's `editable` directory. Each machine has that at the same
+/// path, so that Compose's commands and `app update` work everywhere, and the project outlives its first machine.
+///
+/// This is a three-way merge of whole files, between the directories `editable`, `old` and `new`. Missing files are
+/// created, and files that the user has not edited since `old` get the content of `new`. Returns the *conflicts*, the
+/// files that both the user and the new version have changed, and leaves those alone. One of the `earlier_conflicts`
+/// stays a conflict until the user's file equals the old or the new version.
+/// `old` is `None`, or missing, at the first installation.
+fn merge_project(
+    editable: &Path,
+    old: Option<&Path>,
+    new: &Path,
+    earlier_conflicts: &BTreeSet<PathBuf>,
+) -> io::Result<BTreeSet<PathBuf>> {
+    // Find the conflicts. `is_same` compares the content of two files, and is false if one is missing.
+    let entries = files_in(new)?;
+    let equals_old =
+        |file: &Path, relative: &Path| old.is_some_and(|old| is_same(file, &old.join(relative)));
+    let is_conflict = |relative: &Path| {
+        let user_file = editable.join(relative);
+        let new_file = new.join(relative);
+        let is_edited = user_file.symlink_metadata().is_ok()
+            && !is_same(&user_file, &new_file)
+            && !equals_old(&user_file, relative);
+        is_edited && (earlier_conflicts.contains(relative) || !equals_old(&new_file, relative))
+    };
+    let files =
+        entries.iter().filter(|(_, metadata)| metadata.is_file()).map(|(relative, _)| relative);
+    let conflicts: BTreeSet<_> = files.filter(|relative| is_conflict(relative)).cloned().collect();
+    // A conflict at the first installation suggests that the directory belongs to another project, so nothing is
+    // written.
+    if !conflicts.is_empty() && !old.is_some_and(Path::exists) {
+        return Ok(conflicts);
+    }
+
+    // On the first machine, the parents' modes may be all that keeps other users from the project's secrets.
+    create_private_parent(editable)?;
+    // A symbolic link in the user's directory must not lead a write out of it.
+    let real_editable = resolve(editable).unwrap_or_default();
+    let is_inside = |path: &Path| {
+        path.parent().and_then(resolve).is_some_and(|parent| parent.starts_with(&real_editable))
+    };
+    for (relative, metadata) in &entries {
+        let user_path = litefs_py_guard::tree::join(editable, relative);
+        let is_missing = user_path.symlink_metadata().is_err();
+        let is_unedited_and_outdated =
+            || equals_old(&user_path, relative) && !is_same(&user_path, &new.join(relative));
+        if metadata.is_dir() && is_missing {
+            fs::create_dir(&user_path)?;
+            copy_attributes(metadata, &user_path)?;
+        } else if metadata.is_file()
+            && is_inside(&user_path)
+            && (is_missing || is_unedited_and_outdated())
+        {
+            unless_removed(fs::remove_file(&user_path))?;
+            fs::copy(new.join(relative), &user_path)?;
+            copy_attributes(metadata, &user_path)?;
+        }
+    }
+    Ok(conflicts)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_new_version_arrives_except_where_the_user_has_edited() {
+        let top = tempfile::tempdir().unwrap();
+        let [editable, first, second] =
+            ["home/shop", "first", "second"].map(|name| top.path().join(name));
+        for (version, texts) in [(&first, ["1", "1", "1"]), (&second, ["2", "2", "1"])] {
+            fs::create_dir(version).unwrap();
+            for (name, text) in ["updated", "both", "edited"].iter().zip(texts) {
+                fs::write(version.join(name), text).unwrap();
+            }
+        }
+        assert!(merge_project(&editable, None, &first, &[].into()).unwrap().is_empty());
+        for name in ["both", "edited"] {
+            fs::write(editable.join(name), "mine").unwrap();
+        }
+        let conflicts = merge_project(&editable, Some(&first), &second, &[].into()).unwrap();
+        assert_eq!(conflicts, ["both".into()].into());
+        let texts = ["updated", "both", "edited"]
+            .map(|name| fs::read_to_string(editable.join(name)).unwrap());
+        assert_eq!(texts, ["2", "mine", "mine"]);
+        assert_eq!(
+            merge_project(&editable, Some(&second), &second, &conflicts).unwrap(),
+            conflicts
+        );
+        let frozen = ["updated", "edited"].map(PathBuf::from).into();
+        let changed = litefs_py_guard::compose::frozen::first_changed(&frozen, &editable, &second);
+        assert_eq!(changed, Some(&"edited".into()));
+    }
+}

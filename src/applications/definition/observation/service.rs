@@ -1,0 +1,181 @@
+//! Inspects a systemd service for `app add` and `app update`, to learn what another machine needs to run it: users,
+//! free ports, Debian packages and the same settings files. The findings go into `observed`, which is stored for all
+//! machines.
+//!
+//! A *place* is a directory or file of the service that is kept on the replicated mount. The service expects it at the
+//! path `Place::original`. Whatever else it writes is *local*: each machine has its own.
+
+use super::Observation;
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+
+use litefs_py_base::accounts::Accounts;
+use litefs_py_base::procfs::Stat;
+use litefs_py_guard::error::GuardError;
+use litefs_py_guard::needs::Need;
+use litefs_py_guard::observation::{
+    Observed, Process, is_interpreter, list, listening_ports, numbers_in,
+};
+use litefs_py_guard::places::{Place, belongs_to_the_machine};
+use litefs_py_guard::settings::Settings;
+use litefs_py_guard::systemd::software::{packages_of, settings_files};
+use litefs_py_guard::systemd::{DropIn, Evidence, Units};
+
+impl Observation {
+    /// Checks `units`, adds those that belong to them, such as their sockets and timers, and finds their processes.
+    pub(super) fn find_units(&mut self, units: &mut Units) -> Result<(), GuardError> {
+        // Each unit has to exist, and to accept a drop-in that survives a reboot.
+        units.all().try_for_each(|unit| unit.check(DropIn::Lasting))?;
+        *units = units.with_members().map_err(|error| units.main.failure(error.to_string()))?;
+        self.pids = units.processes();
+        self.processes = self.pids.iter().filter_map(|pid| Process::from_pid(*pid)).collect();
+        Ok(())
+    }
+
+    /// Records the users, settings files, ports and packages of systemd units, and the files that they write outside
+    /// the places.
+    pub(super) fn observe_units(&mut self, units: &Units, settings: &Settings, places: &[Place]) {
+        let evidence = evidence(units, &self.processes);
+        let data_paths: Vec<_> = places.iter().filter_map(|place| place.original.clone()).collect();
+        let is_replicated = |path: &Path| {
+            path.starts_with(&settings.mount) || data_paths.iter().any(|top| path.starts_with(top))
+        };
+
+        // Users and groups are recorded by name, because their numbers differ between machines.
+        let observed = &mut self.observed;
+        let users = Accounts::users().names_of(evidence.uids.iter().copied());
+        observed.users.extend(users.iter().cloned());
+        observed
+            .groups
+            .extend(Accounts::groups().names_of(self.processes.iter().map(|process| process.gid)));
+
+        // The "roots" are the paths in `/etc` that seem to be the service's configuration. Replicated and local paths are left out.
+        observed.settings_roots.extend(evidence.settings_roots(&data_paths));
+        observed.settings_files = settings_files(
+            &observed.settings_roots,
+            &[&data_paths[..], &settings.choices.local].concat(),
+        );
+
+        if !self.pids.is_empty() {
+            self.observe_running_units(units, settings, users);
+        } else if observed.ports.is_empty() {
+            self.notes.push("it is not running here, so its ports are unknown; app update on its active machine records them".into());
+        }
+        // This adds to the needs, which the step above replaces.
+        self.observe_packages(units, &is_replicated);
+
+        // The files that the service writes outside the places, such as logs, stay on each machine.
+        let written = self.processes.iter().flat_map(|process| &process.written);
+        let unreplicated = written.filter(|path| {
+            path.is_file()
+                && !is_replicated(path)
+                && !path.starts_with("/dev")
+                && !path.starts_with("/run")
+        });
+        self.local_paths = unreplicated.map(|file| local_path_for(file)).collect();
+
+        if !self.observed.settings_roots.is_empty() {
+            let roots = list(self.observed.settings_roots.iter().map(|root| root.display()));
+            self.notes.push(format!(
+                "each machine needs the settings in {roots}; app list says where they differ"
+            ));
+        }
+    }
+
+    /// Records what only a running service shows: its ports, and which of its units have processes. The *needs*, which
+    /// each machine has to meet, are replaced by these `users` and by those ports being free.
+    fn observe_running_units(
+        &mut self,
+        units: &Units,
+        settings: &Settings,
+        users: BTreeSet<String>,
+    ) {
+        let observed = &mut self.observed;
+        let ports =
+            listening_ports(&self.pids, &possible_fixed_ports(&self.pids, settings, observed));
+        observed.needs = users.into_iter().map(Need::User).collect();
+        // A port that is bound to one of this machine's own addresses cannot be checked on another machine.
+        let on_any_machine = ports.iter().filter(|port| port.ip.is_none_or(|ip| ip.is_loopback()));
+        observed.needs.extend(on_any_machine.copied().map(Need::FreePort));
+        // The key is the name of a project's service. All units share the empty one.
+        observed.ports = [(String::new(), ports)].into();
+        let with_processes =
+            units.all().filter(|unit| unit.is_active() && !unit.processes().is_empty());
+        observed.lasting = with_processes.map(|unit| unit.0.clone()).collect();
+    }
+
+    /// Records the Debian packages that have the unit files and the main program. If that program is neither packaged
+    /// nor replicated, each machine needs a file at its path.
+    fn observe_packages(&mut self, units: &Units, is_replicated: &dyn Fn(&Path) -> bool) {
+        let unit_files = units.all().filter_map(|unit| {
+            Some(PathBuf::from(unit.show("FragmentPath").ok()?.get("FragmentPath")))
+        });
+        let main_process = units
+            .main
+            .show("MainPID")
+            .ok()
+            .and_then(|properties| Process::from_pid(properties.get("MainPID").parse().ok()?));
+        let main_program =
+            main_process.map(|process| process.program).filter(|program| !is_interpreter(program));
+        let files: Vec<_> =
+            unit_files.filter(|file| file.is_absolute()).chain(main_program.clone()).collect();
+        self.observed.packages.extend(packages_of(&files));
+        // The path of a packaged program is not required, because it may change with the package's version.
+        if let Some(program) = main_program
+            && packages_of(std::slice::from_ref(&program)).is_empty()
+            && !is_replicated(&program)
+            && self.processes.iter().any(|process| process.program == program)
+        {
+            self.observed.needs.push(Need::Path(program));
+        }
+    }
+}
+
+/// Collects the clues from which a service's directories are derived: its processes, its units' names, and its users
+/// other than root.
+pub(super) fn evidence<'a>(units: &Units, processes: &'a [Process]) -> Evidence<'a> {
+    let users = Accounts::users();
+    let configured_uids = units
+        .all()
+        .filter_map(|unit| Some(users.named(unit.show("User").ok()?.get("User"))?.number));
+    let uids = processes
+        .iter()
+        .map(|process| process.uid)
+        .chain(configured_uids)
+        .filter(|uid| *uid != 0)
+        .collect();
+    Evidence { processes, names: units.all().map(|unit| unit.stem().to_owned()).collect(), uids }
+}
+
+/// The numbers that may be fixed ports of a service: its known ports, and all numbers in its command lines, environment
+/// and settings files. A port in the kernel's ephemeral range is taken to be random unless it is among these. This
+/// blocks.
+fn possible_fixed_ports(pids: &[u32], settings: &Settings, observed: &Observed) -> BTreeSet<u16> {
+    let of_process = |pid| ["cmdline", "environ"].map(|name| format!("/proc/{pid}/{name}").into());
+    // Only top-level processes count. One may choose a random port for its child and pass it on, as `JupyterHub` does.
+    let is_top = |pid: &&u32| Stat::read(pid).is_some_and(|stat| !pids.contains(&stat.parent()));
+    let files = pids
+        .iter()
+        .filter(is_top)
+        .flat_map(of_process)
+        .chain(observed.settings_files.iter().cloned());
+    let mut numbers = observed.port_numbers();
+    // `--to` has the addresses on which the user says that the application listens.
+    numbers.extend(settings.to.iter().map(std::net::SocketAddr::port));
+    for content in files.filter_map(|file: PathBuf| std::fs::read(file).ok()) {
+        numbers.extend(numbers_in(&String::from_utf8_lossy(&content)));
+    }
+    numbers
+}
+
+/// The path that stands for an unreplicated file in the list of local paths. That is the file itself, or its directory
+/// if that is the application's own one for logs, caches or temporary files, such as `/var/log/gitea`.
+fn local_path_for(file: &Path) -> PathBuf {
+    match file.parent() {
+        // The root counts as a component, so `/var/log` has three.
+        Some(parent) if belongs_to_the_machine(parent) && parent.iter().count() > 3 => {
+            parent.to_owned()
+        }
+        _ => file.to_owned(),
+    }
+}
