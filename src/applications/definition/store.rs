@@ -263,11 +263,20 @@ impl Store {
         Some(references)
     }
 
-    /// Removes all but these definitions and their archives.
+    /// Removes all but these definitions and their archives. Removes nothing if one of them exists but cannot be read,
+    /// because its archives are unknown then.
     pub fn keep_only(&self, ids: &[&str]) -> Result<(), GuardError> {
         let mut kept: BTreeSet<String> = ids.iter().map(|id| (*id).to_owned()).collect();
-        for project in ids.iter().filter_map(|id| self.read(id).ok()?.project) {
-            kept.extend(project.stored_files().cloned());
+        for id in ids {
+            match self.read(id) {
+                Ok(definition) => kept
+                    .extend(definition.project.iter().flat_map(ProjectCopy::stored_files).cloned()),
+                Err(_) if matches!(self.directory.join(id).try_exists(), Ok(false)) => {}
+                Err(error) => {
+                    tracing::warn!(%error, "the files of expired releases are not removed");
+                    return Ok(());
+                }
+            }
         }
         for (_, id) in self.files().into_iter().filter(|(_, id)| !kept.contains(id)) {
             let path = self.directory.join(id);
@@ -331,5 +340,19 @@ mod tests {
         )
         .unwrap();
         assert!(store.write(&definition("other")).is_err());
+    }
+
+    #[test]
+    fn nothing_is_removed_while_a_definition_to_keep_cannot_be_read() {
+        let mount = tempfile::tempdir().unwrap();
+        let store = Store::new(mount.path(), "web");
+        let [id, other] =
+            ["web", "other"].map(|program| store.write(&definition(program)).unwrap());
+        fs::write(store.path_of(&id), "damaged").unwrap();
+        store.keep_only(&[&id]).unwrap();
+        assert!(store.path_of(&other).exists());
+        fs::remove_file(store.path_of(&id)).unwrap();
+        store.keep_only(&[&id]).unwrap();
+        assert!(!store.path_of(&other).exists());
     }
 }
