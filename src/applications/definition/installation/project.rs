@@ -152,7 +152,8 @@ fn merge_project(
         let is_missing = user_path.symlink_metadata().is_err();
         let is_unedited_and_outdated =
             || equals_old(&user_path, relative) && !is_same(&user_path, &new.join(relative));
-        if metadata.is_dir() && is_missing {
+        let is_top = relative.as_os_str().is_empty();
+        if metadata.is_dir() && is_missing && (is_top || is_inside(&user_path)) {
             fs::create_dir(&user_path)?;
             copy_attributes(metadata, &user_path)?;
         } else if metadata.is_file()
@@ -198,5 +199,18 @@ mod tests {
         let frozen = ["updated", "edited"].map(PathBuf::from).into();
         let changed = litefs_py_guard::compose::frozen::first_changed(&frozen, &editable, &second);
         assert_eq!(changed, Some(&"edited".into()));
+    }
+
+    #[test]
+    fn no_directory_is_created_through_a_link_that_leads_outside() {
+        let top = tempfile::tempdir().unwrap();
+        let [editable, new, outside] = ["shop", "new", "outside"].map(|name| top.path().join(name));
+        for directory in [&editable, &outside, &new.join("link/sub"), &new.join("plain/sub")] {
+            fs::create_dir_all(directory).unwrap();
+        }
+        std::os::unix::fs::symlink(&outside, editable.join("link")).unwrap();
+        merge_project(&editable, None, &new, &[].into()).unwrap();
+        assert!(editable.join("plain/sub").is_dir());
+        assert!(!outside.join("sub").exists());
     }
 }
