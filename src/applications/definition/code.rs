@@ -4,8 +4,8 @@
 //! Git checkout, or a folder that is bound into a container. The user can replace those at the same path, and a
 //! rollback does not bring them back, so it would run the new code on the old data.
 //!
-//! Each definition therefore records hashes of that code in a [`CodeFingerprint`]. A rollback or a failed update starts an earlier
-//! definition on its earlier data only while [`CodeFingerprint::why_replaced`] finds no change.
+//! Each definition therefore records hashes of that code in a [`CodeFingerprint`]. A rollback or a failed update starts
+//! an earlier definition on its earlier data only while [`CodeFingerprint::why_replaced`] finds no change.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;

@@ -150,8 +150,8 @@ impl DatabaseCopy {
         self.exact_state.is_some()
     }
 
-    /// Writes the blocks that have changed since the previous pass. If the original cannot be read, this succeeds, but the
-    /// copy is not exact. After an error, the copy is of no use.
+    /// Writes the blocks that have changed since the previous pass. If the original cannot be read, this succeeds, but
+    /// the copy is not exact. After an error, the copy is of no use.
     pub fn copy_changes(
         &mut self,
         hasher: &RandomState,

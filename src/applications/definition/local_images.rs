@@ -122,7 +122,8 @@ pub(super) fn fetch(
 /// Moves the user's names from the images of `old` to those of `new`. If a new image has not been fetched yet, the name
 /// is removed, and [`fetch`] sets it later.
 pub(super) fn move_tags(old: &Definition, new: &Definition) {
-    // A name with a digest always means the same image. So does one that is the reference itself, as all of a clone's are.
+    // A name with a digest always means the same image. So does one that is the reference itself, as all of a clone's
+    // are.
     for image in
         old.images().filter(|image| !image.name.contains('@') && image.name != image.reference)
     {

@@ -5,8 +5,8 @@
 //! it. Its *places* are the directories and files that it expects at their usual paths, and that are kept on the mount.
 //!
 //! - A [`Definition`] holds the options of the guards, and what was observed of the running application. For a Compose
-//!   project it also holds a [`ProjectCopy`], which a [`ProjectBundle`] makes. [`CodeFingerprint`] has hashes of the programs that each
-//!   machine provides itself, and [`HostResources`] lists what two applications must not share.
+//!   project it also holds a [`ProjectCopy`], which a [`ProjectBundle`] makes. [`CodeFingerprint`] has hashes of the
+//!   programs that each machine provides itself, and [`HostResources`] lists what two applications must not share.
 //! - The [`Store`] keeps the definitions on the mount. Root *approves* one of them by its hash, and each machine then
 //!   makes a local [`Installation`] of that one.
 //! - An [`Adoption`] plans a new definition from what runs on this machine. Its [`Transfer`] copies the places to the

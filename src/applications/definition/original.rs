@@ -165,8 +165,8 @@ impl Original {
     }
 
     /// Describes the first way in which the successor differs from the original, such as its user, a container's
-    /// settings or a missing file. `hostnames` are those that the services have to keep. `exempt_paths` are the paths in the
-    /// containers that the user has given to `--replicate` or `--local`.
+    /// settings or a missing file. `hostnames` are those that the services have to keep. `exempt_paths` are the paths
+    /// in the containers that the user has given to `--replicate` or `--local`.
     pub async fn first_difference(
         &self,
         hostnames: &BTreeMap<String, String>,

@@ -45,7 +45,7 @@ pub enum InitialContent {
     OnTheMount,
     /// This machine has no files for the place.
     Empty,
-    /// The place gets a copy of the original, which has this many files and bytes.
+    /// The place gets a copy of this machine's data, which has this many files and bytes.
     Copy(TreeSize),
 }
 

@@ -103,8 +103,8 @@ impl ProjectFiles {
         Ok(())
     }
 
-    /// Fills `archived`: the frozen paths, the small files at the top of the project, all that Compose reads, and the build
-    /// contexts that fit.
+    /// Fills `archived`: the frozen paths, the small files at the top of the project, all that Compose reads, and the
+    /// build contexts that fit.
     fn choose_archived(&mut self, model: &Model, choices: &Choices) {
         let directory = model.directory();
         let link = guard_link(model);

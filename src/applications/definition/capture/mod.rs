@@ -16,6 +16,7 @@ use self::files::ProjectFiles;
 pub(super) use self::images::pack_image;
 use self::images::{ChosenImage, choose_images};
 pub use self::images::{Pull, provide_images};
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -160,7 +161,8 @@ impl Capture {
         })
     }
 
-    /// Maps a path of the user's project to a copy of the project in `directory`, if it [is relocated](Self::is_relocated).
+    /// Maps a path of the user's project to a copy of the project in `directory`, if it [is
+    /// relocated](Self::is_relocated).
     fn relocated_path(&self, path: &Path, directory: &Path) -> PathBuf {
         match path.strip_prefix(self.model.directory()) {
             Ok(relative) if self.is_relocated(path) => directory.join(relative),

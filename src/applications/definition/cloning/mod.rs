@@ -11,6 +11,7 @@
 mod ports;
 
 use self::ports::{ClonePorts, ports_of_original};
+
 use std::path::{Path, PathBuf};
 
 use super::capture::pack_image;
@@ -198,8 +199,8 @@ impl Cloning {
         }));
     }
 
-    /// Gives the clone's systemd units names of their own. Returns the original's units that are cloned: the main one, and
-    /// the services that keep running beside it. For a command, there are none.
+    /// Gives the clone's systemd units names of their own. Returns the original's units that are cloned: the main one,
+    /// and the services that keep running beside it. For a command, there are none.
     fn rename_units(
         &mut self,
         name: &str,

@@ -24,7 +24,8 @@ pub(super) struct ClonePorts {
 }
 
 impl ClonePorts {
-    /// `config` is the clone's Compose configuration, if it is a project. `free_ports` yields unused ports of the machine.
+    /// `config` is the clone's Compose configuration, if it is a project. `free_ports` yields unused ports of the
+    /// machine.
     pub fn choose(
         options: &CloneOptions,
         original_ports: &[InnerPort],

@@ -15,6 +15,7 @@ mod paths;
 mod project;
 
 pub(super) use self::paths::{KEPT_CONTAINERS_EXTENSION, UNDO_DIRECTORY};
+
 use std::collections::BTreeSet;
 use std::fs::{self, DirBuilder};
 use std::io;

@@ -30,6 +30,7 @@ mod service;
 
 use self::layers::ContainerLayers;
 use self::machine::owner_of_data;
+
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 

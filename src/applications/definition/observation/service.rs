@@ -49,7 +49,8 @@ impl Observation {
             .groups
             .extend(Accounts::groups().names_of(self.processes.iter().map(|process| process.gid)));
 
-        // The "roots" are the paths in `/etc` that seem to be the service's configuration. Replicated and local paths are left out.
+        // The "roots" are the paths in `/etc` that seem to be the service's configuration. Replicated and local paths
+        // are left out.
         observed.settings_roots.extend(evidence.settings_roots(&data_paths));
         observed.settings_files = settings_files(
             &observed.settings_roots,
