@@ -177,12 +177,11 @@ impl Cloning {
         };
         let installation = Installation::new(pair.name);
         let mut cloning = Self { definition, notes: Vec::new(), installation, images: Vec::new() };
-        match config {
-            Some(config) => cloning.plan_project(config, pair, clone_options).await?,
-            None => {
-                cloning.drop_local_paths();
-                origin.units = cloning.rename_units(pair.name)?;
-            }
+        if let Some(config) = config {
+            cloning.plan_project(config, pair, clone_options).await?;
+        } else {
+            cloning.drop_local_paths();
+            origin.units = cloning.rename_units(pair.name)?;
         }
         cloning.definition.origin = Some(origin);
         // `given` normally has the options as the user typed them. The original's would be wrong here.
